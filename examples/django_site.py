@@ -44,7 +44,7 @@ from django.http import (  # noqa: E402
 )
 from django.urls import path  # noqa: E402
 
-from quorate import Conflict, Context, NotFound, Scheduler  # noqa: E402
+from quorate import Conflict, Context, NotFound, Scheduler, ThreadStopped  # noqa: E402, ThreadStopped
 
 app = Scheduler(name="django-site")
 
@@ -63,7 +63,7 @@ def newsletter(seconds: float, ctx: Context) -> int:
     """A long job. If its worker is replaced, the next worker continues at the checkpoint."""
     for percent in range(ctx.last_checkpoint or 0, 100):
         if ctx.cancelled:
-            return 0  # The result of a job that has seen its stop is discarded.
+            raise ThreadStopped
         ctx.progress(percent / 100, f"mail {percent}")
         ctx.log(f"mail {percent} sent")
         ctx.checkpoint(percent + 1)

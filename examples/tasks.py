@@ -12,7 +12,7 @@ import hashlib
 
 import msgspec
 
-from quorate import Context, NonRetryable, Scheduler
+from quorate import Context, NonRetryable, Scheduler, ThreadStopped
 
 app = Scheduler(name="demo")
 
@@ -46,13 +46,13 @@ async def send_mail(mail: Mail, ctx: Context) -> Receipt:
 @app.task(timeout="10m")
 def checksum(rounds: int, ctx: Context) -> str:
     """A plain function runs in a thread. If its worker is replaced, it saves a checkpoint and
-    returns, and the next worker continues there."""
+    stops, and the next worker continues there."""
     first, saved_digest = ctx.last_checkpoint or (0, b"quorate".hex())
     digest = bytes.fromhex(saved_digest)
     for done in range(first, rounds):
         if ctx.cancelled:
             ctx.checkpoint([done, digest.hex()])  # A round is too short to save each one.
-            return ""
+            raise ThreadStopped
         digest = hashlib.sha256(digest).digest()
         if done % 10_000 == 0:
             ctx.progress(done / rounds)

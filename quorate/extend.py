@@ -33,13 +33,13 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
     "command", "Subcommands", "option", "seconds", "with_client", "load_module", "UsageError",
     "print_done", "print_rows", "wants_json", "complain",
     # Observe jobs.
-    "Watcher", "watch", "Outcome",
+    "Watcher", "watch", "Outcome", "app_of",
     # Log, and mask secrets.
     "configure_logging", "LOG_FORMAT", "is_default_log_handler", "log_event", "mask_secrets",
     "mask_urls", "strip_credentials",
     # Build requests.
     "Transport", "encode_payload", "check_task", "check_schedule_request", "checked_requests",
-    "compute_keys", "Duration", "mode_of", "ShardRouter",
+    "compute_keys", "Duration", "mode_of", "ShardRouter", "has_seen_stop", "sending_held_jobs",
     # Run the tasks of another framework or engine.
     "FrameworkScheduler", "WorkerDefaults", "WorkerFlags", "Hooks", "add_worker_options",
     "run_worker", "ThreadCall", "short_traceback", "StepRecords", "JobFeed", "BlockingRunner",
@@ -58,7 +58,7 @@ HELPERS = {
     "quorate.application.arguments.contracts": "FrameworkCall",
     "quorate.application.durable.interruptible_thread_call": "ThreadCall",
     "quorate.application.durable.step_store_interface": "StepRecords",
-    "quorate.application.find_scheduler_in_app": "FrameworkScheduler mode_of",
+    "quorate.application.find_scheduler_in_app": "FrameworkScheduler app_of mode_of",
     "quorate.application.lifecycle_hooks": "Hooks",
     "quorate.application.option_validation": ("check_schedule_request check_task checked_requests"),
     "quorate.application.telemetry_observers": "Outcome Watcher watch",
@@ -66,6 +66,7 @@ HELPERS = {
     "quorate.cli.options": "Subcommands UsageError command option seconds with_client",
     "quorate.cli.output": "complain print_done print_rows wants_json",
     "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
+    "quorate.clients.current_job": "has_seen_stop sending_held_jobs",
     "quorate.clients.durations": "Duration",
     "quorate.clients.payloads": "encode_payload",
     "quorate.clients.shard_router": "ShardRouter",
@@ -95,7 +96,7 @@ if TYPE_CHECKING:
     from .application.computed_limit_keys import compute_keys
     from .application.durable.interruptible_thread_call import ThreadCall
     from .application.durable.step_store_interface import StepRecords
-    from .application.find_scheduler_in_app import FrameworkScheduler, mode_of
+    from .application.find_scheduler_in_app import FrameworkScheduler, app_of, mode_of
     from .application.lifecycle_hooks import Hooks
     from .application.option_validation import check_schedule_request, check_task, checked_requests
     from .application.static_task_types import TaskOptions as TaskOptions  # noqa: PLC0414
@@ -105,6 +106,7 @@ if TYPE_CHECKING:
     from .cli.options import Subcommands, UsageError, command, option, seconds, with_client
     from .cli.output import complain, print_done, print_rows, wants_json
     from .cli.processes.worker import add_worker_options, load_module, run_worker
+    from .clients.current_job import has_seen_stop, sending_held_jobs
     from .clients.durations import Duration
     from .clients.payloads import encode_payload
     from .clients.shard_router import ShardRouter

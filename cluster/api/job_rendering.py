@@ -149,15 +149,18 @@ def view_of_spec(spec: JobSpec, prefix: str) -> wire.JobView:
 
 def _warnings(view: JobView) -> list[str] | msgspec.UnsetType:
     last = view.uses[-1]
-    if view.state == lifecycle.COMPLETED and last.attempt == view.attempt and last.killed_children:
-        return [KILLED_CHILDREN]
-    return msgspec.UNSET
+    if view.state != lifecycle.COMPLETED or last.attempt != view.attempt:
+        return msgspec.UNSET
+    facts = {KILLED_CHILDREN: last.killed_children, wire.RETURNED_AFTER_STOP: last.saw_stop}
+    return [warning for warning, applies in facts.items() if applies] or msgspec.UNSET
 
 
 def _cost(view: JobView) -> Any:
     spent = view.spent or Spent()
     measured = [use for use in view.uses if use.cpu_us or use.memory_bytes]
-    has_only_facts = any(use.killed_children or use.read_public_id for use in view.uses[-1:])
+    has_only_facts = any(
+        use.killed_children or use.read_public_id or use.saw_stop for use in view.uses[-1:]
+    )
     if view.spent is None and not measured and has_only_facts:
         return None
     uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]

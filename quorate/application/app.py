@@ -10,7 +10,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 from weakref import WeakSet, WeakValueDictionary
 
 from msgspec import UNSET
@@ -34,7 +34,7 @@ from ..clients.job_request_builder import (
 from ..clients.payloads import with_items
 from ..clients.resources.schedules import ScheduleSpec
 from ..clients.schedule_options import ScheduleOptions, schedule_fields
-from ..clients.sync import BlockingRunner, LoopThread, SyncHandle, blocking_proxy
+from ..clients.sync import ApplicationClient, BlockingRunner, LoopThread, SyncClient, SyncHandle
 from ..clients.transport import parse_node_urls
 from ..errors import TaskDefinitionError
 from ..wire.applications import APPLICATION_NAME, APPLICATION_NAME_RULE
@@ -165,6 +165,8 @@ class Scheduler:
         self.templates: dict[str, DeclaredTemplate] = {}
         # Weak, because a program may build a workflow for each submission.
         self._flows: WeakValueDictionary[str, Flow] = WeakValueDictionary()
+        # Keeps the workflows that this process has not submitted, so that a factory may drop them.
+        self._declared_flows: dict[str, Flow] = {}
         self.hooks = Hooks()
         # Queues that its workers serve in addition to the queues of its tasks.
         self.queues: set[str] = set()
@@ -658,7 +660,14 @@ class Scheduler:
     @property
     def messages_sync(self) -> SyncMessages:
         """`messages` for code without an event loop."""
-        return cast("SyncMessages", blocking_proxy(self.sync_parts, "messages"))
+        return self.client_sync.messages
+
+    @property
+    def client_sync(self) -> SyncClient:
+        """`client` for code without an event loop. It has the application's nodes and key, and the
+        test kit redirects it."""
+        # The test kit replaces `sync_parts`, perhaps after a module has stored this client.
+        return ApplicationClient(lambda: self.sync_parts())  # noqa: PLW0108
 
     def sync_parts(self) -> tuple[Client, LoopThread]:
         """Returns the client for blocking calls, and the runner of its coroutines."""

@@ -25,6 +25,8 @@ from .durable.context_methods import DurableMethods
 from .durable.task_scope import TaskScope
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from ..clients.child_jobs import ChildJobs
     from ..wire.schedule_logical_time import DataInterval, LogicalTime
     from .attempts.checkpoints import AttemptCheckpoint, Step
@@ -125,8 +127,10 @@ class Context(DurableMethods):
         "_scope",
         "_seen",
         "_shares_call",
+        "_step_scopes",
         "_stop_reason",
         "_store",
+        "_thread_calls",
         "_unsaved_arguments",
         "_waiters",
         "attempt",
@@ -195,6 +199,9 @@ class Context(DurableMethods):
         self._unsaved_arguments: Callable[[], object] | None = None  # See `ArgumentFixer`.
         self._store: Store | None = None
         self._scope: TaskScope | None = None
+        self._step_scopes: tuple[Callable[[], Any], ...] = ()
+        # The unfinished calls of `to_thread` and `run_in_executor`. None if the job has no locks.
+        self._thread_calls: set[Future[Any]] | None = None
         self.shields = 0  # How many blocks of `uninterrupted` are open.
         self.threads: WaitingThreads | None = None  # threads that wait for durable calls
         self.unawaited: UnawaitedCalls | None = None  # calls that may lack an `await`
@@ -317,8 +324,9 @@ class Context(DurableMethods):
     def cancelled(self) -> bool:
         """True once the job has to stop, because it was cancelled, timed out or handed back.
 
-        In a long loop, save a `checkpoint` after each item, and return once this is true. If the
-        worker is shutting down, the job then goes back to its queue without using a retry.
+        In a long loop, save a `checkpoint` after each item, and raise `ThreadStopped` once this is
+        true. If the worker is shutting down, the job then returns to its queue without using a
+        retry.
         """
         if not self._cancelled:
             return False
@@ -583,6 +591,11 @@ class Context(DurableMethods):
     def _owns_children(self) -> bool:
         """Whether the job waits for the processes that it starts, and ends them if it fails."""
         return LEFT_PROCESSES.applies_to(self._mode) or self._children_must_finish
+
+    def _note_thread_call(self, call: Future[Any]) -> None:
+        if (calls := self._thread_calls) is not None:
+            calls.add(call)
+            call.add_done_callback(calls.discard)
 
     def _report_killed_children(self) -> None:
         """Reports that the processes which the function left running could not finish."""

@@ -71,6 +71,11 @@ def has_scheduler(value: Any) -> bool:
     return isinstance(value, Scheduler) or hasattr(type(value), CARRIER)
 
 
+def app_of(context: Context) -> Scheduler | None:
+    """Returns the application that declares a running job's task, or None in a direct call."""
+    return None if context._task is None else context._task.app
+
+
 def mode_of(app: Scheduler | Context) -> Mode:
     """Returns what an application, or the application of a job, has asked for, for the rows of
     `quorate.wire.compatibility`."""

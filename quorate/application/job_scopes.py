@@ -93,8 +93,9 @@ class JobScope:
         warn_once(
             f"The durable function {context.name} runs in the job scope {self._name}. If that "
             "scope holds a transaction, a crash or an exception rolls back the rows of saved "
-            "steps, which do not run again. So each step must commit its own rows. If your steps "
-            "do that, or write no rows, pass steps_commit=True to job_scope.",
+            "steps, which do not run again. So each step must commit its own rows: open the "
+            "transaction in app.hooks.step_scope instead. If your steps commit, or write no rows, "
+            "pass steps_commit=True to job_scope.",
             once_per=("job scope", self._name, context.name),
         )
 

@@ -104,7 +104,7 @@ class Hooks:
 
         If a durable function has saved a step and is interrupted between steps, the context manager
         exits without an exception, so that it commits. It cannot commit after a crash or an
-        exception, and the worker warns of that.
+        exception, and the worker warns of that. Give a transaction to `step_scope` instead.
 
         Args:
             make: A function without parameters that returns the context manager.
@@ -113,6 +113,20 @@ class Hooks:
         """
         scope = JobScope(make, _name(make), steps_commit=steps_commit)
         self._around += [scope.around_plain, scope.around_async]
+        return make
+
+    def step_scope(self, make: F) -> F:
+        """Runs each try of a durable step or undo inside a new context manager from `make()`.
+
+        The context manager exits before the step is saved, so use it for a transaction, as in
+        `app.hooks.step_scope(transaction.atomic)`. A plain context manager applies to all steps,
+        and an async one only to async steps.
+        """
+
+        def add_scope(context: Context) -> None:
+            context._step_scopes += (make,)
+
+        self._before.append(add_scope)
         return make
 
     # -- for workers -----------------------------------------------------------------------------

@@ -45,6 +45,7 @@ from ..wire.schedule_logical_time import PLACEHOLDER, placeholder
 from ..wire.workers import BUILT_IN_TASKS
 from .compensation import Undoable
 from .computed_limit_keys import require_fixed
+from .context import CURRENT
 from .option_validation import check_schedule, check_task, require_no_outbox, with_sample_time
 from .step_inputs import bound_payload, inputs_beside_item
 from .workflow_validation import check_step, is_resolvable, warn_once
@@ -246,6 +247,7 @@ class RunInput(msgspec.Struct):
 
 
 ANY_INPUT = RunInput(None)  # stands for the input of every run, in a manifest
+DECLARED_FLOWS_MAX = 1_000  # A program may build workflows without end, and submit none.
 
 
 class Flow:
@@ -259,6 +261,16 @@ class Flow:
         self._is_scheduled = False
         self._undeclared_handlers: list[str] = []
         app._flows[name] = self
+        if CURRENT.get(None) is None and len(app._declared_flows) < DECLARED_FLOWS_MAX:
+            app._declared_flows[name] = self
+
+    def _release(self) -> None:
+        """Lets a workflow that was built for one submission be garbage-collected."""
+        if self._app._declared_flows.get(self.name) is self:
+            self._app._declared_flows.pop(self.name, None)
+        for step in self.steps.values():
+            if isinstance(step, SubWorkflowStep):
+                step.inner._release()
 
     @property
     def version(self) -> str:
@@ -625,6 +637,7 @@ class Flow:
         Raises:
             PayloadInvalid: A root step does not accept the input. Nothing was started.
         """
+        self._release()
         require_no_outbox(outbox)
         if value is not UNSET and payload is not UNSET:
             raise TypeError(f"workflow {self.name} takes either one value or payload=, not both")

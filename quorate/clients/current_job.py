@@ -38,6 +38,8 @@ class RunningJob(Protocol):
 
     def _require_known_meaning(self, difference: str) -> None: ...
 
+    def _has_seen_stop(self) -> bool: ...
+
     def _note_submitted(self, tasks: Iterable[str]) -> None: ...
 
 
@@ -45,6 +47,8 @@ class RunningJob(Protocol):
 CURRENT: ContextVar[Callable[[], RunningJob]] = ContextVar("quorate_current")
 # In a thread pool, where `CURRENT` is not set: the job that has given the running call to the pool.
 POOL_CALLER: ContextVar[RunningJob | None] = ContextVar("quorate_pool_caller", default=None)
+# False while requests are sent that were made before the job saw its stop, and were held since.
+MAY_CONTINUE_JOB: ContextVar[bool] = ContextVar("quorate_may_continue_job", default=True)
 
 
 def calling_job() -> RunningJob | None:
@@ -78,8 +82,25 @@ def require_known_meaning(difference: str) -> None:
 def note_submitted(tasks: Iterable[str]) -> None:
     """Tells the calling job, if any, which tasks it has submitted. One may be its continuation.
     Other work, such as a workflow or an event, is named by the path of its request."""
-    if (job := calling_job()) is not None:
+    if (job := calling_job()) is not None and MAY_CONTINUE_JOB.get():
         job._note_submitted(tasks)
+
+
+def has_seen_stop() -> bool:
+    """Returns whether the caller runs in a job whose code has seen its stop."""
+    job = calling_job()
+    return job is not None and job._has_seen_stop()
+
+
+@contextmanager
+def sending_held_jobs(*, follow_stop: bool) -> Iterator[None]:
+    """Surrounds the submission of jobs that were requested earlier. They may continue the calling
+    job only with `follow_stop`, which is what `has_seen_stop` returned at their request."""
+    token = MAY_CONTINUE_JOB.set(follow_stop)
+    try:
+        yield
+    finally:
+        MAY_CONTINUE_JOB.reset(token)
 
 
 def comes_first() -> bool:

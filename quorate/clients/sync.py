@@ -328,11 +328,6 @@ class _BorrowedClient:
         return self._parts()[1]
 
 
-def blocking_proxy(parts: Callable[[], tuple[Client, LoopThread]], resource: str) -> object:
-    """Returns a blocking proxy for one resource of an application's client."""
-    return _SyncView(_BorrowedClient(parts), resource)
-
-
 class _SyncView:
     """A proxy that makes the coroutine methods of an object and its sub-resources blocking."""
 
@@ -654,7 +649,7 @@ class SyncClient(_SyncView, _Calls):
         """Returns a client whose requests go to the cell `name`; see `Client.in_cell`. Closing
         either client closes both."""
         own = self._own
-        view = SyncClient.__new__(SyncClient)
+        view = SyncClient.__new__(type(self))
         borrowed = _BorrowedClient(lambda: (own.client.in_cell(name, nodes), own.thread))
         _SyncView.__init__(view, borrowed)
         return view
@@ -668,6 +663,16 @@ class SyncClient(_SyncView, _Calls):
     def close(self) -> None:
         """Closes the connections; idempotent."""
         self._own.thread.stop()
+
+
+class ApplicationClient(SyncClient):
+    """The blocking form of an application's client. The application owns the connections."""
+
+    def __init__(self, parts: Callable[[], tuple[Client, LoopThread]]) -> None:
+        _SyncView.__init__(self, _BorrowedClient(parts))
+
+    def close(self) -> None:
+        """Does nothing, because other threads share the connections. `app.close()` closes them."""
 
 
 def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:

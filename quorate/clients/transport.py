@@ -111,6 +111,9 @@ TLS_PROBE_SECONDS = 1.0
 POLL_MIN_SECONDS = 0.4
 POLL_LIMIT_KEPT_SECONDS = 600.0  # After this time, long polls return to their full length.
 
+# The test kit's callbacks. The first learns of each request of a client without an address.
+ON_DEFAULT_NODES: list[Callable[[], None]] = []
+
 
 def parse_node_urls(nodes: str | Sequence[str] | None) -> list[str]:
     """Parses base URLs from a comma-separated string, a list or QUORATE_NODES. The scheme defaults
@@ -147,6 +150,7 @@ class Transport:
     acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
     _mode = UNCHANGED  # A `Scheduler` sets the mode of its transport.
     _key_meanings = ""  # If set, it replaces the meanings of unique keys that the mode gives.
+    _has_default_nodes = False
     _hedges = True  # The test kit, which has no network, turns this off.
     _detour: spreading.Detour | None = None
     _cell_transports: tuple[Transport, ...] = ()  # They are closed together with this one.
@@ -165,6 +169,7 @@ class Transport:
         """Creates the transport. `consistency` is the default for GET requests. `on_trouble` is
         called with the reason for each retry."""
         self.credentials = credentials or Credentials()
+        self._has_default_nodes = nodes is None
         self._addresses = NodeAddresses(parse_node_urls(nodes))
         self.nodes = self._addresses.nodes
         self.retry_seconds = retry_seconds
@@ -344,6 +349,8 @@ class Transport:
             OutcomeUnknown: The request may or may not have been applied.
             QuorateError: The cluster refused the request. The subclass matches the error code.
         """
+        if ON_DEFAULT_NODES and self._has_default_nodes:
+            ON_DEFAULT_NODES[0]()
         body, request_headers = (None, {}) if body is None else _body_and_headers(body)
         if headers:
             request_headers |= headers

@@ -41,7 +41,11 @@ from ..application.attempts.log_and_print_capture import (
 from ..application.context import CURRENT, WAIT_FOR_RESULT, Context
 from ..application.durable.asyncio_hooks import observed
 from ..application.durable.calls_from_sync_functions import finish_from_thread, run_to_end
-from ..application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
+from ..application.durable.interruptible_thread_call import (
+    ThreadCall,
+    ThreadStopped,
+    is_thread_stopped,
+)
 from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
@@ -309,10 +313,10 @@ class Process:
                 return wire.Restarted(encode_payload(task._checked_payload(again.payload)))
             if context.is_cleaning_up:
                 return wire.Halted()
-            return wire.Done(output)
-        except ThreadStopped:
-            return wire.Halted(context._has_saved_after_stop())
+            return wire.Done(output, context._has_seen_stop())
         except BaseException as error:  # sys.exit() in a task ends the job, not the process
+            if is_thread_stopped(error):
+                return wire.Halted(context._has_saved_after_stop())
             return _failure_message(error, task, context, self._mask)
         finally:
             flush_partial_line(context)

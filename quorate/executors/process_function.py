@@ -126,7 +126,7 @@ class ProcessFunction(Executor):
             raise asyncio.CancelledError from (
                 Stopped(timeout_stacks[0]) if timeout_stacks else None
             )
-        return _result_of(outcome)
+        return _result_of(outcome, context)
 
     async def _run_in_process(
         self,
@@ -191,11 +191,15 @@ class ProcessFunction(Executor):
         process.send(wire.Stop(context._stop_reason or "cancelled", context.has_saved_step))
 
 
-def _result_of(outcome: wire.Done | wire.Restarted | wire.Failed) -> msgspec.Raw | None:
+def _result_of(
+    outcome: wire.Done | wire.Restarted | wire.Failed, context: Context
+) -> msgspec.Raw | None:
     if isinstance(outcome, wire.Restarted):
         raise BeginAgain(msgspec.Raw(outcome.payload))
     if isinstance(outcome, wire.Failed):
         raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
+    if outcome.has_seen_stop:
+        context._seen_stop().was_seen_in_process = True
     return _output_of(outcome)
 
 

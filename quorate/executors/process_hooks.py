@@ -324,6 +324,18 @@ def _submitting(method: Method) -> Method:
     return submit
 
 
+def _recording_thread_call(method: Method) -> Method:
+    """Cancelling `to_thread` or `run_in_executor` does not end the call, so the job records it."""
+
+    def submit(pool: Any, /, *args: Any, **options: Any) -> Any:
+        call = method(pool, *args, **options)
+        if asyncio._get_running_loop() and (get_context := CURRENT.get(None)):
+            get_context()._note_thread_call(call)
+        return call
+
+    return submit
+
+
 def _applying(method: Method) -> Method:
     submit = _submitting(method)
 
@@ -386,6 +398,7 @@ def track_processes() -> None:
     when_imported("uvloop", _hook_uvloop)
     when_imported("multiprocessing.process", _hook_processes)
     _hook(ThreadPoolExecutor, "submit", _submitting)
+    _hook(ThreadPoolExecutor, "submit", _recording_thread_call)
     _hook(threading.Thread, "join", _joining)
     when_imported("multiprocessing.popen_fork", _hook_forks)
     when_imported("multiprocessing.pool", _hook_pools)

@@ -180,6 +180,7 @@ class Done(msgspec.Struct, array_like=True, tag="done"):
     """The job has completed. `output` is JSON text, or None if the function returned None."""
 
     output: bytes | None
+    has_seen_stop: bool = False
 
 
 class Failed(msgspec.Struct, array_like=True, tag="failed"):

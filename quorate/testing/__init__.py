@@ -28,6 +28,7 @@ from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from .eager_cluster import FakeCluster, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
 from .mocked_steps import StepScript
+from .other_clients import warning_of_other_clients
 from .replay_check import Replay, replay_jobs
 from .run_single_attempt import run_attempt
 from .shard_checks import check_shards
@@ -40,6 +41,7 @@ from .stub_context import ContextStub, NotDurable
 if TYPE_CHECKING:
     from ..application.app import Scheduler
     from ..clients.durations import Duration
+    from ..clients.resources.calendars import Days
     from .simulation.time_and_fault_control import World
 
 # These names are exported in addition to the functions below.
@@ -211,7 +213,8 @@ def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
     originals = {name: vars(app)[name] for name in patches if name in vars(app)}
     vars(app).update(patches)
     try:
-        yield cluster.jobs
+        with warning_of_other_clients():
+            yield cluster.jobs
     finally:
         for name in patches:
             del vars(app)[name]
@@ -282,6 +285,7 @@ async def simulated(
     workers: int = 2,
     slots: int = 16,
     jobs_max: int = 300_000,
+    calendars: Mapping[str, Days] | None = None,
 ) -> AsyncIterator[World]:
     """Runs a whole cluster with the application's workers in virtual time, and yields its `World`.
 
@@ -294,8 +298,11 @@ async def simulated(
         faults: How often each fault happens, such as {"kill_worker": "1d", "kill_leader": "7d",
             "cut_leader": "30d"}. A fault preferably happens while a job runs.
         jobs_max: The most jobs that the simulation may run. A million jobs take half an hour.
+        calendars: The days of the calendars that the application's schedules name, such as
+            {"holidays": ["2026-12-25"]}.
 
     Raises:
+        WorkerRefused: The cluster has refused the application's declarations.
         Stuck: The test would wait forever, or the jobs exceed `jobs_max` or are predicted to.
     """
     from .. import node as _server  # noqa: F401  (a project's `cluster` may hide it)
@@ -307,5 +314,6 @@ async def simulated(
         raise ValueError(
             "the simulation's start needs a time zone, e.g. datetime(2026, 1, 1, tzinfo=UTC)"
         )
-    async with simulate(app, seed, faults or {}, start, (nodes, workers, slots), jobs_max) as world:
+    counts = nodes, workers, slots
+    async with simulate(app, seed, faults or {}, start, counts, jobs_max, calendars) as world:
         yield world

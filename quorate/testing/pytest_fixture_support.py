@@ -12,6 +12,7 @@ from ..application.find_scheduler_in_app import FrameworkScheduler
 from ..worker import Worker
 from . import faked
 from .eager_cluster import FakeCluster, SubmittedJobs
+from .other_clients import warning_of_other_clients
 
 if TYPE_CHECKING:
     from ..clients.sync import LoopThread
@@ -77,5 +78,5 @@ def running_workers(url: str, thread: LoopThread) -> Iterator[None]:
         worker = thread.run(begin())
         stack.callback(lambda: thread.run(worker.__aexit__(None, None, None)))
 
-    with _for_each_app(enter):
+    with warning_of_other_clients(), _for_each_app(enter):
         yield

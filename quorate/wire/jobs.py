@@ -317,11 +317,16 @@ class Progress(Answer):
     estimated_end: Time | None = None
 
 
+RETURNED_AFTER_STOP = (
+    "The function returned after it saw that it must stop, so its work may be incomplete. "
+    "Unless another job continues the work, raise ThreadStopped instead of returning."
+)
+
 Warnings = Annotated[
     list[str] | UnsetType,
     Meta(
         description="In the response to a write: unknown tasks and missing limit keys. "
-        "For a completed job: child processes that were killed."
+        "For a completed job: child processes that were killed, and a return after a stop."
     ),
 ]
 

@@ -200,6 +200,9 @@ class AssignmentAnswer(Answer):
         str | UnsetType, Meta(description="The job's public id, from feature level 14 on.")
     ] = UNSET
     fit: FitCheck | UnsetType = UNSET
+    has_locks: Annotated[
+        bool | UnsetType, Meta(description="The job holds locks until you report its end.")
+    ] = UNSET
 
 
 class PollAnswer(Answer):
@@ -294,6 +297,9 @@ class EndRequest(Request, kw_only=True):
     ] = False
     read_public_id: Annotated[
         bool, Meta(description="The attempt may have used `public_id` as an idempotency key.")
+    ] = False
+    saw_stop: Annotated[
+        bool, Meta(description="The function returned after it had seen that it must stop.")
     ] = False
 
 

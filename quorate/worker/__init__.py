@@ -21,6 +21,7 @@ import importlib
 import logging
 import os
 import socket
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context as Variables
@@ -745,6 +746,7 @@ class Worker:
         logger.info("the worker is shutting down, with %d jobs still running", len(runner.running))
         if not await self._wait_for_running_jobs():
             logger.info("handing back %d unfinished jobs to the cluster", len(runner.running))
+            self._warn_of_interruptions(runner)
             runner.release_all()
             await finishes_within(runner.wait_idle(), HAND_BACK_SECONDS)
         if self._owns_pools:
@@ -761,6 +763,20 @@ class Worker:
                 "their jobs run again"
             )
         self.has_left = True
+
+    def _warn_of_interruptions(self, runner: Runner) -> None:
+        runs = [run for run in runner.running.values() if run.started and not run.stop_reason]
+        if not runs:
+            return
+        counts = Counter(run.definition.name for run in runs)
+        logger.warning(
+            "the grace period of %g s is over, so the worker interrupts the running jobs of these "
+            "tasks: %s. Interrupted jobs run again, and can repeat their effects, unless their "
+            'task has on_shutdown="fail". To let jobs finish, raise --grace-seconds (grace= of '
+            "Worker), and your platform's stop timeout with it",
+            self.grace_seconds,
+            ", ".join(f"{name} ({count})" for name, count in sorted(counts.items())),
+        )
 
     def left_seconds(self) -> float:
         """Returns the seconds that remain until the shutdown deadline, by which the process must
@@ -785,6 +801,11 @@ class Worker:
         finally:
             idle.cancel()
             grace_started.cancel()
+
+    def _has_abandoned_calls(self) -> bool:
+        """Returns whether a thread still works for a job whose locks the worker has given up."""
+        runners = [worker._runner for worker in (self, *self.beside) if worker._runner]
+        return any(not call.done() for runner in runners for call in runner.awaited_calls)
 
     async def _wait_idle(self) -> None:
         """Also waits for the jobs of companions, because they are stopped when this worker ends."""

@@ -29,6 +29,7 @@ from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverStarted, ProcessCrashed
 from ..wire.contracts import ARGUMENTS_DO_NOT_FIT
 from ..wire.durable import HANDED_BACK, REPLAY_DIVERGED
+from ..wire.jobs import RETURNED_AFTER_STOP
 from .argument_checks import refusal_of
 from .frame_decoding import AttemptKey
 from .report_queue import ReportQueue
@@ -90,6 +91,7 @@ class OutcomeReporter:
         elif reason == TIMEOUT and not _has_returned(run, error):
             self._fail_timeout(run, error)
         elif error is None:
+            self._warn_if_stop_was_seen(run)
             self._reports.add_success(run.key, output, run.log_text())
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else exception_message(error)
@@ -103,6 +105,12 @@ class OutcomeReporter:
             self._refuse(run, problem)
         else:
             self._fail(run, error)
+
+    def _warn_if_stop_was_seen(self, run: RunningAttempt) -> None:
+        seen = run.context()._seen
+        if seen is not None and (seen.has_seen_stop or seen.was_seen_in_process):
+            logger.warning("job %d (%s): %s", run.key[0], run.definition.name, RETURNED_AFTER_STOP)
+            self._reports.measures.put_seen_stop(run.key)
 
     def _refuse(self, run: RunningAttempt, problem: str) -> None:
         message = f"its arguments do not fit this version: {problem}"[:MESSAGE_CHARS_MAX]

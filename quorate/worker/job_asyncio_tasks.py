@@ -12,7 +12,8 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import closing
+from concurrent.futures import Future
+from contextlib import closing, suppress
 from contextvars import Context as Variables
 from contextvars import copy_context
 from functools import partial
@@ -21,7 +22,7 @@ from typing import Any, cast
 from ..application.arguments.fixed_arguments import ArgumentFixer, Past
 from ..application.arguments.saved_arguments import fixed_payload, past_of, read_past
 from ..application.attempts import forked_child_exit
-from ..application.context import CURRENT, GetContext
+from ..application.context import CURRENT, Context, GetContext
 from ..application.durable.asyncio_hooks import observed
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
@@ -37,6 +38,7 @@ from .report_queue import ReportQueue
 from .running_attempt import RELEASED, RunningAttempt
 
 SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
+THREAD_POLL_SECONDS = 0.05
 
 
 class AttemptTasks(JobPort):
@@ -46,6 +48,8 @@ class AttemptTasks(JobPort):
         super().__init__(reports, release_slots)
         self.accepting = True
         self.finished_count = 0
+        self._is_aborted = False
+        self.awaited_calls: set[Future[Any]] = set()  # See `_wait_for_thread_calls`.
         self._running: dict[AttemptKey, RunningAttempt] = {}
         self._stopping: dict[AttemptKey, RunningAttempt] = {}  # asked to stop, but still running
         self._outcomes = OutcomeReporter(reports)
@@ -211,11 +215,31 @@ class AttemptTasks(JobPort):
     async def _finish(
         self, run: RunningAttempt, error: BaseException | None
     ) -> BaseException | None:
-        """Waits for the steps and processes that the function has left. Returns the attempt's
-        error."""
+        """Waits for the steps, processes and threads that the function has left. Returns the
+        attempt's error."""
         error = await self.finish_pending_steps(run, error)
         processes = run.context().processes
-        return error if processes is None else await processes.finish(error)
+        if processes is not None:
+            error = await processes.finish(error)
+        if run.definition.has_locks:
+            await self._wait_for_thread_calls(run.context())
+        return error
+
+    async def _wait_for_thread_calls(self, context: Context) -> None:
+        """Keeps a stopped attempt running, and so holding its locks, while its threads work.
+
+        A lost or suspended attempt has no locks left. Calls that begin later are not awaited,
+        because they may belong to a library's endless background task."""
+        if context._stop_reason not in ("timeout", "cancelled", "shutdown"):
+            return
+        calls = [*(context._thread_calls or ())]
+        self.awaited_calls.update(calls)
+        while not all(call.done() for call in calls):
+            if self._is_aborted:
+                return
+            with suppress(asyncio.CancelledError):  # The runner interrupts a stopped job again.
+                await asyncio.sleep(THREAD_POLL_SECONDS)
+        self.awaited_calls.difference_update(calls)
 
     async def _store_or_check_size(self, key: AttemptKey, output: bytes) -> bytes:
         if self.store_large_output is None:

@@ -15,6 +15,7 @@ from typing import Any
 
 from ..application.attempts.exception_reports import exception_message
 from ..application.context import MANY_WAITING_JOBS, WAITING_MAX, Context
+from ..application.durable.interruptible_thread_call import is_thread_stopped
 from ..application.durable.step_store_interface import (
     IN_THREAD,
     JOB_LOST_CODES,
@@ -200,6 +201,9 @@ class JobPort:
         """Waits for the steps that the function has left running. Returns the attempt's error."""
         context = run.context()
         error = context.refusal or error
+        if context._cancelled and is_thread_stopped(error):
+            stopped, error = error, asyncio.CancelledError()
+            error.__cause__ = stopped
         if error is None and context._seen is not None:
             context._log_return_in_shutdown()
             if context._is_cut_short():

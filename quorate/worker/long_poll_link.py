@@ -97,6 +97,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
         checkpoint=b"" if job.checkpoint in (UNSET, NOTHING) else bytes(job.checkpoint),
         logical=None if job.logical_time is UNSET else LogicalTime.read(job.logical_time),
         fit=None if job.fit is UNSET else job.fit,
+        has_locks=job.has_locks is True,
     )
 
 
@@ -458,6 +459,7 @@ class PollLink:
             took_seconds=usage.took_ms / 1e3 or None,
             killed_children=usage.killed_children,
             read_public_id=usage.read_public_id,
+            saw_stop=usage.saw_stop,
         )
 
     async def _report_live(self, job_id: int, report: Report) -> None:
@@ -527,8 +529,8 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
 
 def _for_older_node(report: Ending) -> Ending:
     """Returns the report without its newest fields, which an older node refuses."""
-    if report.read_public_id:
-        return replace(report, read_public_id=False)
+    if report.read_public_id or report.saw_stop:
+        return replace(report, read_public_id=False, saw_stop=False)
     if isinstance(report, FailRequest) and report.shares_call:
         return replace(report, shares_call=False)
     if report.killed_children:

@@ -433,7 +433,7 @@ class ReportQueue:
 def _trimmed(item: MeasuredItem) -> tuple[int, ...]:
     """Returns the item's fields, without the rare last ones if they are unset."""
     fields = astuple(item)
-    return fields if item.killed_children or item.read_public_id else fields[:-2]
+    return fields if any(fields[-3:]) else fields[:-3]
 
 
 class UsageOutbox:
@@ -470,6 +470,9 @@ class UsageOutbox:
 
     def put_public_id_read(self, key: AttemptKey) -> None:
         self._unsent_item(key).read_public_id = True
+
+    def put_seen_stop(self, key: AttemptKey) -> None:
+        self._unsent_item(key).saw_stop = True
 
     def _unsent_item(self, key: AttemptKey) -> MeasuredItem:
         """Returns the attempt's measurement for a change, which the next frame will send."""

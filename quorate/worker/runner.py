@@ -143,6 +143,7 @@ class Runner(AttemptTasks):
                 job.checkpoint,
                 job.has_steps,
                 job.logical,
+                job.has_locks,
             )
         self._start_task_and_timer()  # Continues in `AttemptTasks._run_queued`.
 
@@ -163,6 +164,7 @@ class Runner(AttemptTasks):
         checkpoint: bytes = b"",
         has_steps: bool = False,
         logical: LogicalTime | None = None,
+        has_locks: bool = False,
     ) -> None:
         """Queues attempts that share their task and options, for `AttemptTasks._run_attempt`.
         `failures` has the number of earlier failures of each job, and may be an infinite
@@ -193,6 +195,7 @@ class Runner(AttemptTasks):
             self.public_ids,
             options.fit,
             has_references or has_factories or (options.fit is not None and options.fit.is_changed),
+            has_locks,
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append
@@ -384,6 +387,7 @@ class Runner(AttemptTasks):
     def abort(self) -> list[asyncio.Task[None]]:
         """Cancels all attempts without reporting results. Returns the cancelled tasks."""
         running = self.running.values()
+        self._is_aborted = True
         self._queue.clear()
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()

@@ -48,6 +48,7 @@ class JobDefinition(msgspec.Struct):
     public_ids: PublicIds | None = None
     fit: FitCheck | None = None
     needs_preparation: bool = False  # There are references, factories or another contract.
+    has_locks: bool = False
 
     @property
     def feeds_job(self) -> bool:
@@ -104,6 +105,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
         context.logical_time = definition.logical
         context._feeds_job = definition.feeds_job
         context.public_ids = definition.public_ids
+        if definition.has_locks:
+            context._thread_calls = set()
         if self.stop_reason is not None:
             context.mark_stopped(STOP_REASONS[self.stop_reason])
         if self.has_steps:

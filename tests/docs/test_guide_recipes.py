@@ -11,13 +11,17 @@ import asyncio
 import inspect
 import os
 import re
+import sqlite3
 import subprocess
 import sys
 import textwrap
+import time
 from collections import Counter
+from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -115,6 +119,33 @@ async def test_a_stopped_job_continues_elsewhere(capsys: pytest.CaptureFixture[s
         await job.result()
         assert [each.attempt for each in world.jobs if each.id == job.id] == [2]
     assert capsys.readouterr().out.splitlines() == [f"rendered {frame}" for frame in range(10)]
+
+
+@pytest.mark.parametrize("task", ["import_names", "import_at_once"])
+async def test_a_long_job_writes_each_row_once_through_a_deploy(task: str, tmp_path: Path) -> None:
+    class SlowDatabase(sqlite3.Connection):
+        def execute(self, *statement: Any) -> sqlite3.Cursor:
+            time.sleep(0.5)
+            return super().execute(*statement)
+
+    page = ModuleType("guide")
+    vars(page).update(app=quorate.Scheduler(name="shop"), Context=quorate.Context)
+    for example in examples(GUIDES / "task-patterns.md"):
+        if "sqlite3" in ast.unparse(example.tree()):
+            exec(compile(example.tree(), "guide", "exec", dont_inherit=True), vars(page))
+    names = [f"user {number}" for number in range(40)]
+    with closing(sqlite3.connect(tmp_path / "ledger")) as ledger:
+        ledger.execute("CREATE TABLE people (name)")
+        page.sqlite3 = SimpleNamespace(connect=partial(sqlite3.connect, factory=SlowDatabase))
+        async with simulated(page.app) as world:
+            async with worker(world, page) as first:
+                await first.registered.wait()
+                path = str(tmp_path / "ledger")
+                job = await page.app.tasks[task].submit(path, names, prefers={"zone": "eu"})
+                await asyncio.sleep(2.2)
+            ended = await job.wait()
+        assert (ended.status, ended.attempt, ended.failures) == ("completed", 2, 0)
+        assert [name for (name,) in ledger.execute("SELECT name FROM people")] == names
 
 
 async def test_a_worker_runs_as_much_as_it_declares() -> None:

@@ -115,6 +115,7 @@ class AssignmentSender:
             tables.functions,
             have_extras=have_extras,
             checks=self._checks(session),
+            with_locks=tables.lock_queues.by_job,
         )
         session.sink.send_jobs(assigned)  # The sink is usually a `WorkerConnection`.
 
@@ -127,6 +128,9 @@ class AssignmentSender:
         if started is None or count < reserved or self._proposer.sealer.data_keys.is_on:
             return False
         if session.sink is None or not is_current:
+            return False
+        with_locks = self._raft.state.tables.lock_queues.by_job
+        if with_locks and not all(map(with_locks.keys().isdisjoint, ranges)):
             return False
         if session.unresolved and _may_have_references(AssignedColumns(started)):
             return False

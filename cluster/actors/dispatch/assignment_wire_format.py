@@ -1,7 +1,7 @@
 """Converts the jobs that one commit assigned to a worker into their wire format.
 
 Jobs with the same spec are sent as columns under one header. Jobs with a deadline, a logical time,
-a checkpoint or saved steps, and small groups, are sent as individual rows. Payloads and
+a checkpoint, saved steps or locks, and small groups, are sent as individual rows. Payloads and
 checkpoints may be on disk, so jobs that are large together are kept as `UnreadAssignment`s and read
 in parts.
 """
@@ -123,9 +123,11 @@ class AssignedJobs:
         *,
         have_extras: bool = True,
         checks: FitChecks | None = None,
+        with_locks: Mapping[int, object] = {},
     ) -> None:
         """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
-        job has a `JobTiming`."""
+        job has a `JobTiming`. The keys of `with_locks` are the ids of the jobs that have locks."""
+        self._with_locks = with_locks
         self._jobs = jobs
         self._checks = checks
         self._functions = functions or None  # None if the table is empty, as it usually is.
@@ -182,7 +184,7 @@ class AssignedJobs:
             return True
         if self._checks is not None and max([job.attempt for job in self._jobs]) > 1:
             return True
-        saved: list[Mapping[int, object]] = []
+        saved: list[Mapping[int, object]] = [self._with_locks] if self._with_locks else []
         if self._checkpoints is not None:
             saved.append(self._checkpoints.states)
         if self._functions is not None:
@@ -193,6 +195,8 @@ class AssignedJobs:
     def _needs_own_row(self, job: Job) -> bool:
         if self._checks is not None and job.attempt > job.failures + 1:
             return True  # A version may have refused its arguments.
+        if job.id in self._with_locks:
+            return True
         return _has_own_times(job) or bool(self._checkpoint(job)) or self._has_steps(job)
 
     def _has_steps(self, job: Job) -> bool:
@@ -206,12 +210,16 @@ class AssignedJobs:
         row = _row(
             job, self._checks, bytes(job.payload), checkpoint, has_steps=self._has_steps(job)
         )
+        if job.id in self._with_locks:
+            row = replace(row, has_locks=True)
         if self._data_keys is None and row.logical is None:
             return row
         return _as_sent(row, self._data_keys)
 
     def _unread(self, job: Job) -> UnreadAssignment:
         row = _row(job, self._checks, b"", has_steps=self._has_steps(job))
+        if job.id in self._with_locks:
+            row = replace(row, has_locks=True)
         checkpoint = self._checkpoint(job)
         return UnreadAssignment(job.id, job.attempt, row, job.payload, checkpoint, self._data_keys)
 

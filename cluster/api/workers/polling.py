@@ -124,6 +124,7 @@ def assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswe
         _logical_time_of(job),
         public_id or UNSET,
         job.fit or UNSET,
+        job.has_locks or UNSET,
     )
 
 

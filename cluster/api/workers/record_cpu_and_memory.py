@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import Proposal
 from cluster.actors.services_for_api import Services
@@ -41,8 +43,10 @@ class _MeasurementProposal:
         if self._raft.feature_level >= LEVEL_16:
             killed_children = [item.job_id for item in items if item.killed_children]
         read_public_id = []
+        saw_stop = []
         if self._raft.feature_level >= LEVEL_17:
             read_public_id = [item.job_id for item in items if item.read_public_id]
+            saw_stop = [item.job_id for item in items if item.saw_stop]
         command = MeasureJobs(
             self._worker_id,
             [item.job_id for item in items],
@@ -52,6 +56,7 @@ class _MeasurementProposal:
             [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, delays_ms, strict=True)],
             tuple(killed_children),
             tuple(read_public_id),
+            tuple(saw_stop),
         )
         return [(command, None)]
 
@@ -59,14 +64,16 @@ class _MeasurementProposal:
         """Drops the measurements if the proposal fails. No job depends on them."""
 
 
-def _only_read_public_id(item: MeasuredItem) -> MeasuredItem:
-    return MeasuredItem(item.job_id, item.attempt, 0, read_public_id=True)
+def _needs_level_17(item: MeasuredItem) -> bool:
+    """Returns whether the item has only facts that an earlier level cannot store."""
+    rest = replace(item, read_public_id=False, saw_stop=False)
+    return rest != item and rest == MeasuredItem(item.job_id, item.attempt, 0)
 
 
 def propose_measurements(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -> None:
     """Proposes the measurements without waiting for the commit."""
     if services.raft.feature_level < LEVEL_17:
-        items = [item for item in items if item != _only_read_public_id(item)]
+        items = [item for item in items if not _needs_level_17(item)]
     if services.raft.feature_level < COMMAND_LEVELS[MeasureJobs] or not items:
         return
     services.registry.completions.start_new_command()
@@ -107,7 +114,9 @@ def propose_final_measurement(
     """Proposes the measurements in an HTTP request that ends an attempt. A `worker_id` of 0 means
     the worker that runs the job."""
     is_unmeasured = request.cpu_seconds is request.memory_bytes is request.slotless_seconds is None
-    if is_unmeasured and not (request.killed_children or request.read_public_id):
+    if is_unmeasured and not (
+        request.killed_children or request.read_public_id or request.saw_stop
+    ):
         return
     job = services.raft.state.tables.jobs.row(job_id)
     if job is not None:
@@ -121,5 +130,6 @@ def propose_final_measurement(
             took_ms=round((request.took_seconds or 0) * 1e3),
             killed_children=request.killed_children,
             read_public_id=request.read_public_id,
+            saw_stop=request.saw_stop,
         )
         propose_measurements(services, worker_id or job.worker_id, [item])

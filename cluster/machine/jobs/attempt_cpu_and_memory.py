@@ -35,6 +35,7 @@ class MeasureJobs(Struct, array_like=True, frozen=True, gc=False, tag=191):
     slotless_ms: list[Amount]
     killed_children: tuple[int, ...] = ()  # the jobs whose child processes could not finish
     read_public_id: tuple[int, ...] = ()  # the jobs whose attempt has read its public id
+    saw_stop: tuple[int, ...] = ()  # the jobs whose function returned after it saw its stop
 
     def __post_init__(self) -> None:
         used = self.cpu_us, self.memory_bytes, self.slotless_ms
@@ -48,6 +49,7 @@ def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result
     used = zip(command.cpu_us, command.memory_bytes, command.slotless_ms, strict=True)
     killed_children = set(command.killed_children if state.level >= LEVEL_16 else ())
     read_public_id = set(command.read_public_id if state.level >= LEVEL_17 else ())
+    saw_stop = set(command.saw_stop if state.level >= LEVEL_17 else ())
     for job_id, attempt, amounts in zip(command.job_ids, command.attempts, used, strict=True):
         job = jobs.row(job_id)
         if (
@@ -55,6 +57,6 @@ def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result
             and job.state == lifecycle.RUNNING
             and (job.attempt, job.worker_id) == (attempt, command.worker_id)
         ):
-            facts = job_id in killed_children, job_id in read_public_id
+            facts = job_id in killed_children, job_id in read_public_id, job_id in saw_stop
             spending.put_use(job_id, Use(attempt, *amounts, *facts))
     return DONE

@@ -144,6 +144,8 @@ RESOURCE_TYPE = ResourceType(
             "FailByOutage.free_retries_ms",
             "MeasureJobs.read_public_id",
             "Use.read_public_id",
+            "MeasureJobs.saw_stop",
+            "Use.saw_stop",
         ),
     },
     counts_as="jobs",

@@ -48,6 +48,7 @@ class Use(Struct, array_like=True, frozen=True, gc=False):
     slotless_ms: int = 0  # time without a slot, which is not charged
     killed_children: bool = False  # The function returned, but its processes could not finish.
     read_public_id: bool = False
+    saw_stop: bool = False  # The function returned after it had seen its stop.
 
 
 class WorkerPrice(NamedTuple):

@@ -42,6 +42,7 @@ from ...wire.parsing.encoded_attributes import (
 )
 from ..context import CURRENT
 from ..current_in_code import names_current
+from .hidden_rules import VALIDATOR_GROUPS
 from .parameter_fields import declared_parameters, default_value
 from .restored_values import (
     DICT,
@@ -584,7 +585,9 @@ def _runs_validators(kind: Any) -> bool:
     if type(kind).__module__ == "pydantic.functional_validators":
         return True
     decorators = getattr(kind, "__pydantic_decorators__", None)
-    if decorators and (decorators.field_validators or decorators.model_validators):
+    if decorators and any(getattr(decorators, group) for group in VALIDATOR_GROUPS):
+        return True
+    if getattr(kind, "__pydantic_custom_init__", False):
         return True
     hooks = filter(None, (getattr(kind, name, None) for name in POST_INIT_HOOKS))
     return any(getattr(each, "__module__", "") != "pydantic.main" for each in hooks)

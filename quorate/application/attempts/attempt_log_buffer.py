@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections import deque
 from collections.abc import MutableMapping
 from typing import TYPE_CHECKING, Any
 
-from ...clients.texts import format_log_message
+from ...clients.texts.log_masking import record_message, record_traceback
 from ...wire.parsing.text_encodings import TRUNCATION_NOTICE
 
 if TYPE_CHECKING:
@@ -57,6 +58,22 @@ def apply_filters(logger: logging.Filterer, record: logging.LogRecord) -> loggin
     return record if verdict else None
 
 
+def with_traceback(record: logging.LogRecord, message: str) -> str:
+    """Returns the entry of a job's log: the record's level, the message, and any traceback."""
+    text = f"{record.levelname} {message}"
+    trace = record.exc_text or record_traceback(record)  # A filter may have masked the text.
+    return f"{text}\n{trace}" if trace else text
+
+
+def _exception_info(given: object) -> Any:
+    """Reads the argument `exc_info` as a logger does."""
+    if isinstance(given, BaseException):
+        return type(given), given, given.__traceback__
+    if isinstance(given, tuple):
+        return given
+    return sys.exc_info() if given else None
+
+
 class _FilteredLogger(logging.Logger):
     """Passes records through another logger's filters, and then to the job's log and that logger's
     handlers. Each filter runs once, because it may count or sample records."""
@@ -72,8 +89,7 @@ class _FilteredLogger(logging.Logger):
     def handle(self, record: logging.LogRecord) -> None:
         if (passed := apply_filters(self._logger, record)) is None:
             return
-        text = format_log_message(passed.getMessage, passed.msg, passed.args)
-        self._context.log(f"{passed.levelname} {text}")
+        self._context.log(with_traceback(passed, record_message(passed)))
         self._logger.callHandlers(passed)
 
 
@@ -99,8 +115,9 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
             msg, options = self.process(msg, kwargs)
             _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
             return
-        text = format_log_message(lambda: str(msg) % args if args else str(msg), msg, args)
-        self._context.log(f"{logging.getLevelName(level)} {text}")
+        exc_info = _exception_info(kwargs.get("exc_info"))
+        record = logging.LogRecord(self.logger.name, level, "", 0, msg, args, exc_info)
+        self._context.log(with_traceback(record, record_message(record)))
         if self.isEnabledFor(level):
             text_msg, kwargs_ = self.process(msg, kwargs)
             self.logger.log(level, text_msg, *args, **kwargs_)

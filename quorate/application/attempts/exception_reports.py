@@ -98,7 +98,14 @@ def traceback_for_log(error: BaseException) -> str:
         return ""
     if isinstance(error, ReportedRemoteError):
         return error.traceback_text
-    return "" if is_built_in(error) else short_traceback(error)
+    if is_built_in(error):
+        return ""
+    trace = short_traceback(error)
+    if (cause := error.__cause__) is None:
+        return trace
+    # The dashboard shows this last line beside the job's error.
+    message = " ".join(exception_message(cause).split())
+    return f"{trace}\nCaused by {type_name(cause)}: {message}".removesuffix(": ")
 
 
 def retry_after_ms(error: BaseException) -> int | None:
@@ -113,8 +120,17 @@ def retry_after_ms(error: BaseException) -> int | None:
 
 
 def short_traceback(error: BaseException) -> str:
-    """Returns the end of the traceback, without the frames of this package at its beginning."""
+    """Returns the end of the traceback, without the frames of this package."""
     return _formatted(error, -TRACEBACK_FRAMES)[:LOG_BYTES_MAX]
+
+
+def _keep_user_frames(report: traceback.TracebackException, last: int) -> None:
+    """Shortens the stacks of an exception and of its related ones. `last` is negative."""
+    frames = [each for each in report.stack if not each.filename.startswith((HERE, THREADS))]
+    report.stack[:] = frames[last:]
+    for other in (report.__cause__, report.__context__, *(report.exceptions or ())):
+        if other is not None:
+            _keep_user_frames(other, last)
 
 
 def _formatted(error: BaseException, frames: int | None = None) -> str:
@@ -122,7 +138,12 @@ def _formatted(error: BaseException, frames: int | None = None) -> str:
     trace, related = user_traceback(error), list(islice(_related(error), EXCEPTIONS_MAX + 1))
     if len(related) <= EXCEPTIONS_MAX:
         with suppress(Exception):  # A user's `__getattr__` may fail when Python reads `__notes__`.
-            return "".join(traceback.format_exception(type(error), error, trace, frames)).rstrip()
+            report = traceback.TracebackException(
+                type(error), error, trace, lookup_lines=False, compact=True
+            )
+            if frames is not None:
+                _keep_user_frames(report, frames)
+            return "".join(report.format()).rstrip()
     lines = ["Traceback (most recent call last):\n", *traceback.format_tb(trace, frames)]
     lines += [
         f"{type(each).__name__}: {exception_message(each)}\n" for each in related[:EXCEPTIONS_SHOWN]

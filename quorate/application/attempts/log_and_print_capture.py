@@ -17,10 +17,9 @@ from ...clients.texts.log_masking import (
     mask_log_record,
     mask_text,
     record_message,
-    record_traceback,
 )
 from ..context import CURRENT, Context
-from .attempt_log_buffer import apply_filters
+from .attempt_log_buffer import apply_filters, with_traceback
 
 # Loggers that are not copied: those that write to the job's log themselves or describe the worker,
 # and asyncio's, which reports unrelated jobs' objects during garbage collection.
@@ -78,9 +77,7 @@ def log_event(context: Context, level: str, event: Mapping[str, Any]) -> None:
 def _format_record(record: logging.LogRecord) -> str:
     is_event = isinstance(record.msg, dict) and "event" in record.msg
     message = text_of_event(record.msg) if is_event else record_message(record)  # type: ignore
-    text = f"{record.levelname} {message}"
-    trace = record.exc_text or record_traceback(record)  # A filter may have masked the text.
-    return f"{text}\n{trace}" if trace else text
+    return with_traceback(record, message)
 
 
 class StdoutTee:

@@ -12,12 +12,12 @@ from ..durable.step_threads import STEP
 
 COMPLETED_NOTICE = (
     "The function returned after it saw ctx.shutdown_requested, so the job is completed. To hand "
-    "unfinished work back, save a checkpoint and return once ctx.cancelled is true."
+    "unfinished work back, save a checkpoint and raise ThreadStopped once ctx.cancelled is true."
 )
 HANDED_OVER_NOTICE = (
     "The function saw the shutdown and then submitted other work, which counts as its "
-    "continuation. If that work does not do the rest, put `if ctx.is_cut_short: return` before "
-    "the submission, so that this job runs again."
+    "continuation. If that work does not do the rest, raise ThreadStopped instead of "
+    "returning, or put `if ctx.is_cut_short: return` before the submission."
 )
 
 
@@ -26,6 +26,8 @@ class SeenStop:
 
     def __init__(self) -> None:
         self.has_seen_stop = False
+        # A pool process has seen the stop, and has decided that its return completes the job.
+        self.was_seen_in_process = False
         self.has_seen_shutdown_request = False
         self.continuations: set[str] = set()  # what the job has submitted after the stop
         self.has_saved_result = False  # A step that has seen the stop was saved.

@@ -222,7 +222,7 @@ class ThreadWait:
 
     def _stop(self) -> None:
         """Cancels the call, unless a step is running in the thread. That step sees `ctx.cancelled`,
-        and its result is still saved, unless it sees a shutdown's stop and returns None."""
+        and its result is still saved, unless it gives up: see `StepRunner._has_given_up`."""
         if self._is_running_step:
             self._is_stopped = True
             if self._context.is_cleaning_up:  # The worker does not interrupt a clean-up.

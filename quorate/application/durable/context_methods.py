@@ -65,6 +65,7 @@ class DurableMethods:
 
     if TYPE_CHECKING:
         _function: Function | None
+        _step_scopes: tuple[Callable[[], Any], ...]
 
         def function(self) -> Function: ...
 
@@ -99,7 +100,7 @@ class DurableMethods:
             StepRefused: The result cannot be saved.
             Exception: A saved copy of the step's own exception, once its retries are used up.
         """
-        call, returns = _prepare_step(function, args, kwargs)
+        call, returns = _prepare_step(function, args, kwargs, self._step_scopes)
         if type(returns) is StrictOnly:
             returns = returns.resolved(self.function().context._mode)
         return await (self._function or self.function()).run(name, call, returns)
@@ -127,7 +128,11 @@ class DurableMethods:
         if undo is None:
             return StepCaller(self, Options(max_retries, seconds))
         _require_undo(undo)
-        options = Options(max_retries, seconds, lambda value: _prepare_step(undo, (value,), {})[0])
+        options = Options(
+            max_retries,
+            seconds,
+            lambda value: _prepare_step(undo, (value,), {}, self._step_scopes)[0],
+        )
         return StepCaller(self, options._replace(undo_retries=undo_retries))
 
     def uninterrupted(self) -> AbstractContextManager[None]:
@@ -450,7 +455,7 @@ class StepCaller:
     ) -> R: ...
     async def run(self, name: Name, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Runs a step like `Context.run`, with the options given to `with_options`."""
-        call, returns = _prepare_step(function, args, kwargs)
+        call, returns = _prepare_step(function, args, kwargs, self._calls._step_scopes)
         if type(returns) is StrictOnly:
             returns = returns.resolved(self._calls.function().context._mode)
         return await self._calls.function().run(name, call, returns, self._options)
@@ -482,7 +487,10 @@ def _require_undo(undo: Any) -> None:
 
 
 def _prepare_step(
-    function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    function: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    scopes: Sequence[Callable[[], Any]],
 ) -> tuple[Callable[[], Awaitable[Any]], Any]:
     """Returns a callable that runs the step, and the step's return type."""
     if type(function) is FunctionType:
@@ -490,6 +498,11 @@ def _prepare_step(
     else:
         _require_callable(function)
         is_async, returns = _step_signature(function)
+    if scopes:
+        from .step_scopes import run_async_step, run_plain_step
+
+        run = run_async_step if is_async else run_plain_step
+        return partial(run, scopes, partial(function, *args, **kwargs)), returns
     if is_async:
         return partial(function, *args, **kwargs) if args or kwargs else function, returns
     return partial(_call_plain, function, *args, **kwargs), returns

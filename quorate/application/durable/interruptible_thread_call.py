@@ -18,7 +18,18 @@ RUNNING: dict[int, ThreadCall] = {}  # The outermost call of each thread, by the
 
 
 class ThreadStopped(BaseException):
-    """Raised in a plain function whose job has to end. `except Exception` does not catch it."""
+    """Ends a function whose job has to stop. `except Exception` does not catch it.
+
+    Raise it from any task or step once `ctx.cancelled` is true. In a shutdown, the job then returns
+    to its queue without using a retry. The worker raises it in a plain function that keeps running.
+    """
+
+
+def is_thread_stopped(error: BaseException | None) -> bool:
+    """Returns whether the error is `ThreadStopped`, also if a `TaskGroup` has wrapped it."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_thread_stopped, error.exceptions))
+    return isinstance(error, ThreadStopped)
 
 
 class ThreadCall:

@@ -23,6 +23,7 @@ from ...wire.durable_values import (
 from . import saved_errors, step_keys, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
+from .interruptible_thread_call import is_thread_stopped
 from .open_call import WAITS
 from .step_result_encoding import StepRefused, encode_step_result
 from .step_retries import Options, StepRetries
@@ -66,7 +67,7 @@ class StepRunner:
         while True:
             if journal.room_pause_seconds or known >= STEPS_MAX or not self._store.is_held():
                 await self._await_ownership_and_capacity(step)
-            threads, text = StepThreads(key), None
+            threads, text = StepThreads(key, self._context._cancelled), None
             token = STEP.set(threads)
             try:
                 try:
@@ -76,11 +77,15 @@ class StepRunner:
                             value, deferred = await self._run_to_its_end(work)
                         else:
                             value = await work
+                    except BaseException as error:
+                        if self._context._cancelled and is_thread_stopped(error):
+                            raise asyncio.CancelledError from error
+                        raise
                     finally:
                         STEP.reset(token)
                         if threads.is_discarded:
                             raise asyncio.CancelledError
-                    if self._context._cancelled and self._has_given_up(key, value):
+                    if self._context._cancelled and self._has_given_up(step, threads, value):
                         raise asyncio.CancelledError
                 except Exception as error:
                     if (move := tries.failed(error, began)) is None:
@@ -137,10 +142,17 @@ class StepRunner:
             assert text is not None  # `_save_refusal` raises.
             return text
 
-    def _has_given_up(self, key: bytes, value: Any) -> bool:
-        """Returns whether a step has seen a shutdown's stop and has returned nothing, not even a
-        cursor, with which the function could continue."""
-        return value is None and self._context._is_cut_short(key)
+    def _has_given_up(self, step: OpenCall, threads: StepThreads, value: Any) -> bool:
+        """Returns whether a step has seen a shutdown's stop or a timeout, and has returned nothing,
+        not even a cursor, with which the function could continue."""
+        context = self._context
+        if value is not None:
+            return False
+        if context._stop_reason != "timeout":
+            return context._is_cut_short(step.key)
+        if step.has_undo and not context.will_resume:
+            return False  # The job fails, and only a saved step is undone.
+        return not threads.began_after_stop and context._seen_stop().is_unfinished(step.key)
 
     def _log_saved_after_stop(self, key: bytes) -> None:
         """Call this before sending the result, because the stop cancels the wait for an answer."""
@@ -299,7 +311,9 @@ class StepRunner:
         finally:
             self._threads.discard(threads)
         if text is None:
-            if (returned := threads.result()) is None or self._has_given_up(key, returned[0]):
+            if (returned := threads.result()) is None or self._has_given_up(
+                step, threads, returned[0]
+            ):
                 return
             text = encode_step_result(returned[0], step.key, step.codec)
             self._log_saved_after_stop(key)

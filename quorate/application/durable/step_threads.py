@@ -54,6 +54,7 @@ class StepThreads(Struct, eq=False):
     timeout ended the wait for them."""
 
     key: bytes
+    began_after_stop: bool = False  # The try cleans up, as an undo does.
     left: tuple[StepThread, ...] = ()
     has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
     has_read_key: bool = False

@@ -398,6 +398,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
             _start_exit_timer(worker)
             if app is not None:
                 await app.client.close()
+        _end_abandoned_calls(worker)
 
     gc.collect()
     gc.freeze()  # Imported objects stay alive, so the collector need not scan them again.
@@ -550,6 +551,16 @@ def _start_exit_timer(worker: Worker) -> None:
     timer = threading.Timer(worker.left_seconds() + SPARE_SECONDS, force_exit)
     timer.daemon = True
     timer.start()
+
+
+def _end_abandoned_calls(worker: Worker) -> None:
+    """Exits or restarts at once if a thread still works for a job that has given up its locks.
+    Closing the event loop would wait for that thread."""
+    if not worker._has_abandoned_calls():
+        return
+    if worker.needs_restart:
+        _restart()
+    _exit_now(0)
 
 
 def _exit_if_threads_remain() -> None:

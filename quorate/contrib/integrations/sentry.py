@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -20,19 +20,21 @@ from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
 from ...application.context import Context, current
-from ...errors import RetryLater
-from ...extend import Outcome, Watcher, mask_secrets, watch
+from ...errors import QuorateError, RetryLater
+from ...extend import Outcome, Watcher, app_of, mask_secrets, watch
 
 if TYPE_CHECKING:
+    from ...application.app import Scheduler
     from ...application.tasks import Task
     from ...clients.job_request_builder import JobRequest
-    from ...wire.jobs import JobView
+    from ...wire.jobs import JobView, TimelineEvent
 
 F = TypeVar("F", bound=Callable[..., Any])
 ORIGIN = "auto.queue.quorate"
 RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])
 # Trace flags for each sampling decision of Sentry. The last leaves the decision to the worker.
 FLAGS = {"1": "01", "0": "00", "": "02"}
+FAILURE_EVENTS = ("failed", "timeout")  # in a job's timeline
 
 
 class QuorateIntegration(Integration):
@@ -68,12 +70,22 @@ def monitor(monitor_slug: str, monitor_config: Any = None) -> Callable[[F], F]:
     def decorate(function: F) -> F:
         @wraps(function)
         async def run_async(*args: Any, **kwargs: Any) -> Any:
-            with _check_in(monitor_slug, monitor_config):
+            context = _context_for(monitor_slug)
+            events: Sequence[TimelineEvent] = ()
+            if (app := _app_to_ask(context)) is not None:
+                with suppress(QuorateError):
+                    events = await app.client.jobs.timeline(context.job_id, consistency="leader")
+            with _check_in(monitor_slug, monitor_config, context, events):
                 return await function(*args, **kwargs)
 
         @wraps(function)
         def run(*args: Any, **kwargs: Any) -> Any:
-            with _check_in(monitor_slug, monitor_config):
+            context = _context_for(monitor_slug)
+            events: Sequence[TimelineEvent] = ()
+            if (app := _app_to_ask(context)) is not None:
+                with suppress(QuorateError):
+                    events = app.client_sync.jobs.timeline(context.job_id, consistency="leader")
+            with _check_in(monitor_slug, monitor_config, context, events):
                 return function(*args, **kwargs)
 
         return cast("F", run_async if inspect.iscoroutinefunction(function) else run)
@@ -81,14 +93,28 @@ def monitor(monitor_slug: str, monitor_config: Any = None) -> Callable[[F], F]:
     return decorate
 
 
-@contextmanager
-def _check_in(slug: str, config: Any) -> Iterator[None]:
+def _context_for(slug: str) -> Context:
     try:
-        context = current()
+        return current()
     except LookupError:  # The task is called as a plain function.
-        context = Context(0, 1, slug)
+        return Context(0, 1, slug)
+
+
+def _app_to_ask(context: Context) -> Scheduler | None:
+    """Returns the job's application if `failures` may not count all failed attempts, as after a
+    retry by hand. Only the cluster can tell such an attempt from one that follows a wait."""
+    return app_of(context) if context.attempt > context.failures + 1 else None
+
+
+@contextmanager
+def _check_in(
+    slug: str, config: Any, context: Context, events: Sequence[TimelineEvent]
+) -> Iterator[None]:
     # All attempts up to the next failure derive the same id, so they update one check-in.
     run = f"{slug} {context.find_public_id() or context.job_id} {context.failures}"
+    failed = [each.attempt or 0 for each in events if each.event in FAILURE_EVENTS]
+    if max(failed, default=0) > context.failures:
+        run += f" {max(failed)}"
     check_in_id = uuid.uuid5(uuid.NAMESPACE_OID, run).hex
     report = partial(capture_checkin, slug, check_in_id, monitor_config=config)
     report(status="in_progress")

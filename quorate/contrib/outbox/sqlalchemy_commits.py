@@ -61,11 +61,12 @@ def hold(session: Session, held: HeldJobs, is_async: bool) -> bool:
     _refuse_outer_transaction(session, [held])
     if not session.in_transaction():
         return False
-    if _is_in_autocommit(session) and not (session.new or session.dirty or session.deleted):
+    is_idle = _is_in_autocommit(session) and not (session.new or session.dirty or session.deleted)
+    if is_idle and not _may_write_elsewhere(session):
         return False
     if not hasattr(session, WATCHER):
         setattr(session, WATCHER, SessionWatcher(session))
-    getattr(session, WATCHER).add(session, held, is_async)
+    getattr(session, WATCHER).add(session, held, is_async, is_idle=is_idle)
     return True
 
 
@@ -152,6 +153,18 @@ def _is_in_autocommit(session: Session) -> bool:
     return bool(connections) and all(map(_commits_each_statement, connections))
 
 
+def _may_write_elsewhere(session: Session) -> bool:
+    """Whether the session has only read, and may have a database that it has not used yet."""
+    connections = _connections_of(session)
+    if not all(connection in reading_connections for connection in connections):
+        return False
+    if type(session).get_bind is not Session.get_bind:
+        return True
+    private_binds = getattr(session, "_Session__binds", {})  # in SQLAlchemy 2.0
+    engines = {bind.engine for bind in [*_binds_of(session), *private_binds.values()]}
+    return bool(engines - {connection.engine for connection in connections})
+
+
 def _commits_each_statement(connection: Connection) -> bool:
     link = _link_of(connection)
     if link is None or transaction_status.is_open(link):
@@ -195,6 +208,15 @@ class Waiting:
     savepoints: set[tuple[Connection, str]]  # those of the connections that precede the jobs
     is_stored: bool = False  # With autocommit, a flush has stored the changes before the jobs.
     is_undone: bool = False  # The database has rolled back the changes before the jobs.
+    # If the jobs follow only reads in autocommit mode: the transactions that have begun since.
+    later_transactions: list[Connection] | None = None
+
+    def needs_no_commit(self, *, has_failed: bool) -> bool:
+        if self.later_transactions is None:
+            return self.is_stored
+        if any(connection not in reading_connections for connection in self.later_transactions):
+            return False
+        return self.is_stored or not has_failed
 
 
 class SessionWatcher:
@@ -212,10 +234,13 @@ class SessionWatcher:
         for connection in _connections_of(session):
             self._watch(connection)
 
-    def add(self, session: Session, held: HeldJobs, is_async: bool) -> None:
+    def add(self, session: Session, held: HeldJobs, is_async: bool, *, is_idle: bool) -> None:
         held.hold()
         transaction = self._follow_innermost(session)
-        self.waiting.append(Waiting(held, transaction, is_async, _connection_savepoints(session)))
+        waiting = Waiting(held, transaction, is_async, _connection_savepoints(session))
+        if is_idle:
+            waiting.later_transactions = []
+        self.waiting.append(waiting)
 
     def _follow_innermost(self, session: Session) -> SessionTransaction:
         transaction: Any = _innermost(session)
@@ -227,7 +252,7 @@ class SessionWatcher:
     def mark_undone(self, connection: Connection) -> None:
         for each in self.waiting:
             if not _can_fail_harmlessly(each.transaction.session, connection):
-                each.is_undone = not each.is_stored
+                each.is_undone = not each.needs_no_commit(has_failed=True)
 
     def before_commit_of(self, connection: Connection) -> None:
         if not self.waiting:
@@ -244,6 +269,9 @@ class SessionWatcher:
 
     def _on_begin(self, session: Session, transaction: object, connection: Connection) -> None:
         self._watch(connection)
+        for each in self.waiting:
+            if each.later_transactions is not None and not _commits_each_statement(connection):
+                each.later_transactions.append(connection)
 
     def _watch(self, connection: Connection) -> None:
         if connection not in _watchers:
@@ -299,9 +327,10 @@ def _settle(
     is_explicit = not is_committed and _is_rolling_back(session)
     unfinished = NOT_COMMITTED if sys.exception() is None else CLOSED_BY_EXCEPTION
     loss = COMMIT_FAILED if has_tried_commit else unfinished
+    has_failed = is_explicit or loss is not NOT_COMMITTED
     ready = []
     for each in ended:
-        if each.is_stored or (is_committed and not each.is_undone):
+        if each.needs_no_commit(has_failed=has_failed) or (is_committed and not each.is_undone):
             ready.append(each.held)
         elif is_explicit:
             each.held.discard(None)

@@ -226,9 +226,11 @@ class AppCluster(Cluster[LazyStorage]):
         worker.process.kill()
         self.later(self.rng.uniform(*WORKER_AWAY_S), self.start_worker, index)
 
-    def start(self) -> None:
+    def start_nodes(self) -> None:
         for node in self.members:
             node.boot()
+
+    def start_workers(self) -> None:
         for index in range(self._workers_count):
             self.start_worker(index)
 

@@ -14,11 +14,12 @@ import heapq
 import itertools
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, WeakSet
 
+from ...application.context import CURRENT
 from ...application.durable.task_scope import Timer
 from .network import Network
 from .process_task_tracking import (
@@ -117,8 +118,12 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         if SEES_SKIPPED_TIME.get():
             call = partial(func, *args)
             if isinstance(executor, ThreadPoolExecutor):
-                return asyncio.wrap_future(executor.submit(call), loop=self)
-            return self.threads.run(partial(call_in_process, PROCESS.get(), call))
+                running = executor.submit(call)
+                _note_thread_call(running)
+                return asyncio.wrap_future(running, loop=self)
+            ended: Future[None] = Future()
+            _note_thread_call(ended)
+            return self.threads.run(partial(_call_and_end, ended, PROCESS.get(), call))
         future = self.create_future()
         try:
             future.set_result(func(*args))
@@ -293,3 +298,16 @@ def leave_virtual_time(loop: SimulatedLoop) -> None:
             heapq.heappush(untyped_loop._scheduled, handle)
         else:
             handle.cancel()
+
+
+def _note_thread_call(call: Future[Any]) -> None:
+    """Does what a worker's hook in `ThreadPoolExecutor` does, which a simulation bypasses."""
+    if (get_context := CURRENT.get(None)) is not None:
+        get_context()._note_thread_call(call)
+
+
+def _call_and_end(ended: Future[None], process: Any, call: Callable[[], Any]) -> Any:
+    try:
+        return call_in_process(process, call)
+    finally:
+        ended.set_result(None)

@@ -20,6 +20,7 @@ from quorate.wire.parsing.encoded_attributes import key_without_task
 
 from ...clients.durations import Duration, to_seconds
 from ...wire.parsing.encoded_attributes import split_traceparent
+from ..other_clients import warning_of_other_clients
 from .cluster import AppCluster
 from .deterministic_threads import SimulatedLoopThread
 from .global_patches import simulated_environment
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects, Finished
 
     from ...application.app import Scheduler
+    from ...clients.resources.calendars import Days
 
 EVENTS_SHOWN = 20  # How many lines of the event log a failure shows.
 BEGIN_S = END_S = 120.0
@@ -231,6 +233,7 @@ async def simulate(
     start: datetime,
     counts: tuple[int, int, int],
     jobs_max: int,
+    calendars: Mapping[str, Days] | None = None,
 ) -> AsyncIterator[World]:
     """Sets up a simulation and yields its `World`. This implements `quorate.testing.simulated`.
     `counts` holds the numbers of nodes, workers and slots."""
@@ -250,6 +253,7 @@ async def simulate(
         stalls.begin()
         stack.callback(stalls.end)
         stack.enter_context(simulated_environment(clock, cluster.turns, seed))
+        stack.enter_context(warning_of_other_clients())
         stack.callback(cluster.close)
         stack.callback(app.use_nodes, app.nodes)
         app.use_nodes(cluster.urls)
@@ -259,9 +263,13 @@ async def simulate(
         client = app.client
         try:
             with stalls.raising(world.note):
-                cluster.start()
+                cluster.start_nodes()
                 async with asyncio.timeout(BEGIN_S):
-                    while not cluster.is_up():  # noqa: ASYNC110  (no time passes)
+                    for name, days in (calendars or {}).items():
+                        await client.calendars.put(name, days)
+                    cluster.start_workers()
+                    while not cluster.is_up():
+                        _raise_refusal(cluster)
                         await asyncio.sleep(0.05)
                 world.plan(faults)
                 yield world
@@ -272,6 +280,18 @@ async def simulate(
                 await client.close()
                 if app.client is not client:  # `app.close()` has created a new client.
                     await app.client.close()
+
+
+def _raise_refusal(cluster: AppCluster) -> None:
+    for worker in cluster.workers.values():
+        if worker.refusal is None:
+            continue
+        if cluster.app.schedules:
+            worker.refusal.add_note(
+                "A simulation starts without calendars. If a schedule names one, pass its days: "
+                'simulated(app, calendars={"NAME": ["2026-12-25"]})'
+            )
+        raise worker.refusal
 
 
 class LaunchRateGuard:

@@ -9,6 +9,7 @@ from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any, cast
 
 from ...application.tasks import Task
+from ...errors import WorkerRefused
 from ...executors import Executor, Tools, executor_in_process
 from ...executors.http import Http
 from ...executors.simulate import Simulate
@@ -80,6 +81,14 @@ class SimulatedWorker(Worker):
         super().__init__(app, slots=slots, name=process.name, grace=0)
         self.process = process
         self._thread_scheduler = turns
+        self.refusal: WorkerRefused | None = None
+
+    async def run(self, *, handle_signals: bool = False) -> None:
+        try:
+            await super().run(handle_signals=handle_signals)
+        except WorkerRefused as refusal:
+            self.refusal = refusal
+            raise
 
     def _empty_variables(self) -> Variables:
         variables = Variables()

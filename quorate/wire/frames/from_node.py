@@ -15,7 +15,8 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     """One attempt to run. `timeout_ms` (0 for none) runs on the worker's clock and ends no later
     than the job's `deadline_ms` (epoch ms). `checkpoint` comes from an earlier attempt. `has_steps`
     is true if the durable function has saved steps or waits. `logical` is set for the jobs of a
-    scheduled run. `fit` is only sent to a worker whose manifest has a contract for the task."""
+    scheduled run. `fit` is only sent to a worker whose manifest has a contract for the task.
+    `has_locks` is true if the job holds locks, which the report of its end frees."""
 
     job_id: int
     attempt: int
@@ -30,6 +31,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     has_steps: bool = False
     logical: LogicalTime | None = None
     fit: FitCheck | None = None
+    has_locks: bool = False
 
 
 class Registered(Struct, array_like=True, tag="registered"):

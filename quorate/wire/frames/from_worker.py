@@ -210,6 +210,7 @@ class MeasuredItem(Struct, array_like=True, gc=False):
     took_ms: JobNumber = 0
     killed_children: bool = False
     read_public_id: bool = False
+    saw_stop: bool = False
 
 
 class Measured(Struct, array_like=True, tag="measured"):
@@ -218,7 +219,7 @@ class Measured(Struct, array_like=True, tag="measured"):
     batched call, and is not billed. For a batched call, `took_ms` is the total time on the worker,
     so that network time is not billed either. `killed_children` says that the function returned,
     but its child processes could not finish. `read_public_id` says that the attempt has read its
-    job's public id."""
+    job's public id. `saw_stop` says that the function returned after it had seen its stop."""
 
     items: Annotated[list[MeasuredItem], ITEMS]
 

@@ -44,6 +44,27 @@ async def test_a_log_looks_as_in_a_terminal() -> None:
         await app.close()
 
 
+async def test_the_headline_of_a_failure_has_its_cause() -> None:
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(name="shop", nodes=[url])
+
+        async def ask() -> None:
+            raise RuntimeError("no summary") from ConnectionError("the API is down")
+
+        @app.task(max_retries=0)
+        async def summarize(ctx: Context) -> None:
+            await ctx.run("ask", ask)
+
+        async with Worker(app, nodes=[url], grace=0):
+            job = await summarize.submit()
+            await job.wait(60)
+        await at.open(f"#jobs?job={job.id}")
+        headline = at.page.locator("p.error")
+        await expect(headline).to_contain_text("Caused by ConnectionError: the API is down")
+        await expect(headline).to_contain_text("RuntimeError no summary")
+        await app.close()
+
+
 @pytest.mark.counts_work
 @pytest.mark.usefixtures("forked")
 async def test_a_live_log_continues_after_the_leader_is_killed(tmp_path: Path) -> None:

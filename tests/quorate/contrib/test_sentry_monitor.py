@@ -90,6 +90,31 @@ async def test_only_a_failure_is_an_error(
     assert [*statuses.values()] == expected * 2
 
 
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_retry_by_hand_is_a_new_check_in(
+    cluster: ObservedCluster, statuses: dict[str, list[str]], kind: str
+) -> None:
+    def export(ctx: Context) -> None:
+        if ctx.attempt <= 2:
+            raise ValueError
+        if ctx.attempt == 3:
+            raise RetryLater(1)
+
+    async def export_async(ctx: Context) -> None:
+        export(ctx)
+
+    function = monitor("export")(export if kind == "plain" else export_async)
+    task = cluster.app.task(max_retries=0)(function)
+    await cluster.start_worker()
+    job = await task.submit()
+    for _ in range(2):
+        await job.wait()
+        await cluster.app.client.jobs.retry(job.id)
+    await job.result()
+    assert [*statuses.values()] == [["in_progress", "error"]] * 2 + WAITED
+
+
 def test_each_call_outside_a_job_is_a_check_in(statuses: dict[str, list[str]]) -> None:
     double = monitor("plain")(lambda number: 2 * number)
     assert [double(1), double(2)] == [2, 4]

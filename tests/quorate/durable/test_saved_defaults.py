@@ -22,6 +22,8 @@ from pydantic import (
     SecretStr,
     field_validator,
     model_validator,
+    root_validator,
+    validator,
 )
 from pydantic.alias_generators import to_camel
 from shop_releases import Shop, open_shop
@@ -515,3 +517,38 @@ async def test_a_deferred_job_can_be_replaced_at_any_level(level: int) -> None:
         await shop.site.client.submit("order", payload, key="rent", on_conflict="replace")
         await asyncio.sleep(80)
     assert seen[-1].pay_on == date(2001, 4, 15)
+
+
+def order_with_reference(made_in: str) -> Any:
+    class InInit(BaseModel):
+        ref: str = ""
+
+        def __init__(self, **fields: Any) -> None:
+            super().__init__(**{"ref": str(uuid4()), **fields})
+
+    class InValidator(BaseModel):
+        ref: str = ""
+        fill = validator("ref", always=True)(lambda ref: ref or str(uuid4()))
+
+    class InRootValidator(BaseModel):
+        ref: str = ""
+        fill = root_validator(pre=True)(lambda cls, sent: {"ref": str(uuid4()), **sent})
+
+    return {"init": InInit, "validator": InValidator, "root_validator": InRootValidator}[made_in]
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+@pytest.mark.parametrize("made_in", ["init", "validator", "root_validator"])
+async def test_any_code_of_a_model_makes_its_value_once(shop: Shop, made_in: str) -> None:
+    kind = order_with_reference(made_in)
+    seen: list[str] = []
+
+    async def order(payment: kind, ctx: Context) -> None:
+        await ctx.run("before", seen.append, payment.ref)
+        await ctx.sleep("pause", "1h")
+        await ctx.run("after", seen.append, payment.ref)
+
+    await begin(shop, order, {"payment": {}})
+    await shop.job.result()
+    before, after = seen
+    assert before == after != ""

@@ -675,3 +675,37 @@ def test_eager_jobs_of_a_flask_factory_see_the_committed_rows_of_each_site(tmp_p
             db.session.commit()
             db.engine.dispose()
         assert [job.output for job in jobs] == [0, 1]
+
+
+@pytest.mark.parametrize("routing", ["binds", "get_bind"])
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ("write commit", [1]),
+        ("write rollback", []),
+        ("write close", []),
+        ("rollback", []),
+        ("close", [1]),
+        ("read close", [1]),
+    ],
+)
+def test_a_read_with_autocommit_may_precede_a_write_to_another_database(
+    jobs: SubmittedJobs, engine: Engine, routing: str, steps: str, expected: list[int]
+) -> None:
+    class Routing(Session):
+        def get_bind(self, mapper: Any = None, **options: Any) -> Engine:
+            return replica if mapper is None else engine
+
+    replica = create_engine("sqlite://", isolation_level="AUTOCOMMIT")
+    session = Session(replica, binds={Order: engine}) if routing == "binds" else Routing()
+    actions = {
+        "read": lambda: session.get(Order, 1),
+        "write": lambda: (session.add(Order(id=1)), session.flush()),
+    }
+    with session:
+        session.execute(text("SELECT 1"))
+        confirm.after_commit(session).submit_sync(1)
+        for step in steps.split():
+            (actions.get(step) or getattr(session, step))()
+    replica.dispose()
+    assert payloads(jobs) == expected

@@ -119,3 +119,27 @@ def test_an_error_without_a_response_is_no_outage() -> None:
 
     assert not is_http_outage(Declined())
     assert not is_http_outage(pytest.importorskip("requests").HTTPError("503"))
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("raise_on_status", [True, False])
+async def test_the_retries_of_requests_hide_an_outage_by_default(
+    service: Service, raise_on_status: bool
+) -> None:
+    requests = pytest.importorskip("requests")
+    retry = requests.adapters.Retry(1, status_forcelist=[503], raise_on_status=raise_on_status)
+    service.status = 503
+    with requests.Session() as session, pytest.raises(requests.RequestException) as caught:
+        session.mount("http://", requests.adapters.HTTPAdapter(max_retries=retry))
+        (await asyncio.to_thread(session.get, service.url)).raise_for_status()
+    assert is_http_outage(caught.value) == (not raise_on_status)
+
+
+def test_a_group_hides_an_outage_until_it_is_unwrapped() -> None:
+    wrapped = ExceptionGroup("", [HTTPError("", 503, "", Message(), None)])
+    with pytest.raises(HTTPError) as caught:
+        try:
+            raise wrapped
+        except* HTTPError as group:
+            raise group.exceptions[0]  # noqa: B904  (as in the manual)
+    assert (is_http_outage(wrapped), is_http_outage(caught.value)) == (False, True)

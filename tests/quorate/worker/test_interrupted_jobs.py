@@ -8,7 +8,7 @@ import sqlite3
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, s
 import quorate
 from quorate import Batch, Context, Handle, SyncContext, ThreadStopped, current
 from quorate.outbox import table_sql
+from quorate.wire.jobs import RETURNED_AFTER_STOP
 
 MAILS = [*range(20)]
 LOOKS: dict[str, Callable[[Context], object]] = {
@@ -110,6 +111,7 @@ async def test_an_early_look_and_the_looks_of_hooks_do_not_count(cluster: Observ
     job = await restart(cluster, await newsletter.submit(), sent)
     assert (outcome(job), sent, reasons) == (("completed", 1, 0), MAILS, ["shutdown"])
     assert not job["log"]
+    assert "warnings" not in job
 
 
 @pytest.mark.parametrize(
@@ -137,6 +139,7 @@ async def test_a_job_that_submits_its_continuation_completes(
     job = await restart(cluster, await newsletter.submit(key="may"), sent)
     assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
     assert ("ctx.is_cut_short" in (job["log"] or "")) == (submits == "another task")
+    assert ("warnings" in job) == (attempts == 1)
 
 
 @pytest.mark.parametrize("kind", ["chain", "event"])
@@ -216,6 +219,189 @@ async def test_a_continuation_after_a_commit_needs_the_commit(
 
     job = await restart(cluster, await newsletter.submit(), sent)
     assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commits", ["the function", "a job scope"])
+@pytest.mark.parametrize("task", ["notify", "newsletter"])
+@simulation()
+async def test_a_request_from_before_the_stop_is_no_continuation(
+    cluster: ObservedCluster, task: str, commits: str
+) -> None:
+    from sqlalchemy.orm import Session
+
+    sent: list[int] = []
+    notified: list[int] = []
+    session = Session()
+
+    @cluster.app.task()
+    def notify(mail: int) -> None:
+        notified.append(mail)
+
+    @cluster.app.task()
+    def newsletter(mail: int, ctx: Context) -> None:
+        if mail >= 0:
+            notified.append(mail)
+            return
+        with session.begin() if commits == "the function" else nullcontext():
+            for each in MAILS[len(sent) :]:
+                if ctx.cancelled:
+                    return
+                sent.append(each)
+                cluster.app.tasks[task].after_commit(session).submit_sync(each)
+                time.sleep(0.1)
+
+    if commits == "a job scope":
+        cluster.app.hooks.job_scope(
+            lambda: session.begin() if current().job_id == "1" else nullcontext()
+        )
+    job = await restart(cluster, await newsletter.submit(-1), sent)
+    assert (outcome(job), sent, sorted(notified)) == (("completed", 2, 0), MAILS, MAILS)
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@simulation()
+async def test_a_completion_after_the_stop_gets_a_warning(
+    cluster: ObservedCluster, protocol: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def report() -> None: ...
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        try:
+            send_rest(sent, lambda: ctx.cancelled)
+        finally:
+            report.submit_sync()
+
+    job = await restart(cluster, await newsletter.submit(), sent, protocol=protocol)
+    assert (outcome(job), job["cost"]) == (("completed", 1, 0), None)
+    assert job["warnings"] == [RETURNED_AFTER_STOP]
+    assert caplog.messages.count(f"job 1 (newsletter): {RETURNED_AFTER_STOP}") == 1
+
+
+@pytest.mark.parametrize("where", ["plain", "async", "task group", "async step"])
+@simulation()
+async def test_thread_stopped_hands_a_job_back_whatever_it_has_submitted(
+    cluster: ObservedCluster, where: str
+) -> None:
+    starts: list[int] = []
+
+    @cluster.app.task()
+    async def report() -> None: ...
+
+    @cluster.app.task("plain", max_retries=0)
+    def plain(ctx: Context) -> None:
+        starts.append(ctx.attempt)
+        try:
+            while ctx.attempt == 1:
+                if ctx.cancelled:
+                    raise ThreadStopped
+                time.sleep(0.1)
+        finally:
+            report.submit_sync()
+
+    async def listen(ctx: Context) -> None:
+        starts.append(ctx.attempt)
+        if ctx.attempt == 1:
+            await ctx.wait_cancelled()
+            await report.submit()
+            raise ThreadStopped
+
+    cluster.app.task("async", max_retries=0)(listen)
+
+    @cluster.app.task("task group", max_retries=0)
+    async def in_group(ctx: Context) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(listen(ctx))
+
+    @cluster.app.task("async step", max_retries=0)
+    async def in_step(ctx: Context) -> None:
+        await ctx.run("listen", listen, ctx)
+
+    job = await restart(cluster, await cluster.app.submit(where), starts)
+    assert (outcome(job), starts) == (("completed", 2, 0), [1, 2])
+
+
+@pytest.mark.parametrize("stop", ["timeout", "cancelled", "none"])
+@simulation()
+async def test_thread_stopped_keeps_the_meaning_of_other_stops(
+    cluster: ObservedCluster, stop: str
+) -> None:
+    @cluster.app.task(max_retries=0, timeout=5)
+    async def listen(ctx: Context) -> None:
+        if stop != "none":
+            await ctx.wait_cancelled()
+        raise ThreadStopped
+
+    await cluster.start_worker()
+    handle = await listen.submit()
+    if stop == "cancelled":
+        await cluster.until_running(handle)
+        await handle.cancel()
+    job = await handle.wait()
+    expected = {"timeout": "timeout", "none": "ThreadStopped"}
+    assert job.status == "cancelled" if stop == "cancelled" else job.error_type == expected[stop]
+
+
+@pytest.mark.parametrize("seconds", [0.1, 60])
+@simulation()
+async def test_a_worker_that_interrupts_jobs_names_their_tasks(
+    cluster: ObservedCluster, seconds: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def send() -> None:
+        await asyncio.sleep(seconds)
+
+    for name in ("mail", "export"):
+        cluster.app.task(name)(send)
+    worker = await cluster.start_worker(grace=5)
+    await cluster.app.submit_many([("mail", None), ("mail", None), ("export", None)])
+    await cluster.until(lambda: len(worker._runner.running) == 3)
+    worker.stop()
+    await worker.task
+    warnings = [each for each in caplog.messages if "--grace-seconds" in each]
+    assert ["export (1), mail (2)" in each for each in warnings] == [True] * (seconds > 5)
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_step_without_a_result_runs_again_after_a_timeout(
+    cluster: ObservedCluster, kind: str
+) -> None:
+    sent: list[int] = []
+
+    def send(ctx: Context) -> None:
+        send_rest(sent, lambda: ctx.cancelled)
+
+    @cluster.app.task("plain", timeout=1.5)
+    def plain(ctx: SyncContext) -> None:
+        ctx.run("send", send, ctx)
+
+    @cluster.app.task("async", timeout=1.5)
+    async def coroutine(ctx: Context) -> None:
+        await ctx.run("send", send, ctx)
+
+    await cluster.start_worker()
+    job = await (await cluster.app.submit(kind)).wait()
+    assert (job.status, job.attempt, sent) == ("completed", 2, MAILS)
+
+
+@simulation()
+async def test_a_step_that_sees_the_last_timeout_is_undone_once(cluster: ObservedCluster) -> None:
+    undone: list[str | None] = []
+
+    @cluster.app.task(timeout=1, max_retries=0)
+    def newsletter(ctx: SyncContext) -> None:
+        def send() -> None:
+            send_rest([], lambda: ctx.cancelled)
+
+        ctx.with_options(undo=lambda _: undone.append(ctx.stop_reason)).run("send", send)
+
+    await cluster.start_worker()
+    job = await (await newsletter.submit()).wait()
+    assert (job.error_type, undone) == ("timeout", ["timeout"])
 
 
 @simulation()
@@ -400,6 +586,7 @@ async def test_the_same_holds_in_a_process(
     worker.terminate()
     await ended(worker)
     assert {how: observed.status(job) for how, job in jobs.items()} == expected
+    assert [how for how, job in jobs.items() if "warnings" in observed.job(job)] == ["continues"]
     assert "ctx.shutdown_requested" in observed.job(jobs["requested"])["log"]
     assert "'completed'" not in str(await observed.api.get(f"/v1/jobs/{jobs['step']}/steps"))
     assert "saved after the stop" in str(await observed.api.get(f"/v1/jobs/{jobs['cursor']}/logs"))
@@ -460,6 +647,52 @@ async def test_a_thread_pool_may_submit_the_continuation(
     worker.terminate()
     await ended(worker)
     assert {how: observed.status(job) for how, job in jobs.items()} == expected
+
+
+DJANGO_APP = """
+import time
+from pathlib import Path
+import django
+from django.conf import settings
+from django.db import connection, transaction
+from quorate import Context, Scheduler
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}})
+django.setup()
+app = Scheduler(name="shop")
+
+@app.task()
+def loop(how: str, ctx: Context) -> None:
+    with transaction.atomic():
+        if how == "on_commit":
+            transaction.on_commit(lambda: notify.submit_sync())
+        else:
+            notify.after_commit().submit_sync()
+        Path(how).touch()
+        while not ctx.cancelled:
+            time.sleep(0.01)
+        if how == "continues":
+            notify.after_commit().submit_sync()
+
+@app.task()
+def notify() -> None: ...
+"""
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_commit_of_django_continues_a_job_only_with_later_requests(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    pytest.importorskip("django")
+    expected = {"after_commit": "pending", "continues": "completed", "on_commit": "completed"}
+    worker = await start_process(DJANGO_APP, "--grace-seconds", "0.1", cwd=tmp_path)
+    jobs = {how: await observed.add("loop", how) for how in expected}
+    await observed.until(lambda: all((tmp_path / how).exists() for how in jobs))
+    worker.terminate()
+    await ended(worker)
+    assert {how: observed.status(job) for how, job in jobs.items()} == expected
+    assert observed.job(jobs["on_commit"])["warnings"] == [RETURNED_AFTER_STOP]
 
 
 CELERY_APP = """

@@ -192,3 +192,46 @@ async def test_what_cannot_be_logged_does_not_fail_the_job(
         "WARNING its %s",
         "ERROR no trace",
     ]
+
+
+@pytest.mark.parametrize("has_filter", [False, True])
+def test_the_logger_of_a_context_formats_like_any_logger(has_filter: bool) -> None:
+    ctx = Context(1, 1, f"filtered_{has_filter}")
+    if has_filter:
+        ctx.logger.logger.addFilter(lambda record: True)
+    ctx.logger.warning("%(user)s has left", {"user": "ann"})
+    try:
+        raise KeyError("bob")
+    except KeyError:
+        ctx.logger.exception("no address")
+    ctx.logger.error("no name", exc_info=ValueError("empty"))
+    lines = (ctx.log_text() or "").splitlines()
+    assert [line for line in lines if not line.startswith(" ")] == [
+        "WARNING ann has left",
+        "ERROR no address",
+        "Traceback (most recent call last):",
+        "KeyError: 'bob'",
+        "ERROR no name",
+        "ValueError: empty",
+    ]
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@simulation()
+async def test_the_log_of_a_failure_ends_with_its_cause(
+    cluster: ObservedCluster, in_step: bool
+) -> None:
+    def ask() -> None:
+        raise RuntimeError("no summary") from ConnectionError("the API\nis down")
+
+    @cluster.app.task(max_retries=0)
+    async def summarize(ctx: Context) -> None:
+        await ctx.run("ask", ask) if in_step else ask()
+
+    await cluster.start_worker()
+    handle = await summarize.submit()
+    assert (await handle.wait()).error_message == "no summary"
+    log = await cluster.log_of(handle)
+    assert log.endswith("\nCaused by ConnectionError: the API is down")
+    frames = [line.split()[-1] for line in log.splitlines() if line.startswith("  File")]
+    assert frames == ["summarize", "ask"]

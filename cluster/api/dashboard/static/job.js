@@ -7,7 +7,7 @@ import { write } from "./filter.js";
 import { between, celeryArguments, duration, money, pointTime, readable } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Logs } from "./log.js";
+import { Cause, Logs } from "./log.js";
 import { Mailbox } from "./mailbox.js";
 import { Asked } from "./questions.js";
 import { Copy, Drawer, Json, Status, Time, Trouble, go, link } from "./parts.js";
@@ -128,7 +128,8 @@ export function Job({ id, close }) {
     ${!job.finished_at && html`<${Asked} jobId=${job.id} />`}
     <${Why} key=${`${job.status}-why`} job=${job} />
     ${isRunning && job.progress && html`<p class="progress"><progress value=${job.progress.fraction ?? undefined} /> ${job.progress.message}</p>`}
-    ${job.error_message && html`<p class="error"><b>${job.error_type}</b> ${job.error_message}</p>`}
+    ${job.error_message && html`<p class="error"><b>${job.error_type}</b> ${job.error_message}${
+      !job.isHidden && !isRunning && html`<${Cause} key=${`${job.id}-${job.attempt}`} job=${job} />`}</p>`}
     ${job.warnings?.map((text) => html`<p class="warning">${text}</p>`)}
     <${Mailbox} key=${`${job.id}-${Boolean(job.finished_at)}-mailbox`} job=${job} />
     ${!job.isHidden && html`<${Steps} key=${`${job.id}-steps`} job=${job} />`}

@@ -47,6 +47,13 @@ export function linesOf(text) {
 const textOf = (line) => line.map((part) => part.text).join("");
 const Line = ({ line }) => line.map(({ style, text }) => (style ? html`<span class=${style}>${text}</span>` : text));
 
+/** The cause of a failed attempt's exception, which the worker writes as the last line of the log. */
+export function Cause({ job }) {
+  const { data } = usePoll(`/v1/jobs/${job.id}/logs`, 0, "leader");
+  const line = plain(data?.items.at(-1)?.text || "").split("\n").at(-1);
+  return line.startsWith("Caused by ") && html`<br />${line}`;
+}
+
 export function Logs({ id, isRunning }) {
   const { data } = usePoll(`/v1/jobs/${id}/logs`, isRunning ? 1000 : 0, "leader");
   const [wanted, want] = useState(0);

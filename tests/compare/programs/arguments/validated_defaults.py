@@ -14,6 +14,7 @@ from pydantic import (
     model_validator,
 )
 
+from quorate import Context
 from tests.compare.program import application, effect, scenario, shared_file
 from tests.compare.stage import Stage
 
@@ -165,3 +166,24 @@ async def upgrade(stage: Stage) -> None:
     await stage.replace_workers()
     await stage.command("dlq replay --all")
     await stage.settle()
+
+
+class Booking(BaseModel):
+    ref: str
+
+    def __init__(self, **fields: object) -> None:
+        super().__init__(**{"ref": new_id(), **fields})
+
+
+@app.task()
+async def book(booking: Booking, ctx: Context) -> None:
+    await ctx.run("reserve", effect, "booked", booking.ref)
+    await ctx.sleep("pause", 600)
+    await ctx.run("confirm", effect, "booked", booking.ref)
+
+
+@scenario(mode=["named"])
+async def made_in_init(stage: Stage) -> None:
+    await stage.start_worker()
+    await stage.client.submit("book", {"booking": {}})
+    await stage.settle(900)

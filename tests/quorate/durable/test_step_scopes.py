@@ -1,0 +1,116 @@
+"""`step_scope` commits the rows of each step before the step is saved."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+
+import pytest
+from observed_nodes import ObservedCluster, simulation
+
+from quorate import Context, NonRetryable, Scheduler, SyncContext
+from quorate.testing import eager
+
+DATABASE: ContextVar[sqlite3.Connection] = ContextVar("database")
+
+
+@pytest.mark.parametrize("kind", ["plain function", "plain step", "async step", "lambda"])
+@simulation()
+async def test_the_rows_of_saved_steps_survive_a_crash(
+    cluster: ObservedCluster, kind: str, tmp_path: Path
+) -> None:
+    tries: list[str] = []
+
+    @cluster.app.hooks.step_scope
+    @contextmanager
+    def transaction() -> Iterator[None]:
+        with closing(sqlite3.connect(tmp_path / "db")) as database, database:
+            database.execute("CREATE TABLE IF NOT EXISTS ledger (name)")
+            DATABASE.set(database)
+            yield
+
+    def insert(name: str) -> None:
+        tries.append(name)
+        DATABASE.get().execute("INSERT INTO ledger VALUES (?)", [name])
+        if tries == ["a"]:
+            raise ConnectionError
+
+    async def insert_async(name: str) -> None:
+        insert(name)
+
+    @cluster.app.task()
+    def plain(ctx: SyncContext) -> None:
+        for name in "ab":
+            ctx.run(name, insert, name)
+        ctx.sleep("pause", 5)
+        ctx.run("c", insert, "c")
+
+    steps = {"async step": insert_async, "lambda": lambda name: insert_async(name)}  # noqa: PLW0108
+
+    @cluster.app.task()
+    async def coroutine(ctx: Context) -> None:
+        for name in "ab":
+            await ctx.run(name, steps.get(kind, insert), name)
+        await ctx.sleep("pause", 5)
+        await ctx.with_options(max_retries=0).run("c", steps.get(kind, insert), "c")
+
+    worker = await cluster.start_worker()
+    job = await (plain if kind == "plain function" else coroutine).submit()
+    await cluster.until(lambda: "b" in tries)
+    await asyncio.sleep(0.5)
+    cluster.kill_worker(worker)
+    await cluster.start_worker()
+    await job.result()
+    with closing(sqlite3.connect(tmp_path / "db")) as database:
+        assert database.execute("SELECT name FROM ledger").fetchall() == [("a",), ("b",), ("c",)]
+    assert tries == ["a", "a", "b", "c"]
+
+
+async def test_scopes_surround_undos_and_no_saved_values() -> None:
+    app = Scheduler("http://127.0.0.1:1", name="shop")
+    events: list[str] = []
+    local = threading.local()
+
+    @app.hooks.step_scope
+    @contextmanager
+    def plain() -> Iterator[None]:
+        local.is_open = True
+        events.append("plain")
+        yield
+        local.is_open = False
+
+    @app.hooks.step_scope
+    @asynccontextmanager
+    async def of_loop() -> AsyncIterator[None]:
+        events.append("async")
+        yield
+
+    async def refund(_: None) -> None:
+        events.append("refund")
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.now()
+        await ctx.with_options(undo=refund).run("pay", lambda: events.append(str(local.is_open)))
+        raise NonRetryable("sold out")
+
+    with eager(app):
+        await order.submit()
+    assert events == ["plain", "True", "plain", "async", "refund"]
+
+
+def test_a_scope_must_be_a_context_manager() -> None:
+    app = Scheduler("http://127.0.0.1:1", name="shop")
+    app.hooks.step_scope(lambda: 7)
+
+    @app.task()
+    def order(ctx: SyncContext) -> None:
+        ctx.run("pay", print)
+
+    with eager(app, raises=True), pytest.raises(NonRetryable, match="a context manager, not int"):
+        order.submit_sync()

@@ -1,0 +1,134 @@
+"""A stopped async job keeps its locks until its calls in threads have ended."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
+
+from quorate import Batch
+
+APART = ["a begins", "a ends", "b begins", "b ends"]
+OVERLAPPING = ["a begins", "b begins", "b ends", "a ends"]
+
+
+def write(ledger: list[str], name: str, seconds: float) -> None:
+    ledger.append(f"{name} begins")
+    time.sleep(seconds if name == "a" else 0)
+    ledger.append(f"{name} ends")
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize("stop", ["timeout", "cancel"])
+@pytest.mark.parametrize("call", ["to_thread", "own pool"])
+@simulation()
+async def test_the_next_holder_waits_for_the_thread(
+    cluster: ObservedCluster, call: str, stop: str, protocol: str
+) -> None:
+    ledger: list[str] = []
+    pool = ThreadPoolExecutor(2)
+
+    @cluster.app.task(locks=["file"], max_retries=0)
+    async def work(name: str) -> None:
+        if call == "to_thread":
+            await asyncio.to_thread(write, ledger, name, 20)
+        else:
+            await asyncio.get_running_loop().run_in_executor(pool, write, ledger, name, 20)
+
+    await cluster.start_worker(protocol=protocol)
+    first = await work.submit("a", timeout=1 if stop == "timeout" else 600)
+    await cluster.until(lambda: ledger)
+    await work.submit("b")
+    if stop == "cancel":
+        await first.cancel()
+    await asyncio.sleep(60)
+    assert ledger == APART
+    assert await first.status() == ("failed" if stop == "timeout" else "cancelled")
+
+
+@pytest.mark.parametrize("case", ["no lock", "ends by itself", "hangs"])
+@simulation()
+async def test_other_attempts_do_not_wait(
+    cluster: ObservedCluster, case: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    ledger: list[str] = []
+
+    @cluster.app.task(locks=[] if case == "no lock" else ["file"], max_retries=0, timeout=2)
+    async def work(name: str) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1 if case == "ends by itself" else None):
+                await asyncio.to_thread(write, ledger, name, 50 if case == "hangs" else 20)
+
+    await cluster.start_worker()
+    await (await work.submit("a")).wait()
+    await work.submit("b")
+    await asyncio.sleep(60)
+    assert ledger == OVERLAPPING
+    assert ("job 1 (work) hangs" in caplog.text) == (case == "hangs")
+
+
+@simulation()
+async def test_jobs_that_are_assigned_together_keep_their_locks(cluster: ObservedCluster) -> None:
+    ledger: list[str] = []
+
+    @cluster.app.task(max_retries=0, timeout=1)
+    async def work() -> None:
+        await asyncio.to_thread(write, ledger, "a", 10)
+
+    jobs = [await work.submit(locks=[f"file {number}"]) for number in range(8)]
+    await cluster.start_worker()
+    await asyncio.sleep(5)
+    assert [await job.status() for job in jobs] == ["running"] * 8
+
+
+@simulation()
+async def test_any_job_of_a_batch_keeps_its_lock(cluster: ObservedCluster) -> None:
+    @cluster.app.task(max_retries=0, timeout=2, batch=Batch(size=2, wait=1))
+    async def work(items: list[int]) -> None:
+        await asyncio.to_thread(time.sleep, 10)
+
+    await cluster.start_worker()
+    jobs = [await work.submit(1), await work.submit(2, locks=["file"])]
+    await asyncio.sleep(6)
+    assert [await job.status() for job in jobs] == ["failed", "running"]
+
+
+APP = """
+import asyncio, time
+from quorate import Scheduler
+
+app = Scheduler(name="shop")
+
+def write(name, count):
+    for _ in range(count):
+        with open("ledger", "a") as ledger:
+            ledger.write(name)
+        time.sleep(0.05)
+
+@app.task(max_retries=0)
+async def work(name: str, count: int) -> None:
+    await asyncio.to_thread(write, name, count)
+"""
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_real_thread_keeps_the_lock_and_ends_with_the_worker(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    ledger = tmp_path / "ledger"
+    ledger.touch()
+    worker = await start_process(APP, "--grace-seconds", "0.1", cwd=tmp_path)
+    await observed.add("work", {"name": "a", "count": 25}, locks=["file"], timeout_seconds=0.5)
+    await observed.until(ledger.read_text)
+    job = await observed.add("work", {"name": "b", "count": 10_000}, locks=["file"])
+    await observed.until(lambda: "b" in ledger.read_text())
+    worker.terminate()
+    assert "forcing the exit" not in await ended(worker)
+    assert ledger.read_text().rstrip("b") == "a" * 25
+    assert observed.status(job) == "pending"
