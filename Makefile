@@ -105,7 +105,7 @@ dist: setup  ## build the wheel and the sdist in dist/, and try the wheel in a f
 lock:  ## update requirements.lock after a change of pyproject.toml; UPGRADE=yes takes the newest versions
 	@test -x build/lock/bin/uv || { $(PYTHON) -m venv build/lock && build/lock/bin/pip install --quiet --disable-pip-version-check 'uv>=0.9'; }
 	@build/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
-		$(if $(UPGRADE),--upgrade) pyproject.toml $(addprefix --group ,ci dist profile rq) --output-file requirements.lock
+		$(if $(UPGRADE),--upgrade) pyproject.toml $(addprefix --group ,ci dist profile rq rivals) --output-file requirements.lock
 
 api: setup  ## add new names, commands, flags, settings and routes to the snapshots of the public API
 	@$(INSTALL) --group sdk

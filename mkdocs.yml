@@ -129,6 +129,7 @@ nav:
       - move/celery-native.md
       - move/celery-layer.md
       - move/rq-huey-dramatiq-arq.md
+      - move/django-q2-saq-taskiq.md
       - move/procrastinate.md
       - move/temporal.md
       - move/airflow.md
