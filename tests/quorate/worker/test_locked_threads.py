@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
+from asyncio.subprocess import PIPE
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -11,7 +13,8 @@ from pathlib import Path
 import pytest
 from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
 
-from quorate import Batch
+from quorate import Batch, Client
+from quorate.testing import local_node
 
 APART = ["a begins", "a ends", "b begins", "b ends"]
 OVERLAPPING = ["a begins", "b begins", "b ends", "a ends"]
@@ -132,3 +135,24 @@ async def test_a_real_thread_keeps_the_lock_and_ends_with_the_worker(
     assert "forcing the exit" not in await ended(worker)
     assert ledger.read_text().rstrip("b") == "a" * 25
     assert observed.status(job) == "pending"
+
+
+@pytest.mark.real
+@pytest.mark.nightly
+@pytest.mark.timeout(180)
+async def test_a_thread_that_never_ends_restarts_the_worker(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(APP)
+    async with local_node() as url, Client(url) as client:
+        command = (sys.executable, "-m", "quorate", "worker", "shop:app", "--nodes", url)
+        worker = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, stderr=PIPE)
+        try:
+            await client.submit(
+                "work", {"name": "a", "count": 10_000}, locks=["file"], timeout=2, max_retries=0
+            )
+            second = await client.submit("work", {"name": "b", "count": 20}, locks=["file"])
+            await second.result(120)
+        finally:
+            worker.terminate()
+            _, log = await worker.communicate()
+    assert b"job 1 (work) hangs" in log
+    assert (tmp_path / "ledger").read_text().lstrip("a") == "b" * 20
