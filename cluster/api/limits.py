@@ -6,7 +6,6 @@ separately, and a limit on one value overrides it.
 
 from __future__ import annotations
 
-import re
 from datetime import datetime
 from typing import Any, TypedDict, Unpack
 
@@ -18,6 +17,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.declared_limits import declared_limit_views
 from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.http.request_body_decoding import encode_json
@@ -29,13 +29,12 @@ from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.base import pagination as pages
 from cluster.machine.base.feature_levels import LEVEL_17
-from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import (
     NO_RATE,
-    UNITS_MS,
     Limit,
+    LimitField,
     LimitSubject,
     Rate,
     SetLimit,
@@ -45,40 +44,26 @@ from cluster.machine.limits.table import (
 from quorate.wire.base import Page
 from quorate.wire.limits import (
     ADAPTIVE_NEEDS_CONCURRENCY,
-    RATE_TEXT,
+    UNLIMITED,
     KeyPauseRequest,
     LimitChange,
     LimitRequest,
     LimitView,
+    Unlimited,
 )
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, PrintableLabel
+from quorate.wire.parsing.rates import count_and_period
 
-PERIOD_MS_MAX = 30 * UNITS_MS["d"]
 _decode_cursor_position = msgspec.json.Decoder(tuple[str, str]).decode
-_RATE = re.compile(r"\s*(\d{1,10})\s*/\s*(\d{0,7})\s*([smhd])\s*", re.ASCII)
 
 routes = Routes("limits", {"key": PrintableLabel, "value": PrintableLabel})
 
 
 def _count_and_period(text: str) -> tuple[int, int]:
-    """Parses a rate such as `10/s` into a count and a period in ms. Raises ProblemError."""
-    found = _RATE.fullmatch(text)
-    if found is None:
-        raise validation_error("/rate", f"{text!r} is not a valid rate: write {RATE_TEXT}")
-    count, units, unit = found.groups()
-    period_ms = int(units or 1) * UNITS_MS[unit]
-    if not int(count) or not period_ms:
-        raise validation_error(
-            "/rate",
-            "the count and the period of a rate must be above 0: "
-            "to start no jobs, pause it instead",
-        )
-    if int(count) > COUNT_MAX or period_ms > PERIOD_MS_MAX:
-        raise validation_error(
-            "/rate",
-            f"a rate may have a count of at most {COUNT_MAX} and a period of at most 30 days",
-        )
-    return int(count), period_ms
+    try:
+        return count_and_period(text)
+    except ValueError as error:
+        raise validation_error("/rate", str(error)) from None
 
 
 def _rate(change: LimitChange, old: Rate) -> Rate | None:
@@ -86,6 +71,8 @@ def _rate(change: LimitChange, old: Rate) -> Rate | None:
     if change.rate is UNSET and change.burst is UNSET:
         return None
     if change.rate is None:
+        return NO_RATE
+    if change.rate == UNLIMITED and not change.burst:
         return NO_RATE
     if change.rate is UNSET:
         if not old.count:
@@ -112,7 +99,7 @@ class ExtraLimitSettings(TypedDict, total=False):
 
     weight: int
     fair_by: str
-    breaker: int
+    breaker: int | Unlimited
     probe_ms: int
     aging_ms: int
     by_deadline: bool
@@ -128,7 +115,11 @@ def limit_command(
 ) -> SetLimit | None:
     """Builds the `SetLimit` command, or returns None if nothing is set. Raises ProblemError."""
     old = views.limit(services.raft.state, subject)
-    rate, concurrency = _rate(change, old.rate), change.concurrency
+    rate = _rate(change, old.rate)
+    unlimited = _unlimited_fields(services, subject, change, extra_settings)
+    concurrency = None if change.concurrency == UNLIMITED else change.concurrency
+    if "breaker" in unlimited:
+        extra_settings["breaker"] = 0
     if concurrency == 0:
         raise validation_error(
             "/concurrency",
@@ -143,13 +134,40 @@ def limit_command(
         require_level(services.raft.feature_level, LEVEL_17, "adaptive limits need")
         if not (old.concurrency if concurrency is UNSET else concurrency):
             raise validation_error("/adaptive", ADAPTIVE_NEEDS_CONCURRENCY)
-    elif services.raft.feature_level < LEVEL_17:
+    elif "is_adaptive" in extra_settings and concurrency is UNSET and not old.concurrency:
+        _require_no_declared_adaptive(services, subject)
+    if not extra_settings.get("is_adaptive") and services.raft.feature_level < LEVEL_17:
         extra_settings.pop("is_adaptive", None)
     if rate is None and concurrency is UNSET and not extra_settings:
         return None
     require_level(services.raft.feature_level, LEVEL_6, "limits need")
     max_running = None if concurrency is UNSET else concurrency or 0
-    return SetLimit(*subject, max_running, rate, **extra_settings)
+    settings: dict[str, Any] = {**extra_settings}
+    return SetLimit(*subject, max_running, rate, **settings, unlimited=unlimited)
+
+
+def _unlimited_fields(
+    services: Services, subject: LimitSubject, change: LimitChange, extra: ExtraLimitSettings
+) -> tuple[LimitField, ...]:
+    """Code declares no limits for queues, so `unlimited` only removes theirs."""
+    given: dict[LimitField, object] = {
+        "concurrency": change.concurrency,
+        "rate": change.rate,
+        "breaker": extra.get("breaker"),
+    }
+    names = tuple(name for name, value in given.items() if value == UNLIMITED)
+    if not names or subject.kind not in ("task", "key"):
+        return ()
+    require_level(services.raft.feature_level, LEVEL_17, "`unlimited` needs")
+    return names
+
+
+def _require_no_declared_adaptive(services: Services, subject: LimitSubject) -> None:
+    if any(each.adaptive for each in declared_limit_views(services, subject)):
+        raise validation_error(
+            "/adaptive",
+            "the code declares this adaptive limit: to override it, give a fixed `concurrency`",
+        )
 
 
 async def set_limit(
@@ -177,6 +195,8 @@ def render_limit(services: Services, limit: Limit) -> LimitView:
         limit.note or None, running, *breaker_fields(services, limit),
         adaptive=limit.is_adaptive,
         current_concurrency=views.adaptive_concurrency(services.raft.state, limit.subject),
+        unlimited=[*limit.unlimited],
+        declared_limits=declared_limit_views(services, limit.subject),
     )  # fmt: skip
 
 

@@ -14,6 +14,7 @@ from cluster.api.jobs.shard_placement import Shards
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.task_declarations import declarations, row_name
 from quorate.wire.cluster import CELL_HEADER
+from quorate.wire.limits import UNLIMITED
 from quorate.wire.shard_rules import SHARDED, SPANS_SHARDS, sharded_paths
 
 
@@ -50,7 +51,7 @@ def has_sharded_jobs(services: Services, queue: str) -> bool:
 def require_explicit_cell(call: ApiRequest[Any, Any], subject: LimitSubject) -> None:
     """Raises ProblemError if a request limits a sharded task or its queue, and names no cell."""
     headers = call.request.headers
-    if not (call.body.concurrency or call.body.rate):
+    if not any(each and each != UNLIMITED for each in (call.body.concurrency, call.body.rate)):
         return
     if "@" in request_api_key(headers) or CELL_HEADER in headers:
         return

@@ -20,6 +20,7 @@ from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import ANY, served_queues
 from cluster.api.access.role_permissions import WORK
 from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.declared_limits import check_declared_limits, limit_scopes
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.http.request_body_decoding import escape_pointer_segment
@@ -95,17 +96,15 @@ async def declare_tasks(call: ApiRequest[wire.DeclareRequest, Query]) -> wire.De
                 )
                 if merged is None:
                     continue
-                if (
-                    len(definition := encode_within_limit(merged, tenant, new.queues))
-                    > DEFINITION_BYTES_MAX
-                ):
+                row = declaration_of(tenant, task, within_limit(merged, tenant, new.queues))
+                if len(row.definition) > DEFINITION_BYTES_MAX:
                     detail = (
                         f"The options of task {task} were not stored: with the names of its queues "
                         f"they exceed {DEFINITION_BYTES_MAX:,} bytes. Declare smaller options."
                     )
                     refused.append(wire.NotDeclared(task, "payload_too_large", detail))
                     continue
-                commands[task] = PutDeclaration(Declaration(row_name(tenant, task), definition))
+                commands[task] = PutDeclaration(row)
             results = await asyncio.gather(*map(services.proposer.propose, commands.values()))
         for (task, command), result in zip(commands.items(), results, strict=True):
             if isinstance(result, Rejected):
@@ -164,6 +163,7 @@ def validated_options(
         require_level(services.raft.feature_level, LEVEL_17, "`shard_by` needs")
         check_label(options.shard_by, "/tasks")
     try:
+        check_declared_limits(services, task, options)
         for key in options.key_paths or ():
             check_label(key, "/key_paths")
         if options.queue is not None:
@@ -342,10 +342,15 @@ def _merge_variants(
     return (*others, replace(new, queues=(*equal_queues, *sorted(queues))))
 
 
-def encode_within_limit(
+def declaration_of(tenant: str, task: str, variants: DeclaredVariants) -> Declaration:
+    scopes = limit_scopes(tenant, task, variants)
+    return Declaration(row_name(tenant, task), encode(variants), scopes=scopes)
+
+
+def within_limit(
     variants: DeclaredVariants, tenant: str, worker_queues: Sequence[str]
-) -> bytes:
-    """Returns the definition to store. If it is too large, the queues that were declared longest
+) -> DeclaredVariants:
+    """Returns the variants to store. If they are too large, the queues that were declared longest
     ago are dropped, as far as the key may use them: some programs name a queue after each
     machine."""
     text, principal, prefix = encode(variants), PRINCIPAL.get(), prefix_for_tenant(tenant)
@@ -363,7 +368,7 @@ def encode_within_limit(
                 queues.append(queue)
         trimmed[position] = replace(variant, queues=tuple(queues))
         text = encode([each for each in trimmed if each.queues])
-    return text
+    return tuple(each for each in trimmed if each.queues)
 
 
 def declared_views(services: Services, tenant: str, task: str) -> list[wire.DeclaredOptions]:

@@ -15,6 +15,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import task_name_for_caller
+from cluster.api.declared_limits import declared_limit_views
 from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import time_field
@@ -93,6 +94,8 @@ def render_task(services: Services, name: str) -> wire.TaskNameView:
         declared=declared_views(services, tenant, task),
         adaptive=limit.is_adaptive,
         current_concurrency=views.adaptive_concurrency(state, limit.subject),
+        unlimited=[*limit.unlimited],
+        declared_limits=declared_limit_views(services, limit.subject),
     )  # fmt: skip
 
 

@@ -149,6 +149,7 @@ def _check_running_counts(state: State, live: list[Job]) -> None:
     counted = tables.tenants_running
     tables.count_tenants()
     assert counted == tables.tenants_running, "the running counts of tenants are wrong"
+    tables.declared_limits.check()
     stopping = [row.letter.job for row in tables.stopping.by_job.values()]
     running = [job for job in live if job.state == lifecycle.RUNNING] + stopping
     running_by_key = Counter(

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from sortedcontainers import SortedDict
 
+from cluster.machine import task_declarations
 from cluster.machine.access.api_keys import Keys, Openings
 from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
@@ -55,6 +56,7 @@ from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, copy_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
 from cluster.machine.limits.circuit_breakers import Breakers
+from cluster.machine.limits.declared_limits import DeclaredLimits
 from cluster.machine.limits.lowered_limits import LoweredLimits
 from cluster.machine.limits.rate_limiters import RateLimiters
 from cluster.machine.limits.table import Limits
@@ -354,6 +356,9 @@ class Tables:
         self.functions.questions = self[Questions]
         self.functions.declarations = self[Declarations]
         self.lowered_limits.limits = self.limits
+        self.task_declarations = self[task_declarations.Declarations]
+        self.declared_limits = DeclaredLimits(self)
+        self.counts_lanes = False  # whether `count_lane` has anything to count
 
     def __getitem__(self, table_class: type[T]) -> T:
         """Return the table of this class."""
@@ -453,7 +458,7 @@ class Tables:
         idle = (name for name, queue in self.queues.items() if not queue.specs)
         self.idle_queues = OrderedDict.fromkeys(idle)
 
-    def count_tenants(self) -> None:
+    def count_tenants(self, *, with_stopping: bool = True) -> None:
         """Recount the running jobs of each tenant and tenant task that has a limit."""
         counted = self.tenants_running = dict.fromkeys(self.limits.tenants, 0)
         for queue in self.queues.values() if counted else ():
@@ -461,14 +466,25 @@ class Tables:
             if dot and tenant in counted:
                 counted[tenant] += queue.running
         if self.limits.tenant_tasks:
-            rows = [self.jobs.rows_of(worker.running) for worker in self.workers.values()]
-            running = Counter(
-                tenant_task_name(job.spec_row.lane) for job in chain.from_iterable(rows)
-            )
+            jobs = self.running_jobs(with_stopping=with_stopping)
+            running = Counter(tenant_task_name(job.spec_row.lane) for job in jobs)
             counted.update({name: running[name] for name in self.limits.tenant_tasks})
+        self.choose_counters()
 
-    def count_tenant(self, spec_row: SpecRow, delta: int) -> None:
+    def running_jobs(self, *, with_stopping: bool = True) -> Iterator[Job]:
+        """Yield the jobs that count against limits, including those that are being stopped."""
+        for worker in self.workers.values():
+            yield from self.jobs.rows_of(worker.running)
+        if with_stopping:
+            yield from (row.letter.job for row in self.stopping.by_job.values())
+
+    def choose_counters(self) -> None:
+        self.counts_lanes = bool(self.tenants_running) or self.limits.has_tasks_in_code
+
+    def count_lane(self, spec_row: SpecRow, delta: int) -> None:
         """Add `delta` to the running counts of this spec's tenant and task, if they have limits."""
+        if self.limits.has_tasks_in_code:
+            self.declared_limits.count_task(spec_row.lane, delta)
         tenant, dot, _ = spec_row.lane[0].partition(".")
         counted = self.tenants_running
         if not dot:
@@ -492,8 +508,8 @@ class Tables:
             spec_row.task.running += delta
             if self.freed_lanes is not None and delta < 0:
                 self.freed_lanes[spec_row.lane] = None
-            if self.tenants_running:
-                self.count_tenant(spec_row, delta)
+            if self.counts_lanes:
+                self.count_lane(spec_row, delta)
         elif state == lifecycle.SCHEDULED:
             queue.scheduled += delta
         elif state == lifecycle.RETRYING:

@@ -2,7 +2,7 @@
 
 The API fills them into a request before it proposes the jobs, so the log holds each job's final
 options: see `cluster.api.jobs.declared_task_defaults`. The state machine reads only the paths of
-limit keys: see `jobs/keys/argument_keys.py`.
+limit keys (`jobs/keys/argument_keys.py`) and the limits (`limits/declared_limits.py`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_17
 from cluster.machine.base.named_resources import (
     Delete,
     NamedTable,
@@ -22,22 +22,40 @@ from cluster.machine.base.named_resources import (
     named_resource_type,
 )
 from cluster.machine.base.schedule_timing_types import Count, Ms
+from cluster.machine.limits.table import Limit
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
 DEFINITION_BYTES_MAX = 16 << 10  # before encryption
+OF_TENANT = "."  # begins the name of a scope whose application belongs to a tenant
+
+
+class LimitScope(Struct, array_like=True, frozen=True, gc=False):
+    """The limits that one application declares for a task in some queues. `name` tells applications
+    apart. Each limit has the name under which an operator would limit its task or key."""
+
+    name: str
+    queues: tuple[str, ...]
+    limits: tuple[Limit, ...] = ()
+    with_private_queues_of: str = ""  # an application, whose private queues join `queues`
+    is_canary: bool = False
+
+    @property
+    def is_of_tenant(self) -> bool:
+        return self.name.startswith(OF_TENANT)
 
 
 class Declaration(Struct, array_like=True, frozen=True, gc=False):
     """The declared options of one task of one tenant. `name` comes from `row_name`. `definition` is
     JSON that the API writes. It is encrypted for tenants with a key, because follow-up jobs
-    have payloads."""
+    have payloads. If it declares any limit, `scopes` has an entry for each of its variants."""
 
     name: ResourceName
     definition: Annotated[bytes, Meta(max_length=4 * DEFINITION_BYTES_MAX)]
     version: Count = 0
     changed_ms: Ms = 0
+    scopes: tuple[LimitScope, ...] = ()
 
 
 def row_name(tenant: str, task: str) -> str:
@@ -71,16 +89,33 @@ class Declarations(NamedTable[Declaration]):
         super().__init__()
         self.tasks = PaginatedDict[str, str]()
         self.writes = 0
+        self.with_limits: dict[str, Declaration] = {}
+        self.have_limits_changed = False  # until `DeclaredLimits` has followed
 
     def put(self, row: Any) -> None:
         super().put(row)
         self.tasks[_settings_name(row.name)] = row.name
         self.writes += 1
+        self._index_limits(row)
 
     def drop(self, name: str) -> None:
         super().drop(name)
         self.tasks.pop(_settings_name(name), None)
         self.writes += 1
+        self._index_limits(Declaration(name, b""))
+
+    def _index_limits(self, row: Declaration) -> None:
+        """A tenant's row without limits still hides those of an application for all tenants."""
+        shared = row_name("", row.name.partition(":")[2])
+        if row.scopes or row.name in self.with_limits or shared in self.with_limits:
+            self.have_limits_changed = True
+        self.with_limits.pop(row.name, None)
+        if row.scopes:
+            self.with_limits[row.name] = row
+
+    def note_private_queues(self) -> None:
+        """Note that the private queues of an application may have changed."""
+        self.have_limits_changed |= bool(self.with_limits)
 
 
 def declarations(state: State) -> Declarations:
@@ -98,5 +133,6 @@ RESOURCE_TYPE = named_resource_type(
     PutDeclaration,
     DeleteDeclaration,
     shown=_audit_fields,
+    later={LEVEL_17: ("Declaration.scopes",)},
     sealed={PutDeclaration: ("definition",)},
 )

@@ -428,7 +428,9 @@ def has_task(state: State, name: str) -> bool:
 def has_breakers(state: State) -> bool:
     """Return whether any circuit breaker is configured or has a row."""
     tables = state.tables
-    return tables.limits.breakers > 0 or len(tables.breakers) > 0
+    return (
+        tables.limits.breakers > 0 or tables.limits.has_breakers_in_code or len(tables.breakers) > 0
+    )
 
 
 def running_count(state: State, subject: LimitSubject) -> int:

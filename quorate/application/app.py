@@ -44,6 +44,7 @@ from ..wire.schedules import ScheduleView
 from . import declaration_sync
 from .arguments.function_signatures import as_function
 from .computed_limit_keys import is_computed
+from .declared_limits import LIMIT_OPTIONS, add_key_limit, declared_limit
 from .event_rules import DeclaredRule, ReactionOptions, task_started_by
 from .lifecycle_hooks import Hooks
 from .option_validation import (
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
     from ..clients.resources.locks import Lock
     from ..clients.resources.mailbox_messages import Messages
     from ..clients.sync_types import SyncMessages
+    from ..wire.limits import DeclaredLimit
     from .batch_task_option import Batch
     from .chains import Chain, Group, Link
     from .static_task_types import BatchDecorator, TaskDecorator, TaskOptions
@@ -160,6 +162,7 @@ class Scheduler:
         self._large_outputs = large_outputs
         self.client = self._new_client()
         self.tasks: dict[str, Task[Any]] = {}
+        self._key_limits: dict[tuple[str, str], DeclaredLimit] = {}  # by key and value
         self.schedules: list[ScheduleSpec] = []
         self.reactions: list[DeclaredRule] = []
         self.templates: dict[str, DeclaredTemplate] = {}
@@ -274,6 +277,12 @@ class Scheduler:
         children_must_finish: bool | None = None,
         save_defaults: bool | None = None,
         http_outages: bool | None = None,
+        concurrency: int | None = None,
+        adaptive: bool = False,
+        rate: str | None = None,
+        burst: int | None = None,
+        breaker: int | None = None,
+        probe_seconds: float | None = None,
         **unknown: Any,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
@@ -308,6 +317,13 @@ class Scheduler:
             save_defaults: If False, a job saves no default arguments. Every attempt and replay then
                 validates the payload again, and gets the defaults of the code that runs it.
                 Defaults to the application's setting.
+            concurrency: The most jobs of this task that run at once, across all workers.
+            adaptive: If True, outage errors lower the concurrency limit, and successes raise it
+                again, between 1 and `concurrency`.
+            rate: The highest rate of starts across all workers, such as "100/s" or "3/10m".
+            burst: How many jobs may start at once after an idle period, on top of `rate`.
+            breaker: Holds the jobs back after this many outage errors in a row (circuit breaker).
+            probe_seconds: How often an open breaker lets one job through. The default is 30.
 
         Raises:
             TaskDefinitionError: The function or an option is invalid, or the name is taken.
@@ -322,6 +338,11 @@ class Scheduler:
             option: value
             for option, value in [*locals().items()]
             if option in NeedsOptions.__annotations__ and value is not None
+        }
+        limit = {
+            option: value
+            for option, value in [*locals().items()]
+            if option in LIMIT_OPTIONS and value is not None and (value or option != "adaptive")
         }
         if batch is not None:
             from .batch_task_option import check_batch
@@ -345,6 +366,8 @@ class Scheduler:
                 batch=batch,
             )
             check_task(task.name, options)
+            if limit:
+                task._limit = declared_limit(f"task {task.name}", **limit)
             if self._shard_by is not None:
                 from .shard_key import check_shard_key
 
@@ -377,6 +400,43 @@ class Scheduler:
             return task
 
         return decorator
+
+    def limit(
+        self,
+        key: str,
+        value: str | None = None,
+        *,
+        concurrency: int | None = None,
+        adaptive: bool = False,
+        rate: str | None = None,
+        burst: int | None = None,
+        breaker: int | None = None,
+        probe_seconds: float | None = None,
+    ) -> None:
+        """Declares a limit for each value of a limit key, or for one `value`. It counts the jobs of
+        all this application's tasks that have the key. The options are those of `task`.
+
+        Example: `app.limit("customer", concurrency=1)` runs one job at a time for each customer.
+
+        Raises:
+            TaskDefinitionError: The limit is invalid, or the application has no name.
+        """
+        if not self._is_named:
+            raise TaskDefinitionError(
+                'app.limit needs a named application: write Scheduler(name="...")'
+            )
+        limit = declared_limit(
+            f"key {key}",
+            key=key or "",
+            value=value,
+            concurrency=concurrency,
+            adaptive=adaptive,
+            rate=rate,
+            burst=burst,
+            breaker=breaker,
+            probe_seconds=probe_seconds,
+        )
+        add_key_limit(self, limit)
 
     def lock(self, name: str, *, ttl: Duration = 30, wait: Duration | None = None) -> Lock:
         """Returns a cluster-wide lock. Use `async with app.lock("db:42"):`, or `with` in a plain

@@ -13,6 +13,7 @@ from typing import Any
 from ..wire.compatibility import Mode
 from .app import Scheduler
 from .context import Context
+from .declared_limits import add_key_limit
 from .worker_defaults import WorkerFlags
 
 CARRIER = "__quorate_scheduler__"
@@ -39,6 +40,14 @@ class FrameworkScheduler(Scheduler):
         """Makes the workflows of these applications part of this one's manifest, if it has one."""
         for member in members if self._is_named else ():
             self._flows.update(member._flows)
+
+    def share_limits_with(self, members: Iterable[Scheduler]) -> None:
+        """Makes the key limits of these applications apply to the tasks of them all, and of this
+        one. Raises TaskDefinitionError if they contradict each other."""
+        for member in members:
+            for limit in [*member._key_limits.values()]:
+                add_key_limit(self, limit)
+            member._key_limits = self._key_limits
 
     @staticmethod
     def names_of(members: Iterable[Scheduler]) -> set[str]:

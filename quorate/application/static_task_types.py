@@ -163,6 +163,12 @@ if TYPE_CHECKING:
         children_must_finish: bool | None
         save_defaults: bool | None
         http_outages: bool | None
+        concurrency: int | None
+        adaptive: bool
+        rate: str | None
+        burst: int | None
+        breaker: int | None
+        probe_seconds: float | None
         non_retryable: type[BaseException] | Iterable[type[BaseException]]
         on_success: Successor | None
         on_failure: Successor | None

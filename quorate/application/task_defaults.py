@@ -36,6 +36,8 @@ def declarable_options(task: Task[Any]) -> TaskOptions:
         paths = {key: payload_paths(task, each) for key, each in keys if isinstance(each, Argument)}
         fields.key_paths = paths or None
     fields.shard_by = task.app._shard_by
+    key_limits = (limit for _, limit in sorted(task.app._key_limits.items()))
+    fields.limits = [*filter(None, (task._limit, *key_limits))] or None
     return fields
 
 

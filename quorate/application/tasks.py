@@ -55,6 +55,7 @@ from .task_kind_validation import ENGINE_KINDS, Kind
 
 if TYPE_CHECKING:
     from ..clients.client import Client
+    from ..wire.limits import DeclaredLimit
     from .app import Scheduler
     from .batch_task_option import Batch
 
@@ -170,6 +171,7 @@ class Task(Undoable, MaybeAsync, Generic[R]):
         self._fails_on_shutdown = False
         self._children_must_finish = False
         self._counts_http_outages = False
+        self._limit: DeclaredLimit | None = None
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self.framework_call: FrameworkCall | None = None
         self._original = self  # Copies with other options share its contract.

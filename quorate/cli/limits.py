@@ -6,15 +6,16 @@ from argparse import Namespace
 from typing import TYPE_CHECKING
 
 from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
+from .limit_cells import declared_limits_text, fill_limit_cells
 from .options import Subparsers, UsageError, option
 from .output import wants_json
 from .queues_and_tasks import (
+    OVERRIDE_HELP,
     add_adaptive_option,
     add_breaker_options,
     add_limit_options,
     add_open_close_options,
     breaker_text,
-    concurrency_cell,
     limits_from_args,
     limits_text,
 )
@@ -34,6 +35,7 @@ def add(verbs: Subparsers) -> None:
     set_parser = add_client_command(
         verbs, "set", run_set, "set limits for each value of a key, or for one value"
     )
+    set_parser.epilog = OVERRIDE_HELP
     add_limit_options(set_parser)
     add_adaptive_option(set_parser)
     add_breaker_options(set_parser)
@@ -71,7 +73,7 @@ async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits list`."""
     limits = to_dicts(await client.limits.list())
     for limit in () if wants_json(args) else limits:
-        limit["concurrency"] = concurrency_cell(limit)
+        fill_limit_cells(limit)
     return table_printer(limits, COLUMNS)
 
 
@@ -88,7 +90,7 @@ async def run_set(client: Client, args: Namespace) -> Printer:
     view = await client.limits.set(args.key, args.value, **limits)
     share = [f"has a weight of {view.weight}"] if view.weight else []
     text = " and ".join(filter(None, [limits_text(view), *share]))
-    return text_printer(f"{_subject(args)} {text}", view)
+    return text_printer(f"{_subject(args)} {text}{declared_limits_text(vars(view))}", view)
 
 
 async def run_pause(client: Client, args: Namespace) -> Printer:
@@ -119,7 +121,9 @@ async def run_break(client: Client, args: Namespace) -> Printer:
 async def run_delete(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits delete`."""
     await client.limits.delete(args.key, args.value)
-    return text_printer(f"{_subject(args)} has no limit of its own", {"key": args.key})
+    declared = declared_limits_text(vars(await client.limits.get(args.key, args.value)))
+    text = f"has no override{declared}" if declared else "has no limit of its own"
+    return text_printer(f"{_subject(args)} {text}", {"key": args.key})
 
 
 def _subject(args: Namespace) -> str:

@@ -6,6 +6,7 @@ import argparse
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
+from ..wire.limits import UNLIMITED
 from .command_helpers import (
     Printer,
     add_client_command,
@@ -18,6 +19,7 @@ from .command_helpers import (
     wait_for_abort,
 )
 from .generated_crud_commands import add_list, add_show
+from .limit_cells import declared_limits_text, fill_limit_cells
 from .options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
 from .output import format_count, print_done, wants_json
 from .progress import progress
@@ -35,6 +37,10 @@ TASK_COLUMNS = (
     "name", "paused", "paused_at", "concurrency", "rate", "breaker", "breaker_opened_at", "note",
     "default_queue", "options",
 )  # fmt: skip
+OVERRIDE_HELP = (
+    "Each flag overrides the limit that the code declares, until you remove the override. With the "
+    "value `unlimited`, --concurrency, --rate and --breaker lift that limit."
+)
 PURGED_IN_PART = (
     "purge the queue again to cancel the rest; `quorate undo --list` shows what was "
     "cancelled so far"
@@ -111,7 +117,7 @@ def add_tasks(verbs: Subparsers) -> None:
         verbs,
         "limit",
         run_limit_task,
-        "set a task's concurrency limit, rate limit and circuit breaker",
+        "set a task's concurrency limit, rate limit and circuit breaker, overriding its code",
     )
     pause_task = add_client_command(
         verbs, "pause", run_pause_task, "stop starting the jobs of a task"
@@ -119,6 +125,7 @@ def add_tasks(verbs: Subparsers) -> None:
     resume_task = add_client_command(
         verbs, "resume", run_resume_task, "resume starting the jobs of a task"
     )
+    limit_task.epilog = OVERRIDE_HELP
     add_limit_options(limit_task)
     add_adaptive_option(limit_task)
     add_breaker_options(limit_task)
@@ -188,7 +195,7 @@ async def run_tasks(client: Client, args: Namespace) -> Printer:
     tasks = to_dicts(await client.task_names.list())
     for task in () if wants_json(args) else tasks:
         task["options"] = "; ".join(filter(None, map(_options_text, task["declared"]))) or None
-        task["concurrency"] = concurrency_cell(task)
+        fill_limit_cells(task)
     return table_printer(tasks, TASK_COLUMNS)
 
 
@@ -198,6 +205,7 @@ def _options_text(declared: dict[str, Any]) -> str:
     return " ".join(
         name if isinstance(value, dict | list) else f"{name}={value}"
         for name, value in declared["options"].items()
+        if name != "limits"
     )
 
 
@@ -263,7 +271,9 @@ async def run_limit_task(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks limit`."""
     limits = limits_from_args(args, needed=True)
     view = await client.task_names.change(args.name, **limits)
-    return text_printer(f"{view.name} {limits_text(view) or 'has no limit'}", view)
+    declared = declared_limits_text(vars(view))
+    text = limits_text(view) or ("has no override" if declared else "has no limit")
+    return text_printer(f"{view.name} {text}{declared}", view)
 
 
 async def run_break_task(client: Client, args: Namespace) -> Printer:
@@ -308,15 +318,6 @@ def add_adaptive_option(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def concurrency_cell(row: dict[str, Any]) -> str | int | None:
-    """Returns the concurrency for a table, where an adaptive limit shows its current value."""
-    current: int | None = row["current_concurrency"]
-    declared: int | None = row["concurrency"]
-    if current is None:
-        return f"up to {declared} (adaptive)" if row["adaptive"] else declared
-    return f"{current} of {declared} (adaptive)" if declared else f"{current} (adaptive)"
-
-
 def add_breaker_options(parser: argparse.ArgumentParser) -> None:
     """Adds the flags that configure a circuit breaker."""
     parser.add_argument(
@@ -352,7 +353,7 @@ def limits_from_args(args: Namespace, *, needed: bool) -> dict[str, Any]:
     set no limit."""
     limits: dict[str, Any] = {}
     if args.concurrency is not None:
-        limits["concurrency"] = _parse_limit(args.concurrency)
+        limits["concurrency"] = _parse_override(args.concurrency)
     if args.rate is not None:
         limits["rate"] = None if args.rate == "none" else args.rate
     if args.burst is not None:
@@ -360,7 +361,7 @@ def limits_from_args(args: Namespace, *, needed: bool) -> dict[str, Any]:
     if getattr(args, "adaptive", None) is not None:
         limits["adaptive"] = args.adaptive
     if getattr(args, "breaker", None) is not None:
-        limits["breaker"] = _parse_limit(args.breaker)
+        limits["breaker"] = _parse_override(args.breaker)
     if getattr(args, "probe_seconds", None) is not None:
         limits["probe_seconds"] = args.probe_seconds
     if needed and not limits:
@@ -383,7 +384,12 @@ def limits_text(view: Any) -> str:
         phrases.append(
             f"is held back by its circuit breaker after {breaker} outage failures in a row"
         )
+    phrases += [f"has no {name} limit" for name in getattr(view, "unlimited", ())]
     return " and ".join(phrases)
+
+
+def _parse_override(text: str) -> int | str | None:
+    return text if text == UNLIMITED else _parse_limit(text)
 
 
 def _parse_limit(text: str) -> int | None:

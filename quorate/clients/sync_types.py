@@ -548,8 +548,8 @@ class SyncLimits:
     def get(self, key: str, value: str | None=None, *, consistency: Consistency | None=None) -> LimitView:
         """Returns the limit that applies to each value of `key`, or the limit of one `value`."""
         ...
-    def set(self, key: str, value: str | None=None, *, concurrency: int | None=None, rate: str | None=None, burst: int | None=None, weight: int | None=None, breaker: int | None=None, probe_seconds: float | None=None, adaptive: bool=False) -> LimitView:
-        """Replaces the limit for each value of `key`, or for one `value`."""
+    def set(self, key: str, value: str | None=None, *, concurrency: int | Literal['unlimited'] | None=None, rate: str | None=None, burst: int | None=None, weight: int | None=None, breaker: int | Literal['unlimited'] | None=None, probe_seconds: float | None=None, adaptive: bool=False) -> LimitView:
+        """Replaces the limit for each value of `key`, or for one `value`. Each field that you give overrides the one that the code declares, also with "unlimited"."""
         ...
     def pause(self, key: str, value: str, *, note: str='') -> LimitView:
         """Stops starting jobs with this key value. Running jobs continue."""
@@ -574,8 +574,8 @@ class SyncTaskNames:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[TaskNameView]:
         """Returns all items, ordered by name."""
         ...
-    def change(self, name: str, *, paused: bool | None=None, note: str | None=None, concurrency: int | UnsetType | None=..., rate: str | UnsetType | None=..., burst: int | UnsetType | None=..., breaker: int | UnsetType | None=..., probe_seconds: float | UnsetType | None=..., adaptive: bool | None=None) -> TaskNameView:
-        """Changes a task's settings, as `Queues.change` does for a queue."""
+    def change(self, name: str, *, paused: bool | None=None, note: str | None=None, concurrency: int | Literal['unlimited'] | UnsetType | None=..., rate: str | UnsetType | None=..., burst: int | UnsetType | None=..., breaker: int | Literal['unlimited'] | UnsetType | None=..., probe_seconds: float | UnsetType | None=..., adaptive: bool | None=None) -> TaskNameView:
+        """Changes a task's settings, as `Queues.change` does for a queue. A limit overrides the one that the code declares, also with "unlimited". None removes the override."""
         ...
     def pause(self, name: str, *, note: str | None=None) -> TaskNameView:
         """Stops starting jobs of this task. Running jobs continue."""

@@ -203,6 +203,7 @@ class FakeCluster:
         self._is_closed = False
         self._offered_tasks: tuple[str, ...] = ()
         self._declaration_counts = (0, 0, 0)
+        self._has_warned_of_limit = False
         self._jobs_by_id: dict[int, SubmittedJob] = {}
         self._next_id = 1  # Invariant: all jobs and workflows with lower ids are in `_jobs_by_id`.
         self._pending: dict[int, None] = {}  # unfinished jobs
@@ -386,7 +387,11 @@ class FakeCluster:
         app = self._app
         if self._runs_tasks and isinstance(app, FrameworkScheduler):
             app.load_tasks()
-        declared = len(app.tasks) + len(self._results), len(app.reactions), len(app.templates)
+        declared = (
+            len(app.tasks) + len(self._results) + len(app._key_limits),
+            len(app.reactions),
+            len(app.templates),
+        )
         with self._lock:
             if declared == self._declaration_counts:
                 return
@@ -671,6 +676,23 @@ class FakeCluster:
         first_id = self._min_runnable_id() if until is None else 0
         while not (until is not None and until()) and (job := self._take(first_id, skips=skips)):
             await self._attempt(job)
+        if until is None and not first_id and not self.jobs.holds and not self._has_warned_of_limit:
+            self._warn_of_declared_limit()
+
+    def _warn_of_declared_limit(self) -> None:
+        """A test expects that a job has run when `submit` returns, so say why one has not."""
+        with self._lock:
+            job = self._jobs_by_id[max(self._pending)] if self._pending else None
+        task = None if job is None else self._app.tasks.get(job.name)
+        if job is None or task is None or not (task._limit or self._app._key_limits):
+            return
+        if self._get("jobs", job.id).json()["reason"] in (
+            "task_limit",
+            "key_limit",
+            "breaker_open",
+        ):
+            self._has_warned_of_limit = True
+            logger.warning("job %s (%s) %s", job.id, job.name, self._obstacle(job))
 
     def _min_runnable_id(self) -> int:
         """Returns the lowest job id that may run now.

@@ -26,7 +26,7 @@ DECLARED = "declared-in:"  # The prefix of the tag on what an application declar
 
 ApplicationName = Annotated[str, Meta(pattern=APPLICATION_NAME)]
 Queues = Annotated[list[Label], Meta(max_length=1_000)]
-Kind = Annotated[str, choice("task", "schedule", "rule", "template", "workflow", "queue")]
+Kind = Annotated[str, choice("task", "schedule", "rule", "template", "workflow", "queue", "limit")]
 _EACH_KIND = Meta(max_length=DECLARATIONS_MAX)
 
 

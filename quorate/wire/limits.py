@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
 from .cross_field_rules import FieldRules, at_least_one, only_with
+from .parsing.rates import RATE_TEXT as RATE_TEXT  # noqa: PLC0414  (a released import path)
+from .parsing.rates import count_and_period
 from .parsing.size_limits import COUNT_MAX
 
-RATE_TEXT = "100/s, 6000/m or 3/10s: a count per period, with the unit s, m, h or d"
+KEY_LIMITS_MAX = 100  # in the code of one application
+UNLIMITED: Final = "unlimited"
 
+Unlimited = Annotated[
+    Literal["unlimited"], Meta(description="No limit, even if the code declares one.")
+]
+UnlimitedFields = Annotated[
+    list[str], Meta(description="The fields that an operator has set to `unlimited`.")
+]
 Concurrency = Annotated[
     int,
     Meta(
@@ -37,7 +46,8 @@ RateText = Annotated[
     str,
     Meta(
         max_length=40,
-        description=f"The highest rate of job starts, such as {RATE_TEXT}; null: no limit.",
+        description=f"The highest rate of job starts, such as {RATE_TEXT}; null: no limit. "
+        "`unlimited` also lifts a rate that the code declares.",
     ),
 ]
 Burst = Annotated[
@@ -73,7 +83,7 @@ ProbeSeconds = Annotated[
 class LimitChange(Request):
     """Changes limits. Omitted fields stay the same, and null removes a limit."""
 
-    concurrency: Concurrency | UnsetType | None = UNSET
+    concurrency: Concurrency | Unlimited | UnsetType | None = UNSET
     rate: RateText | UnsetType | None = UNSET
     burst: Burst | UnsetType | None = UNSET
 
@@ -93,13 +103,69 @@ class LimitRequest(Request):
         only_with("adaptive", "concurrency", ADAPTIVE_NEEDS_CONCURRENCY),
     )
 
-    concurrency: Concurrency | None = None
+    concurrency: Concurrency | Unlimited | None = None
     rate: RateText | None = None
     burst: Burst | None = None
     weight: Weight | None = None
-    breaker: BreakerCount | None = None
+    breaker: BreakerCount | Unlimited | None = None
     probe_seconds: ProbeSeconds | None = None
     adaptive: Adaptive = False
+
+
+class DeclaredLimit(Request):
+    """A limit in an application's code. Without `key`, it is the task's own. With `key`, it applies
+    to each value of that limit key, or to one `value`, across the tasks that declare it."""
+
+    key: Annotated[str, Meta(min_length=1, max_length=100)] | None = None
+    value: Annotated[str, Meta(min_length=1, max_length=128)] | None = None
+    concurrency: Annotated[int, Meta(ge=1, le=COUNT_MAX)] | None = None
+    adaptive: Adaptive = False
+    rate: Annotated[str, Meta(max_length=40, description=f"Such as {RATE_TEXT}.")] | None = None
+    burst: Burst | None = None
+    breaker: BreakerCount | None = None
+    probe_seconds: ProbeSeconds | None = None
+
+    @property
+    def title(self) -> str:
+        return " ".join(filter(None, ("key", self.key, self.value)))
+
+    def fault(self) -> str:
+        """Returns why these fields are no limit, or ""."""
+        needs = {
+            "value": "key",
+            "adaptive": "concurrency",
+            "burst": "rate",
+            "probe_seconds": "breaker",
+        }
+        for name, needed in needs.items():
+            if getattr(self, name) and getattr(self, needed) is None:
+                return f"`{name}` needs `{needed}`: give both"
+        if self.concurrency is None and self.rate is None and self.breaker is None:
+            return "give `concurrency`, `rate` or `breaker`"
+        try:
+            if self.rate is not None:
+                count_and_period(self.rate)
+        except ValueError as error:
+            return str(error)
+        return ""
+
+
+class DeclaredLimitView(Answer):
+    """A limit in the code of an application, which is null if it has no name. `overridden` names
+    the fields for which an operator's setting applies instead. `running` counts only this
+    application's jobs."""
+
+    application: str | None = None
+    concurrency: int | None = None
+    adaptive: bool = False
+    rate: str | None = None
+    burst: int | None = None
+    breaker: int | None = None
+    probe_seconds: float | None = None
+    overridden: list[str] = []
+    running: int | None = None
+    current_concurrency: CurrentConcurrency = None
+    breaker_opened_at: Time | None = None
 
 
 class KeyPauseRequest(Request):
@@ -131,3 +197,5 @@ class LimitView(Answer):
     breaker_opened_at: Time | None = None
     adaptive: bool = False
     current_concurrency: CurrentConcurrency = None
+    unlimited: UnlimitedFields = []
+    declared_limits: list[DeclaredLimitView] = []

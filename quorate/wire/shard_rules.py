@@ -213,6 +213,12 @@ def task_fault(task: str, options: Any, key: str) -> str:
     """Checks the declared options of a sharded task, which would apply to all its jobs."""
     if options.locks:
         return _common_resource_fault(task, key, "locks")
+    if any(each.key is None and (each.concurrency or each.rate) for each in options.limits or ()):
+        return (
+            f"The task {task} is sharded by {key}, so each cell would apply its concurrency or "
+            f'rate limit by itself. Limit the key instead, with app.limit("{key}", ...), or call '
+            "an unsharded task that has the limit."
+        )
     for name in (*(options.keys or ()), *(options.key_paths or ())):
         if name != key:
             return _common_resource_fault(task, key, f"the limit key {name}")

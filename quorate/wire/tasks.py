@@ -8,7 +8,15 @@ from typing import Annotated, Any, ClassVar
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
-from .limits import Adaptive, BreakerCount, CurrentConcurrency, ProbeSeconds
+from .limits import (
+    Adaptive,
+    BreakerCount,
+    CurrentConcurrency,
+    DeclaredLimitView,
+    ProbeSeconds,
+    Unlimited,
+    UnlimitedFields,
+)
 from .parsing.job_fields import (
     Label,
     QueueName,
@@ -84,11 +92,13 @@ class TaskNameView(Answer):
     declared: Annotated[list[DeclaredOptions], Meta(description="Newest first.")] = []
     adaptive: bool = False
     current_concurrency: CurrentConcurrency = None
+    unlimited: UnlimitedFields = []
+    declared_limits: list[DeclaredLimitView] = []
 
 
 class NameChange(TaskChange, kw_only=True):
     """Changes a task's settings. Omitted fields stay the same, and null removes a limit."""
 
-    breaker: BreakerCount | UnsetType | None = UNSET
+    breaker: BreakerCount | Unlimited | UnsetType | None = UNSET
     probe_seconds: ProbeSeconds | UnsetType | None = UNSET
     adaptive: Adaptive | UnsetType = UNSET

@@ -576,6 +576,8 @@ class Worker:
         if announcer is not None:
             await announcer.is_done.wait()
             labels |= announcer.labels
+        if self._declarer is not None:
+            await self._declarer.declare_limits()
         if VERSION_LABEL not in labels:
             labels |= worker_labels.workflow_labels(app) | worker_labels.schedule_labels(app)
         await link.run()

@@ -11,13 +11,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..application.announcing import NOT_UPGRADED
+from ..application.declared_limits import refusal_text
 from ..application.task_defaults import declarable_options
-from ..errors import QuorateError, Unavailable
+from ..errors import OutcomeUnknown, QuorateError, Unavailable, WorkerRefused
 from ..wire.parsing.job_fields import TaskOptions
 
 if TYPE_CHECKING:
     from ..application.tasks import Task
     from ..clients.client import Client
+    from ..wire.tasks import NotDeclared
 
 logger = logging.getLogger("quorate.worker")
 
@@ -25,6 +27,7 @@ TASKS_AT_ONCE = 100
 UNAVAILABLE_PAUSE_SECONDS = 1.0
 UPGRADE_PAUSE_SECONDS = 30.0
 NO_OPTIONS = TaskOptions()
+LIMITS_REFUSED = "the cluster refused the limits of this worker's tasks"
 
 
 class TaskDeclarer:
@@ -62,6 +65,38 @@ class TaskDeclarer:
             self._reregistered.set()
         self._worker_id = worker_id
 
+    async def declare_limits(self) -> None:
+        """Waits until the cluster has the options of the tasks with limits, so that the worker's
+        first jobs keep them too. Raises WorkerRefused."""
+        limited = {name: each for name, each in self._options.items() if each.limits}
+        while limited:
+            try:
+                refused = await self._send(limited, replace=True)
+            except (Unavailable, OutcomeUnknown):
+                await asyncio.sleep(UNAVAILABLE_PAUSE_SECONDS)
+                continue
+            except QuorateError as error:
+                raise WorkerRefused(f"{LIMITS_REFUSED}: {refusal_text(error)}") from error
+            if unstored := [each for each in refused if each.code != "forbidden"]:
+                raise WorkerRefused(f"{LIMITS_REFUSED}: {unstored[0].detail}")
+            return
+
+    async def _send(
+        self, options: Mapping[str, TaskOptions], *, replace: bool
+    ) -> list[NotDeclared]:
+        items = [*options.items()]
+        refused: list[NotDeclared] = []
+        async with self._connect() as client:
+            for start in range(0, len(items), TASKS_AT_ONCE):
+                answer = await client.task_names.declare(
+                    dict(items[start : start + TASKS_AT_ONCE]),
+                    queues=self._queues,
+                    release=self._release,
+                    replace=replace,
+                )
+                refused += answer.refused
+        return refused
+
     async def run(self) -> None:
         """Runs until it is cancelled."""
         replace = True
@@ -81,18 +116,9 @@ class TaskDeclarer:
         """Sends the declarations. Returns the seconds after which to try again, or 0."""
         if not self._options:
             return 0.0
-        items = [*self._options.items()]
         try:
-            async with self._connect() as client:
-                for start in range(0, len(items), TASKS_AT_ONCE):
-                    answer = await client.task_names.declare(
-                        dict(items[start : start + TASKS_AT_ONCE]),
-                        queues=self._queues,
-                        release=self._release,
-                        replace=replace,
-                    )
-                    for refused in answer.refused:
-                        logger.warning("%s", refused.detail)
+            for refused in await self._send(self._options, replace=replace):
+                logger.warning("%s", refused.detail)
         except Unavailable:
             return UNAVAILABLE_PAUSE_SECONDS
         except QuorateError as error:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..application.announcing import announce
+from ..application.declared_limits import refusal_text
 from ..application.manifest import manifest_of
 from ..errors import OutcomeUnknown, QuorateError, TaskDefinitionError, Unavailable, WorkerRefused
 from ..wire.applications import VERSION_LABEL, Announced, AnnounceRequest
@@ -61,7 +62,7 @@ class VersionAnnouncer:
         try:
             answer = await self._announce()
         except QuorateError as error:
-            message = f"the cluster refused this version of {self._name}: {error}"
+            message = f"the cluster refused this version of {self._name}: {refusal_text(error)}"
             raise WorkerRefused(message) from error
         if answer is not None:
             self.labels = {VERSION_LABEL: answer.label}

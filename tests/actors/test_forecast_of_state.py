@@ -26,10 +26,11 @@ from cluster.machine.commands import (
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import SetLimit, rate_of
+from cluster.machine.limits.table import Limit, SetLimit, rate_of
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 
 
@@ -213,6 +214,16 @@ def test_each_customer_waits_for_its_own_limit() -> None:
     keyed(state, [str(n) for n in range(900)] * 3)
     (api,) = told(state).queues
     assert api.empty_ms == pytest.approx(NOW_MS + 2.75 * HOUR_MS, abs=0.1 * HOUR_MS)
+
+
+def test_a_declared_limit_delays_only_the_jobs_of_its_application() -> None:
+    scope = LimitScope("shop", ("api",), (Limit("key", "customer", concurrency=1),))
+    state = state_of(PutDeclaration(Declaration(":send", b"[]", scopes=(scope,))))
+    keyed(state, ["ann"] * 300)
+    keyed(state, ["ann"] * 60, "other")
+    api, other = told(state).queues
+    assert api.empty_ms == pytest.approx(NOW_MS + 5 * HOUR_MS, abs=0.1 * HOUR_MS)
+    assert other.empty_ms < NOW_MS + HOUR_MS / 2
 
 
 @pytest.fixture

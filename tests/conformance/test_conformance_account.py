@@ -17,7 +17,7 @@ from cluster.machine.state import State
 # The attributes of `Tables` that hold no rows of their own.
 WITHOUT_ROWS = {
     "standalone", "by_level", "key_tables", "warm", "_by_class", "_digest_tables",
-    "_digest_tables_level",
+    "_digest_tables_level", "counts_lanes", "declared_limits",
 }  # fmt: skip
 
 

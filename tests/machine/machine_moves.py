@@ -77,13 +77,14 @@ from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.streamed_jobs import NoteStreaming
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.lowered_limits import LowerLimits
-from cluster.machine.limits.table import NO_RATE, rate_of
+from cluster.machine.limits.table import NO_RATE, Limit, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.state import State
 from cluster.machine.task_declarations import (
     Declaration,
     DeleteDeclaration,
+    LimitScope,
     PutDeclaration,
     row_name,
 )
@@ -255,7 +256,7 @@ def _outage(state: State, m: Move) -> c.Command:
     failed = _fail(state, m)
     assert isinstance(failed, c.FailJobs)
     is_final = state.level >= 16 and m.d % 4 == 0
-    if not state.tables.limits.adaptive:
+    if not state.tables.limits.has_adaptive:
         return c.FailByOutage(failed.worker_id, failed.failures, is_final)
     if failed.failures and m.d % 4 == 1:
         return LowerLimits(failed.failures[0].job_id, failed.failures[0].attempt)
@@ -272,6 +273,19 @@ def _breaker(state: State, m: Move) -> c.Command:
         return c.SetLimit(kind, name, "", breaker=(0, 1, 2, 2)[m.d % 4], probe_ms=m.d * 50)  # type: ignore[arg-type]
     value = CUSTOMERS[m.b % 2] if kind == "key" else ""
     return SetBreaker(kind, name, value, m.d % 2 == 0, "by hand")  # type: ignore[arg-type]
+
+
+def declared_limits(m: Move) -> c.Command:
+    """Declares limits for a task and its customers, deletes them, or lifts one of their fields."""
+    task = NAMES[m.a % 2]
+    if m.c % 5 == 0:
+        return DeleteDeclaration(f":{task}")
+    if m.c % 5 == 1:
+        return c.SetLimit("key", "customer", concurrency=0, unlimited=("concurrency",)[: m.d % 2])
+    fields = {"concurrency": 1 + m.d % 4, "breaker": m.d % 3, "is_adaptive": m.d % 2 == 1}
+    limits = (Limit("task", task, **fields), Limit("key", "customer", **fields))
+    scope = LimitScope("shop", ("*",) if m.c % 2 else QUEUES[:1], limits[m.c % 3 // 2 :])
+    return PutDeclaration(Declaration(f":{task}", b"[]", scopes=(scope,)))
 
 
 def _cost(state: State, m: Move) -> c.Command | None:
@@ -567,6 +581,8 @@ def _alert(state: State, m: Move) -> c.Command:
 def _started(state: State, m: Move) -> c.Command:
     name = "ab"[m.a % 2]
     if m.d % 3 == 2:
+        if state.level >= 17 and m.b > 3:
+            return declared_limits(m)
         name = row_name("red" * (m.b % 2), name)
         return PutDeclaration(Declaration(name, b"[]")) if m.c % 3 else DeleteDeclaration(name)
     if m.b % 2:

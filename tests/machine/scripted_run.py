@@ -34,6 +34,7 @@ from cluster.machine.jobs.dead_letters import RetryFunctions, plan_retry
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_CACHE
 from cluster.machine.limits.lowered_limits import LowerLimits
+from cluster.machine.limits.table import Limit
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.published_event_table import PublishEvent
@@ -41,6 +42,7 @@ from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWor
 from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
 from cluster.machine.undo.commands import BeginUndo, Undo
 from cluster.machine.undo.job_restoration import UndoPageData, plan_restoration
 from cluster.machine.workflows import commands as flows
@@ -290,6 +292,19 @@ def adapt_limit(run: Run) -> None:
     assert run.state.tables.limits.tasks["adaptive"].concurrency == 5
 
 
+def declare_limits(run: Run) -> None:
+    spec = replace(WORK, name="declared")
+    limit = Limit("task", "declared", concurrency=4, breaker=3, is_adaptive=True)
+    scope = LimitScope("shop", ("*",), (limit, Limit("key", "customer", concurrency=1)))
+    run.tell(PutDeclaration(Declaration(":declared", b"[]", scopes=(scope,))))
+    run.tell(c.SetLimit("task", "declared", breaker=0, unlimited=("breaker",)))
+    lowering, other = [run.start_new(spec) for _ in range(2)]
+    run.tell(LowerLimits(lowering, 1))
+    run.complete(other)
+    assert [*run.state.tables.declared_limits.running.values()] == [1]
+    run.complete(lowering)
+
+
 def use_and_revoke_key(run: Run) -> None:
     run.tell(AddKey(Key("revoked", bytes(32), "viewer")))
     run.tell(StoreKeyUses((KeyUse("admin", run.state.now_ms, "192.0.2.1"),)))
@@ -314,6 +329,7 @@ def scripted_run() -> tuple[State, list[bytes]]:
     promote_first_release(run)
     evict_session(run)
     adapt_limit(run)
+    declare_limits(run)
     use_and_revoke_key(run)
     store_shard_map(run)
     return run.state, run.log

@@ -122,7 +122,7 @@ class ImmediateDispatch:
                         return 0
         return room
 
-    def _reserve_keys(self, submission: object, keys: Sequence[JobKey]) -> bool:
+    def _reserve_keys(self, submission: object, spec: JobSpec, keys: Sequence[JobKey]) -> bool:
         """Return whether the limits on these keys have room for a job after all unapplied jobs."""
         own, ahead = self._key_demands.setdefault(submission, {}), 0
         for key in keys:
@@ -132,7 +132,7 @@ class ImmediateDispatch:
                     taken += demands[value]
                     ahead = max(ahead, taken)
             own[value] = own.get(value, 0) + (key.cost or 1)
-        return self._ready.are_keys_free(keys, ahead)
+        return self._ready.are_keys_free(spec, keys, ahead)
 
     def assign_single_jobs(self, command: SubmitEach) -> dict[Session, int]:
         """Fill in the command's workers, and deduct their credit. Return how many jobs each worker
@@ -158,7 +158,8 @@ class ImmediateDispatch:
         passed_over = 0  # Their keys may turn out to be free, so each of them keeps a slot.
         for place, job in zip(command.places, command.jobs, strict=True):
             session = None
-            if job.keys and room[place] and not self._reserve_keys(submission, job.keys):
+            spec = command.options[place].spec
+            if job.keys and room[place] and not self._reserve_keys(submission, spec, job.keys):
                 passed_over += 1
             elif self.in_flight + passed_over < room[place]:
                 options = command.options[place]

@@ -528,7 +528,7 @@ class Matcher:
         if known > 1 and limits is not None and line.keyed is not None:
             rows = {*filter(None, map(row_of, range(head[2], head[2] + min(known, KEYS_SAMPLED))))}
             if len(rows) < KEYS_SAMPLED // 2:  # The limits of so few keys bound what can start.
-                known = min(known, sum([limits.for_row(row)[0] for row in rows]) or 1)
+                known = min(known, sum([limits.for_row(line.key, row)[0] for row in rows]) or 1)
         share = -(-known // (workers & ~self._served | session.bit).bit_count())
         # How many jobs the other lines have is unknown, so shares grow while jobs remain.
         return min(max(share, self._job_counts.get(session, 0) // 2), session.credit)

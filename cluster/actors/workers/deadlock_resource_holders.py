@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
-from cluster.machine.limits.table import MS_NS, LimitSubject
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, job_limit_checks
+from cluster.machine.limits.table import MS_NS, LimitSubject, without_scope
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import meets_requirements
@@ -60,9 +60,7 @@ class WaitingHolders:
 def _demands(state: State, job: Job) -> list[LimitCheck]:
     """Return all limits that apply to this job."""
     tables = state.tables
-    return limit_checks(tables, job.spec_row.lane) + key_limit_checks(
-        tables, tables.job_keys.asks(job.id)
-    )
+    return job_limit_checks(tables, job.spec_row.lane, tables.job_keys.asks(job.id))
 
 
 class WaitingResourceHolders:
@@ -87,7 +85,8 @@ class WaitingResourceHolders:
                 probe_id = state.tables.breakers.open[subject].probe_id
                 holders = (probe_id,) * (probe_id in self._waiting)
             if len(holders) >= running:
-                name = f"{subject.name}={subject.value}" if subject.value else subject.name
+                name = without_scope(subject.name)
+                name = f"{name}={subject.value}" if subject.value else name
                 yield ExhaustedResource(kind, name, holders)
 
     def of_resources(self) -> Iterator[ExhaustedResource]:

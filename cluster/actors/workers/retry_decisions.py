@@ -79,7 +79,7 @@ class FailurePolicy:
         `PostponeJobs`, a postponement counts as a failure. `probe_ids` are the probes of a resting
         worker."""
         may_postpone = self._raft.feature_level >= COMMAND_LEVELS[PostponeJobs]
-        counts_outages = self._has_breakers() or self._raft.state.tables.limits.adaptive > 0
+        counts_outages = self._has_breakers() or self._raft.state.tables.limits.has_adaptive
         failures: list[JobFailure] = []
         outages: list[AttemptError] = []
         postponements: list[JobPostponement] = []
@@ -147,7 +147,7 @@ class FailurePolicy:
     def _free_retries_ms(
         self, failures: Sequence[JobFailure], errors: Sequence[AttemptError], now_ms: int
     ) -> tuple[int, ...]:
-        if not self._raft.state.tables.limits.adaptive:
+        if not self._raft.state.tables.limits.has_adaptive:
             return ()
         return free_retry_times(self._raft.state, failures, errors, now_ms=now_ms, rng=self._rng)
 

@@ -15,6 +15,7 @@ from cluster.machine.access.tenant_task_names import (
     qualified_task_name,
     task_display_name,
 )
+from cluster.machine.limits.table import without_scope
 
 
 def reject_reserved_tenant(name: str, pointer: str) -> None:
@@ -38,6 +39,7 @@ def with_tenant(name: str) -> str:
 
 def task_name_for_caller(name: str) -> str:
     """Converts the stored name of a task, or of another subject of a setting, for the caller."""
+    name = without_scope(name)
     if TENANT_SEPARATOR not in name:
         return without_tenant(name)
     return task_display_name(name.removeprefix(qualified_task_name(PRINCIPAL.get().tenant, "")))

@@ -36,7 +36,6 @@ from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.task_declarations import (
     DEFINITION_BYTES_MAX,
-    Declaration,
     DeleteDeclaration,
     PutDeclaration,
     declarations,
@@ -152,17 +151,17 @@ def _change(
     if _comparable(new) == _comparable(own):
         return None
     name = row_name(tenant, task)
-    if len(definition := unnamed.encode((*new, *others))) > DEFINITION_BYTES_MAX:
+    if len(unnamed.encode((*new, *others))) > DEFINITION_BYTES_MAX:
         new = tuple(map(_without_private_queues, new))
-        if len(definition := unnamed.encode((*new, *others))) > DEFINITION_BYTES_MAX:
+        if len(unnamed.encode((*new, *others))) > DEFINITION_BYTES_MAX:
             new = ()
-            definition = unnamed.encode(others)
         if _comparable(new) == _comparable(own):
             return None
     stored = find_declaration(services, tenant, task)
     if not new and not others:
         return DeleteDeclaration(name)
-    return PutDeclaration(Declaration(name, definition), 0 if stored is None else stored.version)
+    row = unnamed.declaration_of(tenant, task, (*new, *others))
+    return PutDeclaration(row, 0 if stored is None else stored.version)
 
 
 def _uncovered(

@@ -19,8 +19,10 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import served_queues
 from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.applications.limit_changes import without_limits
 from cluster.api.applications.shard_declarations import shard_warnings
 from cluster.api.applications.stored_manifests import stored_manifest
+from cluster.api.declared_limits import check_declared_limits
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, escape_pointer_segment
 from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE, without_defaults
@@ -143,11 +145,14 @@ async def outline_of(
         require_level(services.raft.feature_level, LEVEL_17, "continue_runs needs")
     if any(each.key_paths is not None for each in declared.tasks.values()):
         require_level(services.raft.feature_level, LEVEL_15, "limit keys from arguments need")
+    for name, options in declared.tasks.items():
+        with problems_of("task", name):
+            check_declared_limits(services, name, options)
     tasks = {
         name: TaskCode(
             with_tenant(declared.tasks[name].queue or DEFAULT_QUEUE),
             tuple(Parameter(each.name, each.type, each.optional) for each in task.parameters),
-            digest_of(task.options),
+            digest_of(without_limits(task.options)),
             exact_form(task).contract,
         )
         for name, task in manifest.tasks.items()

@@ -28,6 +28,7 @@ from cluster.api.applications.deploying import shared_task_warnings
 from cluster.api.applications.future_calls import (
     FutureCalls,
 )
+from cluster.api.applications.limit_changes import limit_changes, override_notes
 from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
 from cluster.api.applications.plan_warnings import (
     alert_warnings,
@@ -53,6 +54,7 @@ from cluster.machine.applications.tables import (
     Version,
     WorkerVersions,
 )
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.state import State
 from cluster.policy.timing import Occurrence
@@ -143,6 +145,7 @@ async def plan_deploy(
         notes.append(OTHER_SDK)
     notes += [
         *switch.warnings,
+        *override_notes(state, prefix_owner(row.name), tasks),
         *shared_task_warnings(state, row.name, outline),
         *_skipped_step_notes(current, outline, survey.skipped_steps),
         *record.notes,
@@ -155,7 +158,7 @@ async def plan_deploy(
         version=version.id,
         release=version.release or None,
         current=None if current is None else current.id,
-        changes=changes,
+        changes=[*changes, *limit_changes(state, prefix_owner(row.name), current_tasks, tasks)],
         affected=[*survey.affected, *switch.doubts],
         notes=[*notes, *(each.text for each in strict)],
         lanes=survey.lanes,

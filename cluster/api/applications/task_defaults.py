@@ -35,7 +35,6 @@ from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.task_declarations import (
     DEFINITION_BYTES_MAX,
-    Declaration,
     DeleteDeclaration,
     PutDeclaration,
     row_name,
@@ -105,7 +104,7 @@ async def default_changes(
             merged = (replace(merged[0], queues=listed, in_private_queues=True),)
         if _comparable(merged) != _comparable(stored_variants(services, tenant, task)):
             with problems_of("task", task):
-                change = _command(name, merged)
+                change = _command(tenant, task, merged)
             changes.append((ReadRow("task", name, stamp_of(state, "task", name)), change))
         await slicer.step()
     return changes
@@ -162,8 +161,8 @@ async def list_private_queues(services: Services, row: Application) -> list[PutD
         stored = stored_variants(services, tenant, task)
         if stored and stored[0].in_private_queues:
             variants = declared_variants(services, tenant, task)
-            definition = unnamed.encode_within_limit(variants, tenant, stored[0].queues)
-            commands.append(PutDeclaration(Declaration(row_name(tenant, task), definition)))
+            variants = unnamed.within_limit(variants, tenant, stored[0].queues)
+            commands.append(PutDeclaration(unnamed.declaration_of(tenant, task, variants)))
         await slicer.step()
     return commands
 
@@ -234,13 +233,14 @@ def _comparable(variants: DeclaredVariants) -> set[bytes]:
     return {unnamed.encode(replace(each, release="", declared_ms=0)) for each in variants}
 
 
-def _command(name: str, variants: DeclaredVariants) -> Change:
+def _command(tenant: str, task: str, variants: DeclaredVariants) -> Change:
+    row = unnamed.declaration_of(tenant, task, variants)
     if not variants:
-        return DeleteDeclaration(name)
-    if len(definition := unnamed.encode(variants)) > DEFINITION_BYTES_MAX:
+        return DeleteDeclaration(row.name)
+    if len(row.definition) > DEFINITION_BYTES_MAX:
         raise ProblemError(
             "payload_too_large",
             f"its options and the names of its queues exceed {DEFINITION_BYTES_MAX:,} bytes: "
             "declare smaller options",
         )
-    return PutDeclaration(Declaration(name, definition))
+    return PutDeclaration(row)

@@ -56,7 +56,7 @@ from quorate.wire.parsing.job_fields import (
 R = TypeVar("R", bound=LaterRequest)
 
 DEFAULT_QUEUE = "default"
-NO_JOB_OPTIONS = ("key_paths", "shard_by")
+NO_JOB_OPTIONS = ("key_paths", "shard_by", "limits")
 OPTIONS = tuple(name for name in TaskOptions.__struct_fields__ if name not in NO_JOB_OPTIONS)
 FOLLOW_UPS = ("on_success", "on_failure")
 CHAIN_MAX = 3  # a follow-up job this many links from the first job gets no declared follow-ups

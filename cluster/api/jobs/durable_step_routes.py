@@ -155,7 +155,7 @@ async def save_steps(call: ApiRequest[wire.MovesRequest, Query]) -> wire.MovesAn
     proposed, answers = list[tuple[int, JournalOperation]](), [wire.MoveAnswer()] * len(body.moves)
     rejected_jobs = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
     codes, now_ms = list[int](), services.raft.now_ms
-    outages = StepOutages(services) if services.raft.state.tables.limits.adaptive else None
+    outages = StepOutages(services) if services.raft.state.tables.limits.has_adaptive else None
 
     async def propose_so_far() -> None:
         moves = [operation for _, operation in proposed[len(codes) :]]

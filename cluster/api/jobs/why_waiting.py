@@ -16,6 +16,7 @@ from cluster.api.access.response_decryption import decrypted_text
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import task_name_for_caller, without_tenant
 from cluster.api.applications.job_versions import version_of_attempt, why_no_version
+from cluster.api.declared_limits import application_of
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import format_worker_id, time_field, time_text
 from cluster.api.jobs.concurrency_limit_text import concurrency_text
@@ -35,7 +36,7 @@ from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck
 from cluster.machine.limits.circuit_breakers import breaker_of
-from cluster.machine.limits.table import LimitSubject, rate_text
+from cluster.machine.limits.table import LimitSubject, is_scoped, rate_text
 from cluster.machine.locks import Lock
 from cluster.machine.queue_and_task_controls import ALL_QUEUES
 from cluster.machine.views import JobView
@@ -467,6 +468,9 @@ def _explain_late_start(services: Services, view: JobView, worker: table.WorkerV
         LimitSubject("task", task),
     ]
     subjects += [LimitSubject("task", tenant_task_name((queue, task))), *keys]
+    subjects += [
+        each.subject for each in wait_reasons.limits_of(state, view) if is_scoped(each.subject.name)
+    ]
     subjects += [breaker_of(subject) for subject in subjects[2:]]
     causes = []
     for subject, _, until_ms, note in services.pause_intervals.between(
@@ -494,7 +498,10 @@ def _explain_late_start(services: Services, view: JobView, worker: table.WorkerV
 
 def _subject_label(subject: LimitSubject) -> str:
     kind = subject.kind if subject.kind not in ("key", "breaker") else ""
-    return " ".join(filter(None, (kind, task_name_for_caller(subject.name), subject.value)))
+    label = " ".join(filter(None, (kind, task_name_for_caller(subject.name), subject.value)))
+    if is_scoped(subject.name):
+        return f"{label} (in the code of {application_of(subject.name) or 'its application'})"
+    return label
 
 
 def _limit_text(demand: LimitCheck) -> str:

@@ -170,9 +170,10 @@ class JobKinds:
 
     # -- many keys -------------------------------------------------------------------------------
 
-    def limited_keys(self, key_costs: SubjectCosts) -> SubjectCosts:
+    def limited_keys(self, lane: tuple[str, str], key_costs: SubjectCosts) -> SubjectCosts:
         """Keeps only the keys that a limit or an open circuit breaker may affect."""
         tables = self._state.tables
+        key_costs = tables.declared_limits.with_scoped(lane, key_costs)
         if tables.breakers.open:
             return key_costs
         return tuple(each for each in key_costs if tables.limits.of_key(each[0]) is not None)

@@ -111,7 +111,7 @@ class _InputBuilder:
         self._child_waits = ChildWaitModel(state, self.kinds, self.parts, now_ms, exclusions)
         self._bucket_ms = max(horizon_ms / TIME_BUCKETS, 1.0)
         self._specs: dict[int, SpecRow] = {}
-        self._constraints: dict[int, Constraints] = {}
+        self._constraints: dict[tuple[Lane, int], Constraints] = {}
         self._excluded_specs: set[int] = set()
         # keyed by (spec, constraints, part, time bucket)
         self._waiting: Counter[tuple[int, Constraints, int, int]] = Counter()
@@ -123,7 +123,10 @@ class _InputBuilder:
         tables = state.tables
         job_keys = tables.job_keys
         keys_matter = bool(
-            tables.limits.keys or tables.breakers.open or job_keys.sets_with_requirements
+            tables.limits.keys
+            or tables.limits.has_keys_in_code
+            or tables.breakers.open
+            or job_keys.sets_with_requirements
         )
         self._keys_by_job = job_keys.jobs if keys_matter else {}
         self._locks_by_job = tables.lock_queues.by_job
@@ -165,15 +168,16 @@ class _InputBuilder:
 
     # -- jobs ------------------------------------------------------------------------------------
 
-    def _constraints_of(self, job_id: int, row: KeyRow | None) -> Constraints:
+    def _constraints_of(self, lane: Lane, job_id: int, row: KeyRow | None) -> Constraints:
         lock_request = self._locks_by_job.get(job_id)
         if lock_request is None:
             if row is None:
                 return NO_CONSTRAINTS
-            if id(row) not in self._constraints:  # jobs with the same keys share a row
-                self._constraints[id(row)] = self.kinds.limited_keys(row.asks), row.wants, ()
-            return self._constraints[id(row)]
-        key_costs = self.kinds.limited_keys(row.asks) if row is not None else ()
+            at = lane, id(row)  # jobs with the same keys share a row
+            if at not in self._constraints:
+                self._constraints[at] = self.kinds.limited_keys(lane, row.asks), row.wants, ()
+            return self._constraints[at]
+        key_costs = self.kinds.limited_keys(lane, row.asks) if row is not None else ()
         return key_costs, row.wants if row is not None else None, lock_request.locks
 
     def _read_rows(self, jobs: list[Job]) -> None:
@@ -215,7 +219,7 @@ class _InputBuilder:
             return
         spec, constraints = (
             job.spec_row,
-            self._constraints_of(job.id, self._keys_by_job.get(job.id)),
+            self._constraints_of(job.spec_row.lane, job.id, self._keys_by_job.get(job.id)),
         )
         if job.state == lifecycle.RUNNING:
             self._running.append((job, constraints))
@@ -231,7 +235,11 @@ class _InputBuilder:
         for row, jobs in by_keys.items():
             if jobs:
                 self._count_waiting(
-                    span.spec_row, self._constraints_of(span.id, row), span.id, span.run_at_ms, jobs
+                    span.spec_row,
+                    self._constraints_of(span.spec_row.lane, span.id, row),
+                    span.id,
+                    span.run_at_ms,
+                    jobs,
                 )
 
     def _count_waiting(

@@ -41,7 +41,7 @@ UNMASKED_FIELDS = {
 # Types whose `name` is that of a queue, a task, a kind of key or a calendar, and stays unmasked.
 UNMASKED_NAME_TYPES = (
     "Breaker", "CalendarEntry", "Control", "DeleteCalendar", "JobKey", "JobSpec", "Limit", "Owed",
-    "PutCalendar", "SetBreaker", "SetControl", "SetLimit", "LoweredLimit",
+    "PutCalendar", "SetBreaker", "SetControl", "SetLimit", "LoweredLimit", "LimitScope",
 )  # fmt: skip
 UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id")} | {
     *((kind, "name") for kind in UNMASKED_NAME_TYPES),

@@ -19,7 +19,7 @@ from cluster.history.hourly_and_daily_totals import DUE_STEP_MS
 from cluster.insight.scaling.run_time_estimates import RunTimeEstimates
 from cluster.insight.scaling.worker_pools import ScalingPool, WorkerPools
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, job_limit_checks
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.state import State
@@ -266,9 +266,7 @@ class LimitHeadroom:
         queue_paused, task_paused = tables.controls.pauses(kind.queue, kind.name)
         if not may_start(GateInputs(queue_paused, task_paused)):
             return 0.0, "queue_paused" if queue_paused else "task_paused"
-        limit_demands = limit_checks(tables, (kind.queue, kind.name))
-        if kind.asks:
-            limit_demands += key_limit_checks(tables, kind.asks)
+        limit_demands = job_limit_checks(tables, (kind.queue, kind.name), kind.asks)
         granted, gate = slots, ""
         for demand in limit_demands:
             headroom = self._headroom(demand, kind.name, run_s) * group.values

@@ -30,7 +30,7 @@ from cluster.machine.schedules.commands import (
     PutPipelineSchedule,
     ResumeSchedule,
 )
-from cluster.machine.task_declarations import DeleteDeclaration, PutDeclaration
+from cluster.machine.task_declarations import Declarations, DeleteDeclaration, PutDeclaration
 from cluster.machine.templates import StoreTemplate
 
 if TYPE_CHECKING:
@@ -145,6 +145,7 @@ def forget_application(state: State, name: str) -> None:
         tables.versions.drop(version.name)
     tables[WorkerVersions].forget(name)
     tables.applications.drop(name)
+    tables[Declarations].note_private_queues()
 
 
 def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import groupby, islice, takewhile
+from itertools import chain, groupby, islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -14,11 +14,11 @@ from cluster.machine.base.dict_with_sorted_index import (
     names_after,
     update_indexes,
 )
-from cluster.machine.limits.table import LimitSubject
+from cluster.machine.limits.table import LimitSubject, is_scoped, without_scope
 from cluster.machine.task_declarations import declarations
 
 if TYPE_CHECKING:
-    from cluster.machine.limits.table import Limit
+    from cluster.machine.limits.table import Limit, is_scoped, without_scope
     from cluster.machine.state import State
 
 T = TypeVar("T")
@@ -63,20 +63,32 @@ def known_tasks(
 ) -> YieldingSearch[list[str]]:
     """Return a page of the names of tasks that are paused, limited or declared."""
     limited = state.tables.controls.tasks, state.tables.limits.tasks
-    tables = limited if only_limited else (*limited, declarations(state).tasks)
+    declared = state.tables.limits.tasks_in_code if only_limited else declarations(state).tasks
+    tables = (*limited, declared)
     return names_after(tables, after, limit, beginnings)
+
+
+def _plain_keys(subjects: Iterable[LimitSubject]) -> Iterator[LimitSubject]:
+    """Yield the keys and values behind the scoped subjects. A breaker with a value is a key's."""
+    for kind, name, value in subjects:
+        if is_scoped(name) and (kind == "key" or value):
+            yield LimitSubject("key", without_scope(name), value)
 
 
 def key_limits(
     state: State, prefix: str, after: tuple[str, str], limit: int
 ) -> YieldingSearch[list[Limit]]:
     """Return a page of the limits on keys that start with `prefix`, sorted by key and value. It
-    includes the values whose adaptive limit is lowered, even if they have no limit of their own."""
+    includes the keys that code limits, and the values whose adaptive limit is lowered or whose
+    declared breaker is open, even if they have no limit of their own."""
     limits = state.tables.limits
     yield from update_indexes([limits.by_subject, limits.lowered])
     cursor = LimitSubject("key", *after)
     first = max(cursor, LimitSubject("key", prefix))
-    merged = merge(limits.by_subject.keys_from(first), limits.lowered.keys_from(first))
+    scoped = chain(limits.in_code, limits.lowered, state.tables.breakers.open)
+    in_code = sorted(each for each in _plain_keys(scoped) if each >= first)
+    lowered = (each for each in limits.lowered.keys_from(first) if not is_scoped(each.name))
+    merged = merge(limits.by_subject.keys_from(first), lowered, in_code)
     subjects = takewhile(
         lambda subject: subject.kind == "key" and subject.name.startswith(prefix),
         (subject for subject, _ in groupby(merged)),

@@ -117,6 +117,7 @@ def _complete_and_clean_up(
         keyed_jobs = jobs if has_any(tables.job_keys.jobs, ids) else ()
         adaptive_concurrency.record_successes(state, lane_counts, keyed_jobs)
     if has_any(tables.job_keys.jobs, ids):
+        tables.declared_limits.count_completed(jobs)
         tables.job_keys.complete(jobs)
     for spec_row, timer, count in counts:
         if timer is not None:
@@ -125,8 +126,8 @@ def _complete_and_clean_up(
         spec_row.task.running -= count
         if tables.freed_lanes is not None:
             tables.freed_lanes[spec_row.lane] = None
-        if tables.tenants_running:
-            tables.count_tenant(spec_row, -count)
+        if tables.counts_lanes:
+            tables.count_lane(spec_row, -count)
         spec_row.jobs -= count
         state.totals.completed += count
         if not spec_row.jobs:

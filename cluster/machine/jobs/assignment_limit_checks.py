@@ -7,6 +7,7 @@ everything that it needs at once, and a refused job takes nothing.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.limits.declared_limits import Lane
 from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
@@ -30,7 +32,7 @@ def admission_filter(state: State) -> _Admission | None:
     may."""
     tables = state.tables
     has_gates = tables.controls.has_pauses or len(tables.limits) or tables.breakers.open
-    if has_gates or tables.job_keys.jobs:
+    if has_gates or tables.job_keys.jobs or tables.limits.has_tasks_in_code:
         return _Admission(state)
     return None
 
@@ -78,6 +80,10 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
         found.append(LimitCheck(limit, limit.subject, task.running if task is not None else 0))
     if tables.breakers.open:
         found += _probe_demands(tables, LimitSubject("breaker", lane[1]))
+    if limits.has_tasks_in_code and (subject := tables.declared_limits.of_lane(lane).task):
+        if (limit := limits.of_scoped(subject)) is not None:
+            found.append(LimitCheck(limit, subject, tables.declared_limits.running[subject]))
+        found += _probe_demands(tables, LimitSubject("breaker", subject.name))
     if limits.knows_tenants and (limits.tenant_tasks or tables.breakers.open):
         tenant_task = tenant_task_name(lane)
         if (limit := limits.tenant_tasks.get(tenant_task)) is not None:
@@ -96,16 +102,29 @@ def _probe_demands(tables: Tables, subject: LimitSubject) -> list[LimitCheck]:
 
 
 def key_limit_checks(tables: Tables, asks: SubjectCosts) -> list[LimitCheck]:
-    """Return the limits and open breakers that apply to a job with these keys."""
-    limits, runs = tables.limits, tables.job_keys.runs
+    """Return the limits and open breakers that apply to a job with these keys. For declared limits,
+    `asks` must come from `DeclaredLimits`."""
+    limits = tables.limits
+    runs = partial(running_with_key, tables) if limits.has_keys_in_code else tables.job_keys.runs
     found = [
         LimitCheck(limit, subject, runs(subject), cost)
-        for subject, cost in (asks if limits.keys else ())
+        for subject, cost in (asks if limits.keys or limits.has_keys_in_code else ())
         if (limit := limits.of_key(subject)) is not None
     ]
     for subject, _ in asks if tables.breakers.open else ():
         found += _probe_demands(tables, LimitSubject("breaker", subject.name, subject.value))
     return found
+
+
+def job_limit_checks(tables: Tables, lane: tuple[str, str], asks: SubjectCosts) -> list[LimitCheck]:
+    """Return all limits and open breakers that apply to a job of this lane with these keys."""
+    asks = tables.declared_limits.with_scoped(lane, asks)
+    return limit_checks(tables, lane) + key_limit_checks(tables, asks)
+
+
+def running_with_key(tables: Tables, subject: LimitSubject) -> int:
+    """Return the number of running jobs with a key value, whose name may be scoped."""
+    return tables.declared_limits.running.get(subject) or tables.job_keys.runs(subject)
 
 
 def worker_can_run(tables: Tables, worker_id: int, wants: Wants) -> bool:
@@ -132,13 +151,12 @@ class _Admission:
             or limits.tasks
             or limits.tenants
             or limits.tenant_tasks
+            or limits.has_tasks_in_code
             or tables.breakers.open
         )
         self._gated_lanes: dict[tuple[str, str], bool] = {}
         # Fast path: key limits restrict only concurrency, so comparing counters suffices.
-        self._only_concurrency_limits = (
-            not tables.breakers.open and not limits.keys_with_rate_or_pause
-        )
+        self._only_concurrency_limits = not tables.breakers.open and not limits.keys_need_checks
 
     def has_rate_limit(self, lane: tuple[str, str]) -> bool:
         """Return whether the lane's starts are recorded. Each record also prunes the table, so
@@ -164,7 +182,7 @@ class _Admission:
         ):
             row.running += 1
             return True
-        return bool(self._admit_by_keys((job.id,), (worker_id,), 1))
+        return bool(self._admit_by_keys(lane, (job.id,), (worker_id,), 1))
 
     def __call__(
         self, spec_row: SpecRow, ids: Sequence[int], worker_ids: Sequence[int]
@@ -178,27 +196,27 @@ class _Admission:
             return ()
         limit_demands = limit_checks(tables, spec_row.lane) if self._has_lane_limits else []
         if len(ids) > 1 and self._records_each_start and self.has_rate_limit(spec_row.lane):
-            return self._admit_as_rows(limit_demands, ids, worker_ids)
+            return self._admit_as_rows(spec_row.lane, limit_demands, ids, worker_ids)
         if limit_demands and self._is_resuming(ids):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
-        admitted = self._admit_together(limit_demands, ids, worker_ids)
+        admitted = self._admit_together(spec_row.lane, limit_demands, ids, worker_ids)
         if admitted and limit_demands:
             self._record_starts(limit_demands, admitted)
         return admitted
 
     def _admit_together(
-        self, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
+        self, lane: Lane, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
     ) -> Sequence[int]:
         """Admit the jobs that fit. The caller records their starts under the lane's rates."""
         headroom = len(ids)
         for check in checks:
             headroom = min(headroom, check.headroom(self._tables, self._now_ns))
         if self._key_rows and not self._key_rows.keys().isdisjoint(ids):
-            return self._admit_by_keys(ids, worker_ids, headroom)
+            return self._admit_by_keys(lane, ids, worker_ids, headroom)
         return ids[:headroom] if headroom < len(ids) else ids
 
     def _admit_as_rows(
-        self, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
+        self, lane: Lane, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
     ) -> list[int]:
         """Admit the jobs of a block, and leave the rate limiters exactly as rows would."""
         admitted: list[int] = []
@@ -206,13 +224,14 @@ class _Admission:
         for end, (job_id, worker_id) in enumerate(zip(ids, worker_ids, strict=True), 1):
             if not all(check.headroom(self._tables, self._now_ns) for check in checks):
                 break
-            if job_id in self._key_rows and not self._admit_by_keys((job_id,), (worker_id,), 1):
+            has_keys = job_id in self._key_rows
+            if has_keys and not self._admit_by_keys(lane, (job_id,), (worker_id,), 1):
                 continue
             self._record_starts(checks, (job_id,))
             admitted.append(job_id)
             checks = [LimitCheck(each.limit, each.subject, each.running + 1) for each in checks]
             if are_alike:
-                rest = self._admit_together(checks, ids[end:], worker_ids[end:])
+                rest = self._admit_together(lane, checks, ids[end:], worker_ids[end:])
                 rates = {each.subject: each.limit.rate for each in checks if each.limit.rate.count}
                 self._tables.starts.repeat(rates, len(rest), self._now_ns)
                 return [job_id, *rest]
@@ -239,7 +258,7 @@ class _Admission:
         return job is not None and functions.is_suspended(job.id, job.attempt)
 
     def _admit_by_keys(
-        self, ids: Sequence[int], worker_ids: Sequence[int], headroom: int
+        self, lane: Lane, ids: Sequence[int], worker_ids: Sequence[int], headroom: int
     ) -> Sequence[int]:
         """Admit up to `headroom` jobs under their key limits, count them as running and return
         their ids."""
@@ -274,7 +293,7 @@ class _Admission:
                     continue
                 for usage in row.places:
                     usage.running += 1
-            elif try_admit(row, job_id, worker_id):
+            elif try_admit(lane, row, job_id, worker_id):
                 count_start(row, worker_id)
             else:
                 continue
@@ -292,16 +311,18 @@ class _Admission:
         )
         return bool(max(map(_running_of, rows)) < lowest_limit)
 
-    def _try_admit(self, row: KeyRow, job_id: int, worker_id: int) -> bool:
+    def _try_admit(self, lane: Lane, row: KeyRow, job_id: int, worker_id: int) -> bool:
         tables = self._tables
         if row.wants is not None and not worker_can_run(tables, worker_id, row.wants):
             return False
-        limit_demands = key_limit_checks(tables, row.asks)
+        limit_demands = key_limit_checks(tables, tables.declared_limits.with_scoped(lane, row.asks))
         if self._is_resuming((job_id,)):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         if not all(demand.headroom(tables, self._now_ns) for demand in limit_demands):
             return False
         self._record_starts(limit_demands, (job_id,))
+        if tables.limits.has_keys_in_code:
+            tables.declared_limits.count_keys(lane, job_id, +1)
         return True
 
     def _record_starts(self, limit_demands: list[LimitCheck], admitted: Sequence[int]) -> None:

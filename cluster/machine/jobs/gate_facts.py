@@ -80,9 +80,8 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
                 view.is_tenant_full,
             ) = facts_by_lane[lane]  # fmt: skip
             if view.keys:
-                blocking = _blocking_kinds(
-                    state, key_limit_checks(state.tables, subject_costs(view.keys))
-                )
+                asks = state.tables.declared_limits.with_scoped(lane, subject_costs(view.keys))
+                blocking = _blocking_kinds(state, key_limit_checks(state.tables, asks))
                 view.is_key_full = "key" in blocking
                 view.is_broken = view.is_broken or "breaker" in blocking
             if view.is_offered and (view.wants is not None or _has_restrictions(state)):

@@ -39,6 +39,7 @@ from cluster.machine.schedules.commands import (
 )
 from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
 from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
+from cluster.machine.task_declarations import Declaration
 from cluster.machine.undo.commands import Undo
 from cluster.machine.workers.attempt_cost import Use
 from cluster.machine.workers.job_requirements import Wants
@@ -127,6 +128,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     "aging_ms by_deadline sticky_by",
     SetLimit: "kind name value concurrency rate weight fair_by paused note breaker probe_ms "
     "aging_ms by_deadline sticky_by",
+    Declaration: "name definition version changed_ms",
 }
 # For each type, the defaults of its later fields, last field first.
 _LATER_DEFAULTS = {

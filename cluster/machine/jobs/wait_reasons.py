@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, job_limit_checks
 from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.jobs.links.priority_inheritance import PENDING
@@ -38,9 +38,7 @@ def is_behind_dead_letter(state: State, job_id: int) -> bool:
 def limits_of(state: State, view: JobView) -> list[LimitCheck]:
     """Return all limits that apply to this job."""
     lane = view.spec.queue, view.spec.name
-    return limit_checks(state.tables, lane) + key_limit_checks(
-        state.tables, subject_costs(view.keys)
-    )
+    return job_limit_checks(state.tables, lane, subject_costs(view.keys))
 
 
 def has_concurrency_limit(state: State, view: JobView) -> bool:

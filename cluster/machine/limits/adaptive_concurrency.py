@@ -27,9 +27,14 @@ from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.durable import step_journal
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    LimitCheck,
+    job_limit_checks,
+    limit_checks,
+    running_with_key,
+)
 from cluster.machine.limits.lowered_limits import ONE_JOB, RECOVERY_MS, LoweredLimit, LowerLimits
-from cluster.machine.limits.table import LimitSubject
+from cluster.machine.limits.table import LimitSubject, is_scoped
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -45,8 +50,7 @@ Lane = tuple[str, str]
 
 def adaptive_limits(tables: Tables, job: Job) -> list[LimitCheck]:
     """Return the adaptive limits that this job counts against."""
-    checks = limit_checks(tables, job.spec_row.lane)
-    checks += key_limit_checks(tables, tables.job_keys.asks(job.id))
+    checks = job_limit_checks(tables, job.spec_row.lane, tables.job_keys.asks(job.id))
     return [check for check in checks if check.limit.is_adaptive]
 
 
@@ -114,6 +118,8 @@ def recover(state: State, key: str, due_ms: int, effects: Effects) -> None:
 
 
 def _running(tables: Tables, subject: LimitSubject) -> int:
+    if is_scoped(subject.name):
+        return tables.declared_limits.running[subject]
     if subject.kind == "key":
         return tables.job_keys.runs(subject)
     if subject.owner:
@@ -164,10 +170,10 @@ def record_successes(
                 successes[check.subject] += count
                 running[check.subject] = check.running
     for job in keyed_jobs:
-        for subject, _ in tables.job_keys.asks(job.id):
+        for subject, _ in tables.declared_limits.asks_of(job):
             if subject in lowered:
                 successes[subject] += 1
-                running[subject] = tables.job_keys.runs(subject)
+                running[subject] = running_with_key(tables, subject)
     for subject, count in successes.items():
         _raise_limit(tables, subject, successes=count, running=running[subject])
 

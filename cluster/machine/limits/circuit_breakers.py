@@ -159,9 +159,11 @@ def _breakers_of(tables: Tables, job: Job) -> Iterator[tuple[LimitSubject, Limit
     names = [name]
     if limits.knows_tenants and (tenant_task := tenant_task_name(job.spec_row.lane)):
         names.append(tenant_task)
+    in_code = tables.declared_limits.of_lane(job.spec_row.lane).task if limits.in_code else None
     for subject, limit in (
         *((LimitSubject("task", each), limits.tasks.get(each)) for each in names),
-        *((each, limits.of_key(each)) for each, _ in tables.job_keys.asks(job.id)),
+        *([] if in_code is None else [(in_code, limits.of_scoped(in_code))]),
+        *((each, limits.of_key(each)) for each, _ in tables.declared_limits.asks_of(job)),
     ):
         rule = limit if limit is not None and limit.breaker else None
         if rule is not None or tables.breakers.find(breaker_of(subject)) is not None:
@@ -242,6 +244,9 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
     if not command.is_open:
         if row.in_a_row or row.opened_ms:
             _close(state, row)
+        for scoped in limits.scoped_subjects(limit_subject):
+            if (declared := table.find(breaker_of(scoped))) is not None:
+                _close(state, declared)
     elif not row.opened_ms:
         if table.find(subject) is None and not table.make_room(state, subject):
             return Rejected.FULL

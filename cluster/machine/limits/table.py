@@ -10,7 +10,7 @@ starts.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 from msgspec import Meta, Struct, to_builtins
@@ -30,6 +30,7 @@ from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
+from quorate.wire.parsing.rates import UNITS_MS
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -42,17 +43,32 @@ MS_NS = 1_000_000
 DEBT_MAX_NS = 400 * 86_400_000 * MS_NS  # keeps timestamps within the bounds of a snapshot
 LATENESS_MS = 20  # how late a leader may be with an allowed start
 LATE_SHARE = 40  # one start in 40 may be sacrificed to catch up on late ones
-UNITS_MS = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 SHOWN_IF_SET = (
     "weight", "fair_by", "paused_ms", "note", "probe_ms", "aging_ms", "by_deadline", "sticky_by",
-    "is_adaptive",
+    "is_adaptive", "unlimited",
 )  # fmt: skip
+SCOPE_SEPARATOR = "\x1e"  # before the application in the name of a declared limit
 
 # No stored limit has the kind "breaker": see `circuit_breakers`.
 SubjectKind = Literal["queue", "task", "key", "tenant", "breaker"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 Value = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
 Ns = Annotated[int, Meta(ge=0, le=DEBT_MAX_NS)]
+# The parts of a declared limit that an operator can override separately.
+LimitField = Literal["concurrency", "rate", "breaker"]
+
+
+def scoped_name(name: str, scope: str) -> str:
+    """Return the name of a task or key in the limits of one application: see `declared_limits`."""
+    return f"{name}{SCOPE_SEPARATOR}{scope}"
+
+
+def is_scoped(name: str) -> bool:
+    return SCOPE_SEPARATOR in name
+
+
+def without_scope(name: str) -> str:
+    return name.partition(SCOPE_SEPARATOR)[0]
 
 
 class LimitSubject(NamedTuple):
@@ -149,6 +165,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     by_deadline: bool = False  # for a queue: earliest deadline first within a priority
     sticky_by: Value = ""  # for a queue: jobs with equal values of this key use the same worker
     is_adaptive: bool = False  # outage errors lower `concurrency`: see `adaptive_concurrency`
+    unlimited: tuple[LimitField, ...] = ()  # lifts what the code or the key's own limit sets
 
     @property
     def subject(self) -> LimitSubject:
@@ -158,13 +175,35 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     def is_default(self) -> bool:
         options = (self.concurrency, self.rate.count, self.weight, self.fair_by, self.paused_ms)
         order = (self.aging_ms, self.by_deadline, self.sticky_by)
-        return not (any(options) or self.breaker or any(order))
+        return not (any(options) or self.breaker or any(order) or self.unlimited)
+
+    @property
+    def fields(self) -> tuple[LimitField, ...]:
+        """The fields that have a value, or are set to unlimited."""
+        values: dict[LimitField, int] = {
+            "concurrency": self.concurrency,
+            "rate": self.rate.count,
+            "breaker": self.breaker,
+        }
+        return tuple(name for name, value in values.items() if value or name in self.unlimited)
+
+    def without(self, fields: Container[LimitField]) -> Limit:
+        limit = self
+        if "concurrency" in fields:
+            limit = replace(limit, concurrency=0, is_adaptive=False)
+        if "rate" in fields:
+            limit = replace(limit, rate=NO_RATE)
+        if "breaker" in fields:
+            limit = replace(limit, breaker=0, probe_ms=0)
+        return limit
 
     def filled_in(self, fallback: Limit) -> Limit:
         """Return this key value's limit with its unset options taken from `fallback`, the limit for
         all values."""
+        fallback = fallback.without(self.unlimited)
         return replace(
             self,
+            unlimited=(*self.unlimited, *fallback.unlimited),
             concurrency=self.concurrency or fallback.concurrency,
             is_adaptive=self.is_adaptive if self.concurrency else fallback.is_adaptive,
             rate=self.rate if self.rate.count else fallback.rate,
@@ -224,13 +263,17 @@ class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
     by_deadline: bool | None = None
     sticky_by: Value | None = None
     is_adaptive: bool | None = None
+    unlimited: tuple[LimitField, ...] = ()  # among the fields that this command sets to 0
 
 
 class Limits(KeyedTable[LimitSubject, Limit]):
     """The table of limits, with indexes by queue, task, tenant and key for the assignment path.
 
     The rows have the declared concurrency. The indexes and `of_key` have the current one, which is
-    lower while an adaptive limit is lowered."""
+    lower while an adaptive limit is lowered.
+
+    `in_code` has the limits that applications declare, which are no rows. `of_key`, `of_scoped` and
+    `declared` return such a limit without the fields that an operator's row overrides."""
 
     section = "limits"
     row = Limit
@@ -254,6 +297,14 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.breakers = 0  # the number of limits with a circuit breaker
         self.keys_with_rate_or_pause = 0  # the number of key limits with a rate or a pause
         self.adaptive = 0  # the number of adaptive limits
+        self.in_code: dict[LimitSubject, Limit] = {}  # by scoped subject
+        self.scoped_names: dict[tuple[str, str], list[str]] = {}  # by kind and plain name
+        self.tasks_in_code = PaginatedDict[str, None]()  # by plain name
+        self.has_tasks_in_code = False
+        self.has_keys_in_code = False
+        self.has_breakers_in_code = False
+        self.has_adaptive_in_code = False
+        self.keys_need_checks = False  # whether comparing the keys' own counters does not suffice
         self.lowered = PaginatedDict[LimitSubject, int]()  # the values of `LoweredLimits`
         self._lowered_values: Counter[str] = Counter()  # the number of lowered values of each key
         self.usage = TenantUsage()
@@ -264,7 +315,8 @@ class Limits(KeyedTable[LimitSubject, Limit]):
     def of_key(self, subject: LimitSubject) -> Limit | None:
         """Return the limit for one value of a key: its own, or else the one for all values."""
         if subject.name not in self.keys:
-            return None
+            is_in_code = self.has_keys_in_code and is_scoped(subject.name)
+            return self.of_scoped(subject) if is_in_code else None
         value_limit, fallback = self._rows.get(subject), self._for_all_values.get(subject.name)
         if value_limit is None or fallback is None or not self.inherits_options:
             limit = value_limit or fallback
@@ -274,8 +326,62 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             return self._current(subject, limit)
         return limit
 
+    def of_scoped(self, subject: LimitSubject) -> Limit | None:
+        """Return what applies now of a limit that an application declares."""
+        limit = self.declared(subject)
+        return None if limit.is_default else self._current(subject, limit)
+
+    def as_in_code(self, subject: LimitSubject) -> Limit:
+        """Return the limit of a scoped subject before any override."""
+        kind, name, value = subject
+        if kind == "key" and name not in self.scoped_names.get((kind, without_scope(name)), ()):
+            name = name.partition(".")[2]  # The application has no tenant, and the job has one.
+        own = self.in_code.get(LimitSubject(kind, name, value))
+        fallback = self.in_code.get(LimitSubject(kind, name)) if value else None
+        if own is None or fallback is None:
+            return own or fallback or Limit(*subject)
+        return own.filled_in(fallback)
+
+    def overridden(self, subject: LimitSubject) -> tuple[LimitField, ...]:
+        """Return the fields that an operator has set for the task or key of a scoped subject."""
+        name = without_scope(subject.name)
+        if name not in self.keys and name not in self.tasks:
+            return ()
+        return self.declared(subject._replace(name=name)).fields
+
+    def scoped_subjects(self, subject: LimitSubject) -> list[LimitSubject]:
+        """Return this task or key value in each application that declares a limit for it."""
+        kind, name, value = subject
+        names = self.scoped_names.get((kind, name), [])
+        if kind == "key" and (tenant := prefix_owner(name)):
+            shared = self.scoped_names.get((kind, name.removeprefix(f"{tenant}.")), ())
+            names = [*names, *(f"{tenant}.{each}" for each in shared)]
+        return [LimitSubject(kind, each, value) for each in dict.fromkeys(names)]
+
+    def set_in_code(self, limits: dict[LimitSubject, Limit]) -> None:
+        self.in_code = limits
+        self.scoped_names = {}
+        for kind, name in sorted({subject[:2] for subject in limits}):
+            self.scoped_names.setdefault((kind, without_scope(name)), []).append(name)
+        self.tasks_in_code = PaginatedDict[str, None]()
+        for subject in limits:
+            if subject.kind == "task":
+                self.tasks_in_code[without_scope(subject.name)] = None
+        self.has_tasks_in_code = bool(self.tasks_in_code)
+        self.has_keys_in_code = any(subject.kind == "key" for subject in limits)
+        self.has_breakers_in_code = any(limit.breaker for limit in limits.values())
+        self.has_adaptive_in_code = any(limit.is_adaptive for limit in limits.values())
+        self.keys_need_checks = self.has_keys_in_code or self.keys_with_rate_or_pause > 0
+
+    @property
+    def has_adaptive(self) -> bool:
+        return self.adaptive > 0 or self.has_adaptive_in_code
+
     def declared(self, subject: LimitSubject) -> Limit:
         """Return the limit that applies to a task or to a key value, as it is before lowering."""
+        if is_scoped(subject.name):
+            limit = self.as_in_code(subject)
+            return limit.without(fields) if (fields := self.overridden(subject)) else limit
         fallback = self._for_all_values.get(subject.name) if subject.kind == "key" else None
         return self.find(subject) if fallback is None else self.find(subject).filled_in(fallback)
 
@@ -291,6 +397,8 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             del self.lowered[subject]
         else:
             self.lowered[subject] = concurrency
+        if is_scoped(subject.name):
+            return
         if subject.kind == "task":
             self.put(self.find(subject))
             return
@@ -302,8 +410,8 @@ class Limits(KeyedTable[LimitSubject, Limit]):
 
     def allows_one_more(self, usages: KeyUsages, *, count_uncommitted: bool = False) -> bool:
         """Return whether the concurrency limits of these key values allow one more job. Valid only
-        if no key limit has a rate or a pause. `count_uncommitted` also counts assignments that are
-        not yet committed."""
+        without `keys_need_checks`. `count_uncommitted` also counts assignments that are not yet
+        committed."""
         for usage in usages:
             running = usage.running + usage.going if count_uncommitted else usage.running
             if running >= self.key_concurrency.get(usage.name, COUNT_MAX):
@@ -318,6 +426,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.breakers += bool(row.breaker) - bool(old.breaker)
         self.adaptive += row.is_adaptive - old.is_adaptive
         self.keys_with_rate_or_pause += row.has_key_rate_or_pause - old.has_key_rate_or_pause
+        self.keys_need_checks = self.has_keys_in_code or self.keys_with_rate_or_pause > 0
         self._put(row)
         self.usage.add(row.subject.owner, len(self._rows) - rows_before)
         if row.is_tenant_task_limit:
@@ -413,17 +522,26 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     is_adaptive = is_adaptive and concurrency > 0 and command.kind in ("task", "key")
     row = Limit(
         *old.subject, concurrency, rate, weight, fair_by, paused_ms, note, breaker, probe_ms,
-        aging_ms, by_deadline, sticky_by, is_adaptive,
+        aging_ms, by_deadline, sticky_by, is_adaptive, _unlimited_after(old, command),
     )  # fmt: skip
     table.put(row)
     state.tables.lowered_limits.follow_change(row.subject)
+    if scoped := table.scoped_subjects(row.subject):
+        state.tables.declared_limits.drop_obsolete_state()
+        effects.limits_changed += [Limit(*subject) for subject in scoped]
     is_counted = row.name in state.tables.tenants_running
     if row.kind == "tenant" or (row.is_tenant_task_limit and is_counted == row.is_default):
-        state.tables.count_tenants()
+        # Nodes of earlier releases miss the jobs that are being stopped, and all must count alike.
+        state.tables.count_tenants(with_stopping=state.level >= LEVEL_17)
     if row.kind == "tenant" and state.tables.tenant_records.find(row.name) is not None:
         record_settings(state, row.name)
     effects.limits_changed.append(row)
     return DONE
+
+
+def _unlimited_after(old: Limit, command: SetLimit) -> tuple[LimitField, ...]:
+    kept = [name for name in old.unlimited if getattr(command, name) is None]
+    return tuple(sorted({*kept, *command.unlimited}))
 
 
 def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
@@ -457,7 +575,14 @@ RESOURCE_TYPE = ResourceType(
     level=LEVEL_6,
     counts_as="definitions",
     tables=(Limits,),
-    later={LEVEL_17: ("Limit.is_adaptive", "SetLimit.is_adaptive")},
+    later={
+        LEVEL_17: (
+            "Limit.is_adaptive",
+            "SetLimit.is_adaptive",
+            "Limit.unlimited",
+            "SetLimit.unlimited",
+        )
+    },
     audited={SetLimit: "change"},
     audit_view=_audit_view,
     of_tenants=("limit of queue", "limit of task", "limit of key"),

@@ -3,6 +3,7 @@ customer."""
 
 from __future__ import annotations
 
+from typing import Literal
 from urllib.parse import quote
 
 from ...wire.limits import BreakerRequest, KeyPauseRequest, LimitRequest, LimitView
@@ -30,15 +31,16 @@ class Limits(Pageable[LimitView]):
         key: str,
         value: str | None = None,
         *,
-        concurrency: int | None = None,
+        concurrency: int | Literal["unlimited"] | None = None,
         rate: str | None = None,
         burst: int | None = None,
         weight: int | None = None,
-        breaker: int | None = None,
+        breaker: int | Literal["unlimited"] | None = None,
         probe_seconds: float | None = None,
         adaptive: bool = False,
     ) -> LimitView:
-        """Replaces the limit for each value of `key`, or for one `value`.
+        """Replaces the limit for each value of `key`, or for one `value`. Each field that you give
+        overrides the one that the code declares, also with "unlimited".
 
         Args:
             concurrency: The most jobs that may run at once.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -106,14 +106,15 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
         *,
         paused: bool | None = None,
         note: str | None = None,
-        concurrency: int | UnsetType | None = UNSET,
+        concurrency: int | Literal["unlimited"] | UnsetType | None = UNSET,
         rate: str | UnsetType | None = UNSET,
         burst: int | UnsetType | None = UNSET,
-        breaker: int | UnsetType | None = UNSET,
+        breaker: int | Literal["unlimited"] | UnsetType | None = UNSET,
         probe_seconds: float | UnsetType | None = UNSET,
         adaptive: bool | None = None,
     ) -> TaskNameView:
-        """Changes a task's settings, as `Queues.change` does for a queue.
+        """Changes a task's settings, as `Queues.change` does for a queue. A limit overrides the one
+        that the code declares, also with "unlimited". None removes the override.
 
         Args:
             breaker: Open the circuit breaker after this many consecutive failures that indicate an

@@ -28,9 +28,10 @@ SET_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
 # The options that both a task and a submission have. A Django task cannot be cached.
 JOB_OPTIONS = frozenset(SubmitOptions.__annotations__)
 JOB_OPTIONS &= {*inspect.signature(Scheduler.task).parameters} - {*SET_BY_DJANGO, "cache"}
+LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_seconds")
 # These are not sent with a submission.
 FOR_WORKERS = frozenset(
-    {"kind", "non_retryable", "on_shutdown", "children_must_finish", "http_outages"}
+    {"kind", "non_retryable", "on_shutdown", "children_must_finish", "http_outages", *LIMIT_OPTIONS}
 )
 
 

@@ -74,6 +74,7 @@ class Project(FrameworkScheduler):
         name = (backend.settings.application if backend is not None else None) or self._own_name()
         super().__init__(**self.connection_options(connection_source), name=name)
         self.include_workflows_of(self.members)
+        self.share_limits_with(self.members)
         self.hooks = _Hooks(self, self.members)
         # Jobs may go to every queue that the settings name, whatever the task says.
         self.queues = {queue for each in _backends().values() for queue in each.queues}

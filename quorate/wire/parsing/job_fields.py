@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from ..contracts import ContractText
 from ..cross_field_rules import ABSENT, GIVEN, NULL, FieldRule, FieldRules, RuleViolation, is_given
+from ..limits import KEY_LIMITS_MAX, DeclaredLimit
 from .encoded_attributes import TRACEPARENT_PATTERN
 from .size_limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
 
@@ -271,8 +272,9 @@ class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_onl
 
 
 class TaskOptions(CommonOptions, omit_defaults=True):
-    """The defaults of a task's jobs. Except for `key_paths` and `shard_by`, they are fields of
-    POST /v1/jobs. `shard_by` is the shard key of the task's application."""
+    """The defaults of a task's jobs. Except for `key_paths`, `shard_by` and `limits`, they are
+    fields of POST /v1/jobs. `shard_by` is the shard key of the task's application. `limits` has the
+    task's own limit, and those of its application's limit keys."""
 
     queue: QueueName | None = None
     priority: Priority | None = None
@@ -281,3 +283,4 @@ class TaskOptions(CommonOptions, omit_defaults=True):
     on_failure: CallbackRequest | None = None
     key_paths: KeyPaths | None = None
     shard_by: PrintableLabel | None = None
+    limits: Annotated[list[DeclaredLimit], Meta(max_length=KEY_LIMITS_MAX + 1)] | None = None

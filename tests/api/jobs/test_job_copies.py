@@ -308,8 +308,8 @@ def test_the_sdk_has_every_field() -> None:
     assert {*quorate.JobRequest.__struct_fields__} == FIELDS - {"command", "release"}
     keywords = inspect.signature(quorate.Scheduler.task).parameters.keys()
     options = keywords & NeedsOptions.__annotations__.keys() - {"release"}
-    # The SDK derives these from `keys` and from the application.
-    declared = {*TaskOptions.__struct_fields__} - {"key_paths", "shard_by"}
+    # The SDK derives these from `keys` and from the application. Limits are no options of a job.
+    declared = {*TaskOptions.__struct_fields__} - {"key_paths", "shard_by", "limits"}
     assert {DURATION_FIELDS.get(name, name) for name in options} == declared
 
 

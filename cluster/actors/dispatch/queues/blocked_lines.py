@@ -104,7 +104,7 @@ class BlockedLines:
         limits = self._ready.headroom
         if limits is None or line.row is None:
             return COUNT_MAX
-        room, subject, opens_ms = limits.for_row(line.row)
+        room, subject, opens_ms = limits.for_row(line.key, line.row)
         if subject is None:
             return room
         for usage in line.row.places:

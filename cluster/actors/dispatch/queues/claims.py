@@ -248,12 +248,16 @@ class Claims:
             if place is not None and place.keeper is claim:
                 self.release(place)
 
-    def unclaimed_count(self, job_ids: Sequence[int]) -> int:
+    def unclaimed_count(self, lane: tuple[str, str], job_ids: Sequence[int]) -> int:
         """Return how many of these jobs come before the first one with a claimed key."""
         rows = self._ready.context.keys_by_job
+        headroom = self._ready.headroom
+        assert headroom is not None
         for index, job_id in enumerate(job_ids):
-            for usage in rows[job_id].places if job_id in rows else ():
-                place = self.limits.get(usage.subject)
+            for subject, _ in headroom.with_scoped(
+                lane, rows[job_id].asks if job_id in rows else ()
+            ):
+                place = self.limits.get(subject)
                 if place is not None and place.heaps:
                     return index
         return len(job_ids)

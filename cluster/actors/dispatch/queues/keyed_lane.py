@@ -203,7 +203,7 @@ class KeyedLane:
         while moved < MOVED_AT_ONCE and (head := self.fifo.head()) is not None:
             priority, _, first = head
             row = row_of(first)
-            is_free = limits is None or row is None or limits.may_start(row)
+            is_free = limits is None or row is None or limits.may_start(self.key, row)
             if is_free and not self.fair_by and row not in self._lines:
                 break
             end = first + 1
@@ -294,7 +294,7 @@ class KeyedLane:
                 break
             job_ids = fifo.next_ids(head, bound, count - len(taken))
             if claims.limits:  # Only the first job has been checked against the claims.
-                job_ids = job_ids[: max(claims.unclaimed_count(job_ids), not taken)]
+                job_ids = job_ids[: max(claims.unclaimed_count(self.key, job_ids), not taken)]
             admitted = limits.admit(self.key, job_ids, self._lines)
             if not admitted:
                 break

@@ -14,10 +14,17 @@ from typing import cast
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
 from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    LimitCheck,
+    job_limit_checks,
+    key_limit_checks,
+    limit_checks,
+    running_with_key,
+)
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, KeyUsages, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
-from cluster.machine.limits.table import MS_NS, LimitSubject
+from cluster.machine.limits.declared_limits import NO_LIMITS
+from cluster.machine.limits.table import MS_NS, LimitSubject, is_scoped
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -47,7 +54,7 @@ class Headroom:
     def is_limited(self) -> bool:
         """Whether any limit or open circuit breaker exists. If not, callers skip all checks."""
         tables = self._state().tables
-        return len(tables.limits) > 0 or len(tables.breakers.open) > 0
+        return len(tables.limits) > 0 or bool(tables.breakers.open or tables.limits.in_code)
 
     def forget(self) -> None:
         """Drop all in-flight reservations."""
@@ -66,16 +73,14 @@ class Headroom:
 
     def subjects(self, lane: LaneKey, asks: SubjectCosts) -> list[LimitSubject]:
         """Return the subjects of the limits on the lane's jobs with these keys."""
-        tables = self._state().tables
-        checks = limit_checks(tables, lane) + key_limit_checks(tables, asks)
-        return [each.subject for each in checks]
+        return [each.subject for each in job_limit_checks(self._state().tables, lane, asks)]
 
     def checks(self, lane: LaneKey, head: HeadKey) -> list[LimitCheck]:
         """Return the limits on the job `head` of this lane."""
         tables = self._state().tables
         checks = self._lane_demands(lane, head[0] % 1 > 0) if self.restricts(lane) else []
         if (row := tables.job_keys.jobs.get(head[2])) is not None:
-            checks += key_limit_checks(tables, row.asks)
+            checks += key_limit_checks(tables, self.with_scoped(lane, row.asks))
         return checks
 
     def room_for_new(self, lane: LaneKey) -> int:
@@ -102,6 +107,8 @@ class Headroom:
         tables = self._state().tables
         limits = tables.limits
         if limits.tasks or limits.tenants or limits.tenant_tasks or tables.breakers.open:
+            return True
+        if limits.in_code and tables.declared_limits.of_lane(lane) is not NO_LIMITS:
             return True
         limit = limits.queues.get(lane[0])
         return limit is not None and bool(limit.concurrency or limit.rate.count or limit.paused_ms)
@@ -166,28 +173,32 @@ class Headroom:
     def counts_only_running(self) -> bool:
         """Whether only running jobs can block a key, and no rate, pause or circuit breaker."""
         tables = self._state().tables
-        return not (tables.breakers.open or tables.limits.keys_with_rate_or_pause)
+        return not (tables.breakers.open or tables.limits.keys_need_checks)
 
     @property
     def limited_keys(self) -> Container[str]:
         return self._state().tables.limits.keys
 
-    def may_start(self, row: KeyRow) -> bool:
+    def with_scoped(self, lane: LaneKey, asks: SubjectCosts) -> SubjectCosts:
+        """Add the subjects of the key limits that the lane's application declares."""
+        return self._state().tables.declared_limits.with_scoped(lane, asks)
+
+    def may_start(self, lane: LaneKey, row: KeyRow) -> bool:
         """Return whether a job with these keys can start now."""
         tables = self._state().tables
-        if tables.breakers.open or tables.limits.keys_with_rate_or_pause:
-            return self.for_keys(row.asks)[0] > 0
+        if tables.breakers.open or tables.limits.keys_need_checks:
+            return self.for_keys(self.with_scoped(lane, row.asks))[0] > 0
         return tables.limits.allows_one_more(row.places, count_uncommitted=True)
 
     def for_keys(self, asks: SubjectCosts) -> Room:
         """Return the room for jobs with these keys."""
         return self._for_all(key_limit_checks(self._state().tables, asks))
 
-    def for_row(self, row: KeyRow) -> Room:
+    def for_row(self, lane: LaneKey, row: KeyRow) -> Room:
         """Do what `for_keys` does. Most keys have one concurrency for all values, and no rate."""
         tables = self._state().tables
-        if tables.breakers.open or tables.limits.keys_with_rate_or_pause:
-            return self.for_keys(row.asks)
+        if tables.breakers.open or tables.limits.keys_need_checks:
+            return self.for_keys(self.with_scoped(lane, row.asks))
         room_min = COUNT_MAX
         for usage in row.places:
             concurrency = tables.limits.key_concurrency.get(usage.name, COUNT_MAX)
@@ -205,7 +216,7 @@ class Headroom:
         limit = tables.limits.of_key(subject) if subject.kind == "key" else None
         if limit is None:
             return None
-        running = tables.job_keys.runs(subject)
+        running = running_with_key(tables, subject)
         room, opens_ms = self.room_under(LimitCheck(limit, subject, running))
         return None if room else opens_ms
 
@@ -286,7 +297,7 @@ class Headroom:
         tables = self._state().tables
         job_demands = self._lane_demands(lane, is_entered)
         if asks:
-            job_demands += key_limit_checks(tables, asks)
+            job_demands += key_limit_checks(tables, self.with_scoped(lane, asks))
         if job_demands:
             self._reserve(ids_of(jobs), job_demands)
 
@@ -299,25 +310,26 @@ class Headroom:
         tables = self._state().tables
         limits, keyed, reserved = tables.limits, tables.job_keys.jobs, self._reserved
         lane_demands = limit_checks(tables, lane)
-        is_fast_path = not (tables.breakers.open or limits.keys_with_rate_or_pause or lane_demands)
+        is_fast_path = not (tables.breakers.open or limits.keys_need_checks or lane_demands)
         admitted, concurrency_of, may_start = 0, limits.key_concurrency.get, self.may_start
         for job_id, row in zip(job_ids, map(keyed.get, job_ids), strict=True):
             if row is not None and lined_keys and row in lined_keys:
                 break
             if not is_fast_path:
-                job_demands = key_limit_checks(tables, row.asks) if row is not None else []
+                asks = () if row is None else tables.declared_limits.with_scoped(lane, row.asks)
+                job_demands = key_limit_checks(tables, asks)
                 if not all(self.room_under(demand)[0] for demand in job_demands):
                     break
                 self._reserve((job_id,), lane_demands + job_demands)
             elif type(row) is KeyUsage:
                 if row.running + row.going >= concurrency_of(row.name, COUNT_MAX) and not may_start(
-                    row
+                    lane, row
                 ):
                     break
                 reserved[job_id] = row
                 row.going += 1
             elif row is not None:
-                if not may_start(row):
+                if not may_start(lane, row):
                     break
                 reserved[job_id] = row.places
                 for usage in row.places:
@@ -378,4 +390,12 @@ class Headroom:
             for usage in usages:
                 usage.going -= count
             settled += usages * count
+        if self._lane_usage:
+            self._forget_scoped_keys(settled)
         return settled
+
+    def _forget_scoped_keys(self, usages: Sequence[KeyUsage]) -> None:
+        """Drop the idle in-flight counters of declared key limits, as each value has its own."""
+        for usage in usages:
+            if usage.kind == "key" and not usage.going and is_scoped(usage.name):
+                self._lane_usage.pop(usage.subject, None)

@@ -650,7 +650,7 @@ class ReadyQueues:
             return 0
         return room
 
-    def are_keys_free(self, keys: Sequence[JobKey], ahead: int) -> bool:
+    def are_keys_free(self, spec: JobSpec, keys: Sequence[JobKey], ahead: int) -> bool:
         """Return whether the limits let a new job with these keys start after `ahead` others, and
         no older job waits for one of the keys."""
         headroom = self.headroom
@@ -658,7 +658,7 @@ class ReadyQueues:
             return True
         if not ahead and headroom.counts_only_running and not self._keys.is_in_use(keys):
             return True
-        asks = subject_costs(keys)
+        asks = headroom.with_scoped((spec.queue, spec.name), subject_costs(keys))
         if headroom.for_keys(asks)[0] <= ahead or self.blocked.waits_for(asks):
             return False
         return not (self.claims.limits and self.claims.has_any([subject for subject, _ in asks]))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.machine.jobs.assignment_limit_checks import limit_checks
+from cluster.machine.jobs.assignment_limit_checks import key_limit_checks, limit_checks
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 
@@ -71,6 +71,12 @@ def _holds_awaited_key(tables: Tables, job_id: int) -> bool:
             has_others = usage.jobs + usage.sets > 1 or row.jobs > 1
             if has_others and not limits.allows_one_more((usage,), count_uncommitted=True):
                 return True
+        if limits.has_keys_in_code and (job := tables.jobs.find(job_id)) is not None:
+            has_others = any(each.jobs + each.sets > 1 for each in row.places) or row.jobs > 1
+            checks = key_limit_checks(
+                tables, tables.declared_limits.with_scoped(job.spec_row.lane, row.asks)
+            )
+            return has_others and any(0 < each.limit.concurrency <= each.running for each in checks)
     return False
 
 
@@ -78,6 +84,8 @@ def _may_have_full_lane(tables: Tables, jobs: int) -> bool:
     """Return False if no queue, task or tenant is at its concurrency limit. The limits are read
     only if that is cheaper than looking up so many `jobs`."""
     limits = tables.limits
+    if limits.has_tasks_in_code:
+        return True
     count = len(limits.queues) + len(limits.tasks) + len(limits.tenants)
     if not count:
         return False

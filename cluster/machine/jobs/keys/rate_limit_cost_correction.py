@@ -11,8 +11,8 @@ from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.limits.table import MS_NS, LimitSubject
+from cluster.machine.jobs.keys.limit_key_table import KeySet, subject_costs
+from cluster.machine.limits.table import MS_NS
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -53,10 +53,10 @@ def correct_cost(state: State, command: CorrectCost, effects: Effects) -> Result
     else:  # the old behaviour, which may free the job's concurrency slot
         tables.job_keys.drop(job.id)
         tables.job_keys.put(job.id, replace(key_set, keys=keys))
-    subject = LimitSubject("key", old.name, old.value)
-    limit = tables.limits.of_key(subject)
-    if limit is not None and limit.rate.count:
-        now_ns = state.now_ms * MS_NS
-        tables.starts.correct(subject, limit.rate, command.cost - old.cost, now_ns)
-        tables.job_keys.freed.append(subject)
+    for subject, _ in tables.declared_limits.with_scoped(job.spec_row.lane, subject_costs([old])):
+        limit = tables.limits.of_key(subject)
+        if limit is not None and limit.rate.count:
+            now_ns = state.now_ms * MS_NS
+            tables.starts.correct(subject, limit.rate, command.cost - old.cost, now_ns)
+            tables.job_keys.freed.append(subject)
     return DONE

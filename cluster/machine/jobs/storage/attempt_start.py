@@ -114,8 +114,8 @@ def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTime
     queue.ready -= 1
     queue.running += 1
     job.spec_row.task.running += 1
-    if state.tables.tenants_running:
-        state.tables.count_tenant(job.spec_row, 1)
+    if state.tables.counts_lanes:
+        state.tables.count_lane(job.spec_row, 1)
     if job.extra is not None and job.extra.timing.expire_timer is not None:
         state.timers.release_expiry(job.extra)
 
@@ -187,8 +187,8 @@ def _count_started(state: State, spec_row: SpecRow, count: int) -> None:
     spec_row.queue.ready -= count
     spec_row.queue.running += count
     spec_row.task.running += count
-    if state.tables.tenants_running:
-        state.tables.count_tenant(spec_row, count)
+    if state.tables.counts_lanes:
+        state.tables.count_lane(spec_row, count)
 
 
 def _start_in_block(

@@ -1,0 +1,151 @@
+"""Turns the limits in a task's declared options into their stored form, and shows them.
+
+`cluster.machine.limits.declared_limits` explains how they are enforced.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import prefix_for_tenant
+from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.declared_task_defaults import (
+    DEFAULT_QUEUE,
+    DeclaredVariant,
+    DeclaredVariants,
+)
+from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.machine import views
+from cluster.machine.access.tenant_task_names import qualified_task_name
+from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.limits.circuit_breakers import PROBE_MS
+from cluster.machine.limits.table import (
+    NO_RATE,
+    SCOPE_SEPARATOR,
+    Limit,
+    LimitSubject,
+    Rate,
+    rate_of,
+    rate_text,
+)
+from cluster.machine.task_declarations import OF_TENANT, LimitScope
+from quorate.wire.limits import DeclaredLimit, DeclaredLimitView
+from quorate.wire.parsing.job_fields import TaskOptions
+from quorate.wire.parsing.rates import count_and_period
+
+TASK_CHARACTERS_MAX = 115  # A stored name also has a tenant and an application.
+UNNAMED = "#"  # begins the scope of a program without a name
+
+
+def check_declared_limits(services: Services, task: str, options: TaskOptions) -> None:
+    """Raises ProblemError unless the cluster can enforce the limits in these options."""
+    if not options.limits:
+        return
+    if services.raft.feature_level < LEVEL_17:
+        # With the code `feature_level`, a worker would go on without its declarations.
+        raise ProblemError(
+            "conflict",
+            f"limits in code need feature level {LEVEL_17}. Upgrade all nodes, and run `quorate "
+            "cluster upgrade`.",
+        )
+    if len({(each.key, each.value) for each in options.limits}) < len(options.limits):
+        raise validation_error("/limits", "a task or key has two limits: give them in one")
+    for position, limit in enumerate(options.limits):
+        pointer = f"/limits/{position}"
+        for text in filter(None, (limit.key, limit.value)):
+            check_label(text, pointer)
+        if limit.key is None and len(task) > TASK_CHARACTERS_MAX:
+            message = (
+                f"a task with a limit needs a name of at most {TASK_CHARACTERS_MAX} characters"
+            )
+            raise validation_error(pointer, message)
+        if fault := limit.fault():
+            raise validation_error(pointer, fault)
+        try:
+            _rate_of(limit)
+        except ValueError as error:
+            raise validation_error(pointer, str(error)) from None
+
+
+def _rate_of(limit: DeclaredLimit) -> Rate:
+    if limit.rate is None:
+        return NO_RATE
+    return rate_of(*count_and_period(limit.rate), limit.burst or 0)
+
+
+def limit_scopes(tenant: str, task: str, variants: DeclaredVariants) -> tuple[LimitScope, ...]:
+    """Returns what the state machine needs to know of the variants, which may be encrypted."""
+    if not any(each.options.limits for each in variants):
+        return ()
+    return tuple(_scope_of(tenant, task, each) for each in variants)
+
+
+def _scope_of(tenant: str, task: str, variant: DeclaredVariant) -> LimitScope:
+    """Programs without a name are told apart by the queue that they declare for the task."""
+    if application := variant.application or variant.canary_of:
+        tenant = prefix_owner(application)
+        name = application.removeprefix(prefix_for_tenant(tenant))
+    else:
+        queue = variant.options.queue or DEFAULT_QUEUE
+        name = UNNAMED + blake2b(queue.encode(), digest_size=6).hexdigest()
+    return LimitScope(
+        name=OF_TENANT + name if tenant else name,
+        queues=variant.queues,
+        limits=tuple(_stored(tenant, task, each) for each in variant.options.limits or ()),
+        with_private_queues_of=variant.application if variant.in_private_queues else "",
+        is_canary=bool(variant.canary_of),
+    )
+
+
+def operator_subject(tenant: str, task: str, limit: DeclaredLimit) -> LimitSubject:
+    """Returns the subject whose settings override a limit of this tenant's application."""
+    if limit.key is not None:
+        return LimitSubject("key", prefix_for_tenant(tenant) + limit.key, limit.value or "")
+    return LimitSubject("task", qualified_task_name(tenant, task) if tenant else task)
+
+
+def _stored(tenant: str, task: str, limit: DeclaredLimit) -> Limit:
+    return Limit(
+        *operator_subject(tenant, task, limit),
+        concurrency=limit.concurrency or 0,
+        rate=_rate_of(limit),
+        breaker=limit.breaker or 0,
+        probe_ms=int((limit.probe_seconds or 0) * 1000),
+        is_adaptive=limit.adaptive,
+    )
+
+
+def declared_limit_views(services: Services, subject: LimitSubject) -> list[DeclaredLimitView]:
+    """Returns the limits that applications declare for a task, a key or one value of a key."""
+    limits = services.raft.state.tables.limits
+    scoped = limits.scoped_subjects(subject)
+    return [_view(services, each) for each in scoped if not limits.as_in_code(each).is_default]
+
+
+def _view(services: Services, subject: LimitSubject) -> DeclaredLimitView:
+    state = services.raft.state
+    limit = state.tables.limits.as_in_code(subject)
+    overridden = state.tables.limits.overridden(subject)
+    breaker = views.breaker(state, subject)
+    is_counted = subject.kind == "task" or bool(subject.value)
+    return DeclaredLimitView(
+        application=application_of(subject.name),
+        concurrency=limit.concurrency or None,
+        adaptive=limit.is_adaptive,
+        rate=rate_text(limit.rate),
+        burst=limit.rate.burst or None,
+        breaker=limit.breaker or None,
+        probe_seconds=(limit.probe_ms or PROBE_MS) / 1000 if limit.breaker else None,
+        overridden=[name for name in limit.fields if name in overridden],
+        running=state.tables.declared_limits.running[subject] if is_counted else None,
+        current_concurrency=views.adaptive_concurrency(state, subject),
+        breaker_opened_at=time_field(0 if breaker is None else breaker.opened_ms),
+    )
+
+
+def application_of(scoped_name: str) -> str | None:
+    name = scoped_name.partition(SCOPE_SEPARATOR)[2].removeprefix(OF_TENANT)
+    return None if name.startswith(UNNAMED) else name

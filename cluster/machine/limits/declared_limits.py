@@ -1,0 +1,199 @@
+"""Finds the limits that an application's code declares for a job, and counts the jobs under them.
+
+The limits are stored with the task defaults, so both apply in the same queues and change in the
+same command. A declared limit has a *scoped* subject, whose name ends with its application. It
+therefore has its own counter, rate limiter and circuit breaker, and no other job counts against it.
+
+Everything here is derived from the declarations and the running jobs, and is not stored.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.limits.table import Limit, LimitSubject, is_scoped, scoped_name
+from cluster.machine.task_declarations import Declaration, Declarations, LimitScope, row_name
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
+    from cluster.machine.tables import Job, Tables
+
+ANY_QUEUE = "*"
+LANES_CACHED = 10_000
+
+Lane = tuple[str, str]
+
+
+class LaneLimits(NamedTuple):
+    """The scoped subject of a lane's task limit, and the scoped name of each limited key."""
+
+    task: LimitSubject | None = None
+    keys: dict[str, str] = {}  # noqa: RUF012  (it is never changed)
+
+
+NO_LIMITS = LaneLimits()
+
+
+class DeclaredLimits:
+    """The index of declared limits. `running` counts the running jobs of each scoped subject."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._declarations = tables[Declarations]
+        self._lanes: dict[Lane, LaneLimits] = {}
+        self.running = Counter[LimitSubject]()
+
+    def of_lane(self, lane: Lane) -> LaneLimits:
+        if (found := self._lanes.get(lane)) is None:
+            if len(self._lanes) >= LANES_CACHED:
+                self._lanes.clear()
+            scope = self._scope_of(*lane)
+            found = self._lanes[lane] = NO_LIMITS if scope is None else _lane_limits(lane, scope)
+        return found
+
+    def _scope_of(self, queue: str, task: str) -> LimitScope | None:
+        """Choose a declaration as `declared_task_defaults` does: the tenant's comes first."""
+        find = self._declarations.find
+        shared = find(row_name("", task))
+        if found := self._scope_in(shared, queue):
+            return found
+        tenant = prefix_owner(queue)
+        if tenant and (own := find(row_name(tenant, task))) is not None:
+            name = queue.removeprefix(f"{tenant}.")
+            found = self._scope_in(own, name) or self._scope_in(own, ANY_QUEUE)
+            if found or not own.scopes:
+                return found
+        return self._scope_in(shared, ANY_QUEUE)
+
+    def _scope_in(self, row: Declaration | None, queue: str) -> LimitScope | None:
+        for scope in () if row is None else row.scopes:
+            application = self._tables.applications.find(scope.with_private_queues_of)
+            if queue in scope.queues or (application is not None and queue in application.private):
+                return scope
+        return None
+
+    def with_scoped(self, lane: Lane, asks: SubjectCosts) -> SubjectCosts:
+        """Return a job's keys, followed by the scoped subjects of those with a declared limit."""
+        if not self._tables.limits.has_keys_in_code or not (names := self.of_lane(lane).keys):
+            return asks
+        scoped = [
+            (LimitSubject("key", names[subject.name], subject.value), cost)
+            for subject, cost in asks
+            if subject.name in names
+        ]
+        return (*asks, *scoped)
+
+    def asks_of(self, job: Job) -> SubjectCosts:
+        return self.with_scoped(job.spec_row.lane, self._tables.job_keys.asks(job.id))
+
+    def count_task(self, lane: Lane, delta: int) -> None:
+        if (subject := self.of_lane(lane).task) is not None:
+            self._add(subject, delta)
+
+    def count_keys(self, lane: Lane, job_id: int, delta: int) -> None:
+        """Count an attempt that begins (+1) or ends (-1) under its declared key limits."""
+        job_keys = self._tables.job_keys
+        for subject in self._scoped_keys(lane, job_id):
+            self._add(subject, delta)
+            if delta < 0:
+                job_keys.freed.append(subject)
+
+    def count_completed(self, jobs: Iterable[Job]) -> None:
+        if self._tables.limits.has_keys_in_code:
+            for job in jobs:
+                self.count_keys(job.spec_row.lane, job.id, -1)
+
+    def _scoped_keys(self, lane: Lane, job_id: int) -> list[LimitSubject]:
+        names = self.of_lane(lane).keys
+        row = self._tables.job_keys.jobs.get(job_id) if names else None
+        return [
+            LimitSubject("key", names[usage.name], usage.value)
+            for usage in (() if row is None else row.places)
+            if usage.name in names
+        ]
+
+    def _add(self, subject: LimitSubject, delta: int) -> None:
+        self.running[subject] += delta
+        if not self.running[subject]:
+            del self.running[subject]
+
+    def rebuild(self) -> None:
+        """Index the declarations, and count the running jobs again."""
+        tables = self._tables
+        self._declarations.have_limits_changed = False
+        self._lanes.clear()
+        tables.limits.set_in_code(_newest_limits(self._declarations.with_limits.values()))
+        tables.choose_counters()
+        self.running = self._recounted()
+
+    def _recounted(self) -> Counter[LimitSubject]:
+        running = Counter[LimitSubject]()
+        for job in self._tables.running_jobs() if self._tables.limits.in_code else ():
+            lane = job.spec_row.lane
+            running.update(self._scoped_keys(lane, job.id))
+            if (subject := self.of_lane(lane).task) is not None:
+                running[subject] += 1
+        return running
+
+    def follow_declarations(self, effects: Effects) -> None:
+        """Make changed declarations take effect. Runs after the command that has changed them."""
+        limits = self._tables.limits
+        effects.limits_changed += limits.in_code.values()
+        self.rebuild()
+        self.drop_obsolete_state()
+        effects.limits_changed += limits.in_code.values()
+
+    def drop_obsolete_state(self) -> None:
+        """Drop the breakers and lowered values of limits that were removed or overridden."""
+        tables = self._tables
+        for row in [each for each in tables.breakers.rows() if is_scoped(each.name)]:
+            subject = LimitSubject("key" if row.value else "task", row.name, row.value)
+            if not tables.limits.declared(subject).breaker:
+                tables.breakers.drop(row.subject)
+                tables.starts.forget(row.subject)
+                tables.job_keys.freed.append(row.subject)
+        for subject in [each for each in tables.limits.lowered if is_scoped(each.name)]:
+            tables.lowered_limits.follow_change(subject)
+
+    def check(self) -> None:
+        assert self.running == self._recounted(), "the running counts of declared limits are wrong"
+
+
+def _lane_limits(lane: Lane, scope: LimitScope) -> LaneLimits:
+    """Each tenant has its own keys, also in an application that serves several tenants."""
+    task = None
+    keys: dict[str, str] = {}
+    tenant = prefix_owner(lane[0])
+    for limit in scope.limits:
+        if limit.kind == "task":
+            task = LimitSubject("task", scoped_name(limit.name, scope.name))
+            continue
+        keys[limit.name] = scoped_name(limit.name, scope.name)
+        if tenant and not scope.is_of_tenant:
+            name = f"{tenant}.{limit.name}"
+            keys[name] = scoped_name(name, scope.name)
+    return LaneLimits(task, keys)
+
+
+def _newest_limits(rows: Iterable[Declaration]) -> dict[LimitSubject, Limit]:
+    """Each task repeats its application's key limits. If a canary or another pool differs, the
+    newest declaration that is not a canary's decides, for all values of that key together."""
+    ranked = sorted(
+        ((not scope.is_canary, row.changed_ms, row.name, position), scope)
+        for row in rows
+        for position, scope in enumerate(row.scopes)
+    )
+    by_name: dict[tuple[str, str], list[Limit]] = {}
+    for _, scope in ranked:
+        own: dict[tuple[str, str], list[Limit]] = {}
+        for limit in scope.limits:
+            own.setdefault((limit.kind, scoped_name(limit.name, scope.name)), []).append(limit)
+        by_name |= own
+    scoped = (replace(each, name=name) for (_, name), found in by_name.items() for each in found)
+    return {limit.subject: limit for limit in scoped}

@@ -1,0 +1,51 @@
+"""Validates the limits that an application's code declares for its tasks and limit keys."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ..errors import QuorateError, TaskDefinitionError
+from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
+
+if TYPE_CHECKING:
+    from .app import Scheduler
+
+LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_seconds")
+
+
+def declared_limit(title: str, **fields: Any) -> DeclaredLimit:
+    """Raises TaskDefinitionError if the fields are no valid limit."""
+    try:
+        limit = msgspec.convert(fields, DeclaredLimit)
+    except msgspec.ValidationError as error:
+        raise TaskDefinitionError(f"{title}: the limit is invalid: {error}") from None
+    if fault := limit.fault():
+        raise TaskDefinitionError(f"{title}: {fault}")
+    return limit
+
+
+def add_key_limit(app: Scheduler, limit: DeclaredLimit) -> None:
+    """Raises TaskDefinitionError if the application cannot have this further limit."""
+    subject = limit.key or "", limit.value or ""
+    if app._key_limits.get(subject, limit) != limit:
+        raise TaskDefinitionError(
+            f"the {limit.title} has two different limits: declare them in one call of app.limit"
+        )
+    if subject not in app._key_limits and len(app._key_limits) >= KEY_LIMITS_MAX:
+        raise TaskDefinitionError(
+            f"an application can declare {KEY_LIMITS_MAX} limits of keys: set those of further "
+            "values with `quorate limits set`"
+        )
+    app._key_limits[subject] = limit
+
+
+def refusal_text(error: QuorateError) -> str:
+    """Returns a cluster's refusal of a declaration. Nodes up to 0.6.0 do not know `limits`."""
+    if error.code == "validation" and "limits" in str(error) and "unknown" in str(error).lower():
+        return (
+            "limits in code need feature level 17. Upgrade all nodes, and run `quorate cluster "
+            "upgrade`."
+        )
+    return str(error)

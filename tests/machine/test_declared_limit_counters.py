@@ -1,0 +1,84 @@
+"""The counters of declared limits stay exact through random histories and snapshots."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from machine_moves import declared_limits
+from machine_replicas import book, dump
+from machine_values import NAMES, NUMBER_MAX, QUEUES, Move
+from msgspec.structs import replace
+from scripted_run import WORK, WORKER_ID, Run
+
+from cluster.machine import commands as c
+from cluster.machine import invariants, snapshot
+from cluster.machine.access.tenant_task_names import qualified_task_name
+from cluster.machine.jobs.assignment_limit_checks import job_limit_checks
+from cluster.machine.jobs.commands import CorrectCost
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.state import State
+
+
+def reloaded(state: State) -> State:
+    return snapshot.load([dump(state)])
+
+
+def random_commands(rng: random.Random, state: State) -> list[c.Command]:
+    ids = sorted(job.id for job in state.tables.running_jobs()) or [1]
+    job = state.tables.jobs.find(job_id := rng.choice(ids))
+    attempt = 1 if job is None else job.attempt
+    failure = c.JobFailure(job_id, attempt, "ConnectionError", "", rng.choice((0, 1)))
+    spec = replace(WORK, name=rng.choice(NAMES), queue=rng.choice(QUEUES))
+    customers = KeyColumns(("customer",), [rng.choices("abc", k=3)])
+    everything = c.AssignJobs(WORKER_ID, [*range(1, state.totals.submitted + 1)] or [1])
+    choices: list[list[c.Command]] = [
+        [c.SubmitJobs([c.JobGroup(spec, [b"1"] * 3)]), customers],
+        [everything],
+        [everything],
+        [c.CompleteJobs(WORKER_ID, [job_id], [attempt], None)],
+        [c.FailJobs(WORKER_ID, [failure])],
+        [c.FailByOutage(WORKER_ID, [failure])],
+        [c.CancelJobs([job_id])],
+        [CorrectCost(WORKER_ID, job_id, attempt, "customer", 5)],
+        [declared_limits(Move(0, *(rng.randint(0, NUMBER_MAX) for _ in range(4))))],
+    ]
+    return rng.choice(choices)
+
+
+@pytest.mark.parametrize("first_seed", [0, 5])
+def test_a_node_that_restarts_counts_as_one_that_does_not(first_seed: int) -> None:
+    counted = 0
+    for seed in range(first_seed, first_seed + 5):
+        rng = random.Random(seed)
+        state = Run().state
+        restarted = reloaded(state)
+        for step in range(200):
+            entry = c.encode_batch(c.Batch(1, state.now_ms + 900, random_commands(rng, state)))
+            results, effects = book(state, entry)
+            assert results == book(restarted, entry)[0]
+            counts = state.tables.declared_limits.running
+            assert counts == restarted.tables.declared_limits.running
+            state.tables.declared_limits.check()
+            for job in effects.jobs_assigned:
+                checks = job_limit_checks(
+                    state.tables, job.spec_row.lane, state.tables.job_keys.asks(job.id)
+                )
+                assert all(
+                    each.running <= (each.limit.concurrency or each.running) for each in checks
+                )
+            counted += bool(counts)
+            if step % 25 == 0:
+                restarted = reloaded(restarted)
+        invariants.check_invariants(state)
+        assert state.totals.rejected_internal == 0
+    assert counted > 300  # Otherwise the test has exercised too little.
+
+
+def test_a_job_that_is_stopping_still_counts_for_its_tenant_after_a_restart() -> None:
+    run = Run()
+    name = qualified_task_name("red", WORK.name)
+    run.tell(c.SetLimit("task", name, concurrency=1))
+    run.tell(c.CancelJobs([run.start_new(replace(WORK, queue="red.default"))]))
+    assert run.state.tables.stopping.by_job
+    assert reloaded(run.state).tables.tenants_running == {name: 1}

@@ -1,0 +1,44 @@
+"""Tests the commands that override declared limits, and the lists that show both values."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from quorate import Scheduler, Worker
+from quorate.cli import main
+from quorate.testing import local_node
+
+
+@pytest.mark.slow
+async def test_the_lists_show_both_values(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(command: str) -> str:
+        monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+        await asyncio.to_thread(main, [*command.split(), "--nodes", url])
+        return "".join(capsys.readouterr())
+
+    async with local_node() as url:
+        app = Scheduler(url, name="shop")
+        app.limit("host", concurrency=6, adaptive=True)
+        app.task("fetch", concurrency=2, rate="9/s")(lambda: None)
+        async with Worker(app) as worker:
+            await worker.registered.wait()
+        assert "9/s (shop)" in await run("tasks list")
+        assert await run("tasks limit fetch --concurrency 5 --rate unlimited") == (
+            "fetch runs 5 jobs at a time and has no rate limit; declared: concurrency 2 (shop, "
+            "overridden), rate 9/s (shop, overridden)\n"
+        )
+        listed = await run("tasks list")
+        assert "5; 2 (shop, overridden)" in listed
+        assert "unlimited; 9/s (shop, overridden)" in listed
+        printed = await run("tasks limit fetch --concurrency none --rate none")
+        assert printed == "fetch has no override; declared: concurrency 2 (shop), rate 9/s (shop)\n"
+        await run("limits set host slow --concurrency unlimited")
+        listed = await run("limits list")
+        assert "up to 6 (adaptive) (shop)" in listed
+        assert "unlimited; up to 6 (adaptive) (shop, overridden)" in listed
+        assert "has no override; declared: concurrency" in await run("limits delete host slow")
+        await app.close()

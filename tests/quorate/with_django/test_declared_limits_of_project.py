@@ -1,0 +1,58 @@
+"""A Django project's tasks declare limits, and share the key limits of its Schedulers."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from importlib.util import find_spec
+
+import pytest
+
+PROGRAM = """
+import json
+import django
+from django.conf import settings
+from quorate import Scheduler
+
+backend = {"BACKEND": "quorate.django.TaskBackend", "OPTIONS": {"application": "shop"}}
+settings.configure(TASKS={"default": backend})
+settings.SETTINGS_MODULE = __name__
+django.setup()
+
+from quorate.application.manifest import manifest_of
+from quorate.contrib.django import django_tasks_imports, task_payloads_and_discovery
+from quorate.contrib.django.worker_app import Project
+from quorate.django import job_options
+
+tasks = __import__(django_tasks_imports.Task.__module__.rpartition(".")[0], fromlist=["task"])
+limits = Scheduler(name="shop")
+limits.limit("api", rate="5/s")
+other = Scheduler()
+
+@other.task()
+def native(): ...
+
+@tasks.task
+@job_options(concurrency=2, max_retries=1)
+def send(): ...
+
+task_payloads_and_discovery.tasks.cache_clear()
+declared = manifest_of(Project(), None).tasks
+print(json.dumps({name: json.loads(bytes(each.options)) for name, each in declared.items()}))
+"""
+
+
+@pytest.mark.real
+def test_every_task_of_the_project_has_the_limits() -> None:
+    pytest.importorskip("django")
+    if find_spec("django.tasks") is None:
+        pytest.importorskip("django_tasks")
+    result = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    options = json.loads(result.stdout)
+    key_limit = {"key": "api", "rate": "5/s"}
+    assert options["native"]["limits"] == [key_limit]
+    assert options["__main__.send"]["limits"] == [{"concurrency": 2}, key_limit]
