@@ -67,6 +67,11 @@ class Case(NamedTuple):
 
 MIGRATE = "example.execute_from_command_line(['site', 'migrate'])"
 SHIP = Case("await example.ship.submit_many(['1', '2'])", 2, shows="order 2 shipped")
+START_PROVIDER = (
+    "from aiohttp.test_utils import TestServer; from llm_provider import Provider; "
+    "server = TestServer(Provider().application()); await server.start_server(); "
+    "example.PROVIDER = f'http://127.0.0.1:{server.port}'"
+)
 CASES = {
     "agent": Case("await example.support.submit({'order': 8})", shows="30 euros are"),
     "crawl": Case(
@@ -91,6 +96,7 @@ CASES = {
     "photos": Case(
         "example.take_photos('.', 2, 60); await example.photos.submit('.')", 4, shows="2 of 2"
     ),
+    "llm": Case(f"{START_PROVIDER}; await example.write_article.submit('jobs')", shows="its turn"),
     "pipeline": Case("await example.nightly.submit(7)", 4, shows="'c2': 1521"),
     "pydantic_agent": Case("await example.support.submit('Where?')", shows="the bank pays"),
     "sentry_worker": Case("await example.divide.submit_many([2, 4])", 2, shows="0.25"),
@@ -159,7 +165,8 @@ async def run_through_restart(
 def test_every_example_has_a_case() -> None:
     files = [*EXAMPLES.glob("*.py"), *EXAMPLES.glob("*/*.py")]
     assert {".".join(file.relative_to(EXAMPLES).with_suffix("").parts) for file in files} == {
-        *CASES
+        *CASES,
+        "llm_provider",  # It has no jobs.
     }
 
 
