@@ -229,6 +229,7 @@ nav:
           - reference/scrubs.md
           - reference/retention.md
           - reference/backup.md
+          - reference/object-stores.md
           - reference/helm.md
           - reference/regions.md
           - reference/cells.md

@@ -106,7 +106,7 @@ def render_job(
     text_id = str(view.id)
     is_delayed = state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
     due = time_field(view.run_at_ms)
-    description, metadata = _description_and_metadata(view.notes)
+    notes = decode_notes(view.notes)
     return replace(
         view_of_spec(spec, PRINCIPAL.get().prefix),
         job_id=text_id,
@@ -133,8 +133,9 @@ def render_job(
         progress=wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
         keys={without_tenant(key.name): key.value for key in view.keys} if view.keys else None,
         placement=None if view.wants is None else _placement(view.wants, view.unmet),
-        description=description,
-        metadata=metadata,
+        description=notes.description or None,
+        metadata=notes.metadata or None,
+        parent_job_id=str(notes.parent) if notes.parent else msgspec.UNSET,
         cost=_cost(view) if view.spent is not None or view.uses else None,
         warnings=_warnings(view) if view.uses else msgspec.UNSET,
     )
@@ -165,13 +166,6 @@ def _cost(view: JobView) -> Any:
         return None
     uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]
     return wire.CostAnswer(to_micros(spent.paid), to_micros(spent.wasted), uses)
-
-
-def _description_and_metadata(text: bytes) -> tuple[str | None, dict[str, str] | None]:
-    if not text:
-        return None, None
-    notes = decode_notes(text)
-    return notes.description or None, notes.metadata or None
 
 
 def _placement(wants: Wants, unmet: str) -> Any:

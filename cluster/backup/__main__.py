@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -58,13 +59,24 @@ def main(argv: Sequence[str] | None = None) -> int:
         with LockedTempFolder("quorate-backup-") as folder:
             output = _run_command(args, node_flags, folder)
     except (SettingsError, _ArgumentError) as error:
-        print(f"quorate: {error}", file=sys.stderr)
+        _warn(str(error))
         return 2
     except (BackupError, OSError) as error:
-        print(f"quorate: {error}", file=sys.stderr)
+        _warn(str(error))
         return 1
-    print(json.dumps(output))
+    print(json.dumps(_without_secrets(output)))
     return 0
+
+
+def _without_secrets(value: Any) -> Any:
+    """Mask the URLs that have a password or a query. Scripts can still pass on the other URLs."""
+    if isinstance(value, dict):
+        return {name: _without_secrets(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [*map(_without_secrets, value)]
+    if isinstance(value, str) and re.search(r"://[^/]*:.*@|\?", value):
+        return mask_url_credentials(value)
+    return value
 
 
 def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:

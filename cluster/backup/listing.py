@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from cluster.history.transfer.gaps import subtract_ranges
+from cluster.settings import mask_url_credentials
 
 from .atomic_files import TEMPORARY_SUFFIX
 from .errors import BackupError
@@ -113,9 +114,12 @@ def _backup_in(
     try:
         with open_file() as file:
             manifest = decode_manifest(file.read()) if name == MANIFEST else read_manifest(file)
+    except TimeoutError:
+        raise
     except (OSError, ValueError) as error:
         if name.lower().endswith(BACKUP_SUFFIXES):  # The name suggests a backup, so warn.
-            print(f"quorate: {location}/{name} is not a backup: {error}", file=sys.stderr)
+            text = f"quorate: {location}/{name} is not a backup: {error}"
+            print(mask_url_credentials(text), file=sys.stderr)
         return
     if name == MANIFEST:  # An unpacked backup.
         location, _, name = location.rpartition("/")

@@ -22,6 +22,7 @@ from typing import Any, BinaryIO
 
 from cluster.settings import mask_url_credentials
 from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
+from quorate.wire.outgoing.timed_file_system import open_file_system, sized
 
 from .atomic_files import TEMPORARY_SUFFIX, final_name, make_folder, replace_file, temporary_name
 from .errors import BackupError
@@ -74,12 +75,10 @@ class ObjectStoreFolder:
         """Open the store, which for some schemes connects at once. Raises BackupError if the URL is
         invalid or its package is missing."""
         require_supported_url(address)
-        import fsspec
         from fsspec.implementations.local import LocalFileSystem
 
         try:
-            # Avoid a cached connection, which may have broken.
-            self._filesystem, self._root = fsspec.url_to_fs(address, skip_instance_cache=True)
+            self._filesystem, self._root = open_file_system(address)
         except ValueError as error:
             raise BackupError(f"the backup store {address} cannot be opened: {error}") from error
         self._is_folder = isinstance(self._filesystem, LocalFileSystem)
@@ -111,6 +110,10 @@ class ObjectStoreFolder:
         try:
             found: bytes = self._filesystem.cat_file(f"{self._root}/{OWNER_FILE}")
         except FileNotFoundError:
+            return None
+        except PermissionError:  # So S3 reports a missing object to a key for one prefix.
+            if OWNER_FILE in self.sizes():
+                raise
             return None
         return found
 
@@ -144,9 +147,20 @@ class ObjectStoreFolder:
         if self._has_folders:
             return
         try:
-            self._filesystem.info(self._bucket)
+            self._find_bucket()
         except FileNotFoundError as error:
             raise self._no_bucket() from error
+
+    def _find_bucket(self) -> None:
+        try:
+            self._filesystem.info(self._bucket)
+        except (FileNotFoundError, PermissionError):  # The key may be limited to one prefix.
+            prefix = self._root.partition("/")[2].rstrip("/")
+            if not (prefix and hasattr(self._filesystem, "call_s3")):
+                raise
+            self._filesystem.call_s3(
+                "list_objects_v2", Bucket=self._bucket, Prefix=f"{prefix}/", MaxKeys=1
+            )
 
     @property
     def _bucket(self) -> str:
@@ -176,7 +190,7 @@ class ObjectStoreFolder:
             with path.open("rb") as file:
                 replace_file(Path(target), iter(partial(file.read, CHUNK_BYTES), b""))
         elif self._is_sftp:
-            self._filesystem.put_file(str(path), temporary_name(target, WRITER))
+            put_file(self._filesystem, path, temporary_name(target, WRITER))
             self._rename(temporary_name(target, WRITER), target)
         else:
             put_file(self._filesystem, path, target)
@@ -189,7 +203,7 @@ class ObjectStoreFolder:
         except OSError:
             if self._filesystem.exists(target):
                 self._filesystem.rm_file(target)
-            self._filesystem.ftp.rename(part, target)
+            sized(self._filesystem, "ftp.rename", 0)(part, target)
 
     def open(self, name: str) -> BinaryIO:
         """Open an object for reading, without downloading all of it."""
@@ -202,7 +216,8 @@ class ObjectStoreFolder:
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
-            self._filesystem.rm_file(f"{self._root}/{name}")
+            with contextlib.suppress(FileNotFoundError):  # A former leader has deleted it.
+                self._filesystem.rm_file(f"{self._root}/{name}")
 
 
 class BackupUploader:

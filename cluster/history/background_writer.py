@@ -542,10 +542,19 @@ class History:
 
     async def delete_erased(self, index: int, rows: Sequence[Erasure], evicted_to: int) -> None:
         """Deletes the rows that `hide_erased` has hidden. Raises HistoryError like `flushed`."""
+        await self._run_steps(
+            index, lambda: erasure_steps(self._maintenance, self._writer_store, rows, evicted_to)
+        )
+
+    async def delete_expired(self, index: int, now_ms: int) -> None:
+        """Deletes every job whose retention has ended. Raises HistoryError like `flushed`."""
+        await self._run_steps(index, lambda: self.pruner.expire_all(now_ms))
+
+    async def _run_steps(self, index: int, make_steps: Callable[[], Iterator[None]]) -> None:
         loop = asyncio.get_running_loop()
 
         async def attempt() -> None:
-            steps = erasure_steps(self._maintenance, self._writer_store, rows, evicted_to)
+            steps = make_steps()
             began_s = loop.time()
             while await loop.run_in_executor(None, self._maintenance.run_step_of, steps):
                 await asyncio.sleep(loop.time() - began_s)

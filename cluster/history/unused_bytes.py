@@ -7,6 +7,7 @@ left, and `VACUUM` stops the writer and needs room for two more copies of the fi
 Each step takes the write lock, empties the write-ahead log and clears some pages in the file. It
 writes only bytes that SQLite's file format declares unused, so a crash at any point changes no row.
 SQLite may move a page between two steps, so every page that it has written is cleared again.
+The log names those pages. If another program has emptied the log, the pass starts again.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class UnusedBytesWiper:
         self._page_bytes = 0
         self._next_page = 1
         self._written: set[int] = set()  # cleared pages that SQLite has written since
+        self._log_header = b""  # It changes whenever somebody empties the log.
 
     def step(self) -> bool:
         """Clear some pages. Return False if a reader or a full disk keeps the write-ahead log from
@@ -64,6 +66,8 @@ class UnusedBytesWiper:
             has_failed = True
             try:
                 has_worked = self._step()
+                if not self.is_done:
+                    self._mark_log()
                 has_failed = False
             except (sqlite3.Error, OSError, ValueError, LookupError, struct.error) as error:
                 raise HistoryError(f"history {self._path} cannot be scrubbed: {error}") from error
@@ -76,7 +80,9 @@ class UnusedBytesWiper:
         db = self._writer.db
         if db is not self._db:  # Reopening the file has emptied the log unseen.
             self._begin(db)
+        self._space.after_checkpoint = lambda: None  # This step needs the log to stay empty.
         self._space.checkpoint()
+        self._space.after_checkpoint = self._mark_log
         with transaction(db), self._log_path.open("rb") as log:
             if log.read(1):
                 return False
@@ -105,11 +111,25 @@ class UnusedBytesWiper:
 
     def _end(self) -> None:
         self._space.before_checkpoint = lambda: None
+        self._space.after_checkpoint = lambda: None
         with suppress(sqlite3.ProgrammingError):  # The connection is closed.
             self._writer.db.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
 
+    def _mark_log(self) -> None:
+        """Give the log a header, by a write that changes nothing, and remember that header."""
+        db = self._writer.db
+        self._log_header = b""
+        with suppress(sqlite3.Error, OSError):  # Without a header, the pass starts again.
+            (version,) = db.execute("PRAGMA user_version").fetchone()
+            db.execute(f"PRAGMA user_version = {version}")
+            with self._log_path.open("rb") as log:
+                self._log_header = log.read(WAL_HEADER.size)
+
     def _note_written_pages(self) -> None:
         with self._log_path.open("rb") as log:
+            if not self._log_header or log.read(WAL_HEADER.size) != self._log_header:
+                self._next_page = 1
+                self._written.clear()
             size = os.fstat(log.fileno()).st_size
             for offset in range(WAL_HEADER.size, size, FRAME_HEADER.size + self._page_bytes):
                 number = int.from_bytes(os.pread(log.fileno(), LINK_BYTES, offset))

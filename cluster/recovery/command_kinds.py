@@ -45,7 +45,7 @@ ROUTINE = frozenset({
     "AssignJobs", "AssignNew", "AssignSubmitted", "AssignRun", "AssignMany", "AssignNext",
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",
-    "NoteStreaming", "SettleErasedFiles",
+    "NoteStreaming", "SettleErasedFiles", "NoteCleanedStore", "RequestScrub",
     "LowerLimits", "StoreKeyUses",
     "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
     "ReclaimAttempts",

@@ -535,7 +535,7 @@ class Scheduler:
         """
 
         def declare(given: Work) -> Work:
-            task = task_started_by(self, given)
+            task = task_started_by(self, given, passes_metadata="metadata_from" in options)
             name = id or task.name
             if any(each.name == name for each in self.reactions):
                 raise TaskDefinitionError(

@@ -294,6 +294,12 @@ class Context(DurableMethods):
         return self._port.worker_id
 
     @property
+    def _as_parent(self) -> str:
+        """The value of PARENT_HEADER for this job's submissions, or "" if the nodes are too old."""
+        tag = getattr(self._port, "cluster_tag", "")
+        return tag and f"{tag} {self.job_id}"
+
+    @property
     def trace_seed(self) -> str:
         """The seed from which trace ids are derived. It is empty if the cluster exports no
         traces."""

@@ -30,11 +30,13 @@ class ReactionOptions(TypedDict, total=False):
 
     `when={"currency": "EUR"}` matches only events with these field values. `key="customer"` names
     the field that becomes the job's key. Jobs with the same key start in order, unless
-    `on_conflict` says otherwise.
+    `on_conflict` says otherwise. `metadata_from={"user": "customer"}` gives each job the metadata
+    `user` from that field.
     """
 
     when: Mapping[str, Any]
     key: str
+    metadata_from: Mapping[str, str]
     on_conflict: Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"]
     delay: Duration
     delay_max: Duration
@@ -62,11 +64,15 @@ class DeclaredRule(msgspec.Struct, frozen=True):
             for name, value in self.options.get("when", {}).items()
         ]
         rule_options = {
-            name: value for name, value in self.options.items() if name not in ("when", "key")
+            name: value
+            for name, value in self.options.items()
+            if name not in ("when", "key", "metadata_from")
         }
         job = {**option_fields({**self.task.options, **rule_options}), "name": self.task.name}
         if "key" in self.options:
             job["key"] = _pointer(self.options["key"])
+        if fields := self.options.get("metadata_from"):
+            job["metadata_from"] = {name: _pointer(field) for name, field in fields.items()}
         try:
             # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
             encoded = payloads.encode_payload({"event": self.event, "job": job, "when": when})
@@ -75,7 +81,7 @@ class DeclaredRule(msgspec.Struct, frozen=True):
             raise TaskDefinitionError(f"the event rule {description} is invalid: {error}") from None
 
 
-def task_started_by(app: Scheduler, given: Any) -> Task[Any]:
+def task_started_by(app: Scheduler, given: Any, *, passes_metadata: bool = False) -> Task[Any]:
     """Returns the task that an event starts. For a workflow, it declares a task that submits the
     workflow idempotently. Raises TaskDefinitionError for anything else."""
     if given in app.tasks.values():
@@ -90,7 +96,9 @@ def task_started_by(app: Scheduler, given: Any) -> Task[Any]:
         )
 
     async def begin(event: str, body: Any, ctx: Context) -> str:
-        run = await given.submit(payload={"event": event, "body": body}, key=f"job {ctx.job_id}")
+        payload = {"event": event, "body": body}
+        metadata = (await app.client.jobs.get(ctx.job_id)).metadata if passes_metadata else None
+        run = await given.submit(payload=payload, key=f"job {ctx.job_id}", metadata=metadata)
         return run.id
 
     starter_task: Task[Any] = app.task(name=f"begin {given.name}")(begin)

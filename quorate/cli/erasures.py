@@ -44,6 +44,11 @@ def add_erase(verbs: Subparsers, resource: str) -> None:
     parser.add_argument(
         "--dry-run", action="store_true", help="show what would be erased, and change nothing"
     )
+    parser.add_argument(
+        "--descendants",
+        action="store_true",
+        help="also erase the jobs and workflows that this work has submitted",
+    )
     add_yes_option(parser)
 
 
@@ -58,7 +63,11 @@ def run_erase(resource: str, args: Namespace) -> int:
     async def erase(client: Client, dry_run: bool) -> EraseAnswer:
         target = client.jobs if resource == "jobs" else client.workflows
         return await target.erase(
-            args.ids or None, metadata=metadata, tenant=args.tenant, dry_run=dry_run
+            args.ids or None,
+            metadata=metadata,
+            tenant=args.tenant,
+            dry_run=dry_run,
+            descendants=args.descendants,
         )
 
     if not args.dry_run and is_interactive(args):
@@ -94,7 +103,11 @@ def _summary(answer: EraseAnswer) -> str:
             lines.append(f"{label}: {' '.join(ids[:NAMED_MAX])}{' ...' * (len(ids) > NAMED_MAX)}")
     if answer.files:
         lines.append(f"Large files for workers to delete: {len(answer.files):,}")
-    if answer.erasure is not None:
+    for each in answer.related[:NAMED_MAX]:
+        lines.append(f"Related {each.kind} {each.id} stays: {each.detail}")
+    if len(answer.related) > NAMED_MAX:
+        lines.append(f"--json lists all {len(answer.related):,} related items.")
+    if answer.erasure is not None or answer.request is not None:
         lines.append(SCRUB_NOTE)
     return "\n".join(lines)
 

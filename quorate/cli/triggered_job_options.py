@@ -6,7 +6,7 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING, Any
 
 from ..wire import decoders
-from .options import UsageError, option, parse_json_arg
+from .options import UsageError, option, parse_json_arg, parse_pairs
 
 if TYPE_CHECKING:
     from ..wire.triggered_jobs import StartedRequest
@@ -25,6 +25,12 @@ def add_triggered_job_flags(parser: ArgumentParser, scope: str) -> None:
         help="a field of the event or webhook body, e.g. customer; jobs with the same value "
         "run one after another, in order",
     )  # fmt: skip
+    parser.add_argument(
+        "--metadata-from",
+        action="append",
+        metavar="NAME=FIELD",
+        help="give each job metadata from a field of the body, e.g. user=customer; may be repeated",
+    )
     option(
         parser, "--job", scope=scope, type=parse_json_arg, default={}, metavar="JSON",
         help='further options of the started jobs, e.g. {"max_retries": 9}',
@@ -46,6 +52,10 @@ def triggered_job_from_args(args: Namespace) -> StartedRequest:
         fields.setdefault("queue", args.queue)
     if args.key is not None:
         fields["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
+    if pairs := parse_pairs(args.metadata_from, "--metadata-from", "user=customer"):
+        fields["metadata_from"] = {
+            name: field if field.startswith("/") else f"/{field}" for name, field in pairs.items()
+        }
     try:
         # Go through JSON, because `convert` cannot build the raw payload of a follow-up job.
         return decoders.decode(msgspec.json.encode(fields), type=StartedRequest)

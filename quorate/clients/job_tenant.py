@@ -27,6 +27,7 @@ from ..wire.compatibility import (
     UNCHANGED,
     Mode,
 )
+from ..wire.parent_jobs import PARENT_VARIABLE
 from ..wire.request_meanings import MEANING_HEADER, NAMES_AS_WRITTEN
 from .current_job import CURRENT
 from .strict_mode import warn_once
@@ -43,6 +44,8 @@ _is_submission = re.compile(
     r"/v1/(jobs|jobs/batch|messages|workflows|events/.+|templates/.+/submit)"
 ).fullmatch
 _thread_job: ContextVar[Any] = ContextVar("quorate_thread_job")
+# Replaces the calling job as the parent, in code that works for several jobs.
+NAMED_PARENTS: ContextVar[str | None] = ContextVar("quorate_named_parents", default=None)
 _match_prefix = re.compile(r"([a-z0-9_-]{1,40})\.").match
 _is_outside = ContextVar("quorate_outside_tenant", default=False)
 
@@ -54,6 +57,7 @@ class ProcessJob:
     queue = os.environ.get("QUORATE_QUEUE", "") if "QUORATE_JOB_ID" in os.environ else ""
     _mode = UNCHANGED
     worker_id = ""  # A container has none, because another worker may adopt it.
+    _as_parent = os.environ.get(PARENT_VARIABLE, "")
 
 
 def job_tenant() -> str:
@@ -71,6 +75,12 @@ def job_tenant() -> str:
 def _job() -> Any:
     get_context = CURRENT.get(None)
     return _thread_job.get(ProcessJob) if get_context is None else get_context()
+
+
+def as_parent() -> str:
+    """Returns the value of PARENT_HEADER for a submission from here, or "" outside a job."""
+    named = NAMED_PARENTS.get()
+    return getattr(_job(), "_as_parent", "") if named is None else named
 
 
 def is_in_job() -> bool:

@@ -16,7 +16,7 @@ import re
 import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -25,6 +25,14 @@ import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile, make_synced_folder
+from ..wire.large_value_store import Versioning
+from ..wire.outgoing.timed_file_system import (
+    LISTING_BYTES,
+    StoreTimeoutError,
+    deadline_seconds,
+    open_file_system,
+    sized,
+)
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from .connection.sync_async_bridge import call_blocking
 from .payloads import decode_large
@@ -42,7 +50,7 @@ _REFERENCE = re.compile(
     rb'\{\s*"\$stored"\s*:\s*("(?:[^"\\]|\\.)*")\s*,\s*"bytes"\s*:\s*([0-9]{1,12})\s*\}'
 )
 _FIELD = re.compile(rb'(?<!\\)"\$stored"\s*:')
-_GLOB_CHARACTERS = frozenset("*?[")
+S3_DELETIONS_MAX = 1_000  # in one request
 # Errors that a retry does not fix.
 _PERMANENT_ERRORS = (
     FileNotFoundError,
@@ -89,6 +97,7 @@ class LargeOutputStore:
         self.public_address = strip_credentials(address).rstrip("/")
         self._connection: tuple[Any, str] | None = None
         self._verified_connection: tuple[Any, str] | None = None  # the last one that has worked
+        self._timeouts = 0  # of the calls that have tested a new connection
         self._opening: dict[int, threading.Lock] = {}  # By process id: a fork may copy a held lock.
 
     async def load(self, output: Any, *, is_needed: bool = False) -> Any:
@@ -141,7 +150,7 @@ class LargeOutputStore:
         outputs: dict[str, bytes] = {}
         for name, size in zip(names, sizes, strict=True):
             if name not in outputs:
-                outputs[name] = self._read(name)
+                outputs[name] = self._read(name, size)
             if (actual_bytes := len(outputs[name])) != size:
                 raise OutputMissing(
                     f"the large output is damaged: {self.public_address}/{name} has "
@@ -164,11 +173,13 @@ class LargeOutputStore:
             )
         return name
 
-    def _read(self, name: str) -> bytes:
+    def _read(self, name: str, size: int) -> bytes:
         url = f"{self.public_address}/{name}"
         try:
             return self._with_file_system(
-                lambda file_system, root: bytes(file_system.cat_file(f"{root}/{name}"))
+                lambda file_system, root: bytes(
+                    sized(file_system, "cat_file", size)(f"{root}/{name}")
+                )
             )
         except FileNotFoundError:
             writer_job_id = name.partition("-")[0]
@@ -202,8 +213,11 @@ class LargeOutputStore:
         collection keeps the file as long as the job exists. Failures are ignored, because garbage
         collection also asks the cluster."""
         for file_id in files_in(text):
-            with suppress(QuorateError):
+            try:
                 self._write(used_name(job_id, file_id), b"")
+            except QuorateError as error:
+                if isinstance(error.__cause__, StoreTimeoutError):
+                    return
 
     def _write(self, name: str, content: bytes) -> None:
         try:
@@ -246,59 +260,66 @@ class LargeOutputStore:
         with suppress(Exception):  # Permission to delete is optional.
             self._with_file_system(lambda file_system, root: file_system.rm_file(f"{root}/{name}"))
 
-    def names(self) -> Iterator[str]:
-        """Yields the names of all files in the store. Raises Unavailable or QuorateError."""
+    def names(self, *, must_exist: bool = False) -> Iterator[str]:
+        """Yields the names of all files in the store. A missing folder or bucket counts as empty,
+        unless it `must_exist`. Raises Unavailable or QuorateError."""
         try:
             yield from self._with_file_system(_names_in)
-        except FileNotFoundError:  # nothing was written so far
-            return
         except Exception as error:
+            if isinstance(error, FileNotFoundError) and not must_exist:
+                return
             raise _store_error(
                 f"the large outputs in {self.public_address} cannot be listed", error
             ) from error
 
     def remove(self, names: Sequence[str]) -> int:
-        """Deletes files and returns how many are gone. Raises if none could be deleted."""
-        with suppress(Exception):  # On failure, delete the files one by one.
-            self._with_file_system(lambda file_system, root: _remove_all(file_system, root, names))
-            return len(names)
-        removed, last_error = 0, None
-        for name in names:
-            try:
-                self._with_file_system(partial(_remove, name=name))
-            except FileNotFoundError:  # it is gone all the same
-                removed += 1
-            except Exception as error:
-                last_error = error
-            else:
-                removed += 1
-        if last_error is not None and not removed:
+        """Deletes files and returns how many are gone. Raises if none could be deleted, or if the
+        store does not answer."""
+        try:
+            errors = self._with_file_system(partial(_remove_all, names=names))
+            if errors and len(errors) == len(names):
+                raise errors[-1]
+        except Exception as error:
             raise _store_error(
                 "the store of large outputs cannot be cleaned up: nothing can be removed from "
                 f"{self.public_address}",
-                last_error,
-            ) from last_error
-        return removed
+                error,
+            ) from error
+        return len(names) - len(errors)
+
+    def versioning(self) -> Versioning:
+        """Returns whether the store keeps old versions of deleted files."""
+        try:
+            return self._with_file_system(_versioning)
+        except Exception:  # The permission to ask is optional.
+            return "unknown"
 
     def _with_file_system(self, work: Callable[[Any, str], T]) -> T:
         """Calls `work(file_system, root)`. If it fails on a cached connection, retries once with a
-        new connection."""
+        new connection, unless it has missed its deadline."""
+        try:
+            return self._with_connection(work)
+        except StoreTimeoutError:
+            self._verified_connection = None
+            raise
+
+    def _with_connection(self, work: Callable[[Any, str], T]) -> T:
         cached, is_broken = self._connection, False
         if cached is not None and cached is self._verified_connection:
             try:
                 return work(*cached)
+            except StoreTimeoutError:
+                raise
             except Exception:
                 is_broken = True
         # Connecting and the first call take half a second of CPU, so only one thread does them.
-        with self._opening.setdefault(os.getpid(), threading.Lock()):
+        with self._turn_to_connect():
             # Another thread may have tested it.
             is_verified = (
                 cached is not None and cached is self._verified_connection and not is_broken
             )
             if is_first := self._connection is cached and not is_verified:
-                import fsspec
-
-                file_system, root = fsspec.url_to_fs(self.address, skip_instance_cache=True)
+                file_system, root = open_file_system(self.address)
                 self._connection = file_system, root.rstrip("/")
             connection = self._connection
             assert connection is not None
@@ -310,6 +331,19 @@ class LargeOutputStore:
         if connection is self._connection:  # and not one that was replaced meanwhile
             self._verified_connection = connection
         return result
+
+    @contextmanager
+    def _turn_to_connect(self) -> Iterator[None]:
+        """Threads that have waited for a call share its timeout, or their waits would add up."""
+        timeouts = self._timeouts
+        with self._opening.setdefault(os.getpid(), threading.Lock()):
+            if self._timeouts != timeouts:
+                raise StoreTimeoutError(deadline_seconds())
+            try:
+                yield
+            except StoreTimeoutError:
+                self._timeouts += 1
+                raise
 
 
 def files_in(text: bytes) -> list[str]:
@@ -336,7 +370,12 @@ def _names_in(file_system: Any, root: str) -> Iterable[str]:
     if hasattr(file_system, "call_s3"):
         return _names_in_bucket(file_system, root)
     file_system.invalidate_cache(root)
-    paths = file_system.ls(root, detail=False)
+    try:
+        paths = sized(file_system, "ls", LISTING_BYTES)(root, detail=False)
+    except FileNotFoundError:
+        if root.startswith("/"):
+            raise
+        paths = []  # In a bucket, a folder ends with its last file.
     file_system.invalidate_cache(root)
     return [path.rpartition("/")[2] for path in paths]
 
@@ -353,18 +392,55 @@ def _names_in_bucket(file_system: Any, root: str) -> Iterator[str]:
         params["ContinuationToken"] = page["NextContinuationToken"]
 
 
-def _remove(file_system: Any, root: str, name: str) -> None:
-    file_system.rm_file(f"{root}/{name}")
+def _remove_all(file_system: Any, root: str, names: Sequence[str]) -> list[Exception]:
+    """Deletes files, and returns the error of each file that the store has refused to delete.
+    fsspec's `rm` is of no use, because s3fs drops the errors of single files."""
+    errors = []
+    for start in range(0, len(names), S3_DELETIONS_MAX):
+        paths = [f"{root}/{name}" for name in names[start : start + S3_DELETIONS_MAX]]
+        for path in _remove_in_bulk(file_system, paths):
+            try:
+                file_system.rm_file(path)
+            except FileNotFoundError:
+                continue
+            except Exception as error:
+                if _is_connection_error(error):
+                    raise
+                errors.append(error)
+    return errors
 
 
-def _remove_all(file_system: Any, root: str, names: Sequence[str]) -> None:
-    """Deletes files with one bulk call."""
-    if not _GLOB_CHARACTERS.isdisjoint(root):
-        raise NotImplementedError(
-            "the large outputs cannot be deleted in bulk, because the folder's name would be "
-            "read as a glob pattern"
-        )
-    file_system.rm([f"{root}/{name}" for name in names])
+def _is_connection_error(error: Exception) -> bool:
+    """Returns whether an error concerns the whole store. The errors of one file are OSErrors."""
+    return isinstance(error, TimeoutError | ConnectionError) or not isinstance(error, OSError)
+
+
+def _remove_in_bulk(file_system: Any, paths: list[str]) -> list[str]:
+    """Deletes S3 objects with one request. Returns the paths whose deletion is not confirmed."""
+    if not hasattr(file_system, "call_s3"):
+        return paths
+    bucket = paths[0].partition("/")[0]
+    by_key = {path.partition("/")[2]: path for path in paths}
+    request = {"Objects": [{"Key": key} for key in by_key]}
+    try:
+        answer = file_system.call_s3("delete_objects", Bucket=bucket, Delete=request)
+    except StoreTimeoutError:
+        raise
+    except Exception:  # Some stores lack this request.
+        return paths
+    deleted = {each["Key"] for each in answer.get("Deleted", ())}
+    return [path for key, path in by_key.items() if key not in deleted]
+
+
+def _versioning(file_system: Any, root: str) -> Versioning:
+    if not hasattr(file_system, "call_s3"):
+        has_plain_files = "file" in file_system.protocol or "sftp" in file_system.protocol
+        return "off" if has_plain_files else "unknown"
+    try:
+        answer = file_system.call_s3("get_bucket_versioning", Bucket=root.partition("/")[0])
+    except PermissionError:
+        return "unknown"
+    return "on" if answer.get("Status") else "off"  # A suspended bucket keeps its old versions.
 
 
 def _may_have_reference(output: Any) -> bool:
@@ -389,10 +465,10 @@ def _write_atomically(file_system: Any, root: str, name: str, content: bytes) ->
             new_file.publish()
     elif path.startswith("/"):
         file_system.makedirs(root, exist_ok=True)
-        file_system.pipe_file(f"{path}.part", content)
+        sized(file_system, "pipe_file", len(content))(f"{path}.part", content)
         file_system.mv(f"{path}.part", path)
     else:
-        file_system.pipe_file(path, content)
+        sized(file_system, "pipe_file", len(content))(path, content)
 
 
 def _store_error(what: str, error: Exception) -> QuorateError:

@@ -12,6 +12,7 @@ import math
 import re
 import time
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import NamedTuple
 
 import msgspec
@@ -29,12 +30,13 @@ from ..errors import (
 )
 from ..wire import decoders
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
+from ..wire.parent_jobs import RUNS_MAX, encode_batch
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from .current_job import CURRENT, RunningJob
 from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait
 from .job_request_builder import EncodedBatch, JobRequest, encode_requests, encoded_size
-from .job_tenant import SERVED_TENANTS, is_in_job, job_tenant, lacks_job
+from .job_tenant import NAMED_PARENTS, SERVED_TENANTS, as_parent, is_in_job, job_tenant, lacks_job
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
@@ -72,6 +74,11 @@ _decode_batch_response = decoders.decoder(BatchAnswer, strict=False).decode
 IdsAndErrors = tuple[list[str | None], dict[int, QuorateError]]
 
 
+# In the task of a `BatchingSubmitter`: the parents by the `id` of each encoded job, because a
+# request may repeat only a part of the batch.
+_PARENTS: ContextVar[dict[int, str] | None] = ContextVar("quorate_parents", default=None)
+
+
 async def post_batch(
     transport: Transport, jobs: Sequence[bytes], waited_seconds: float = 0.0
 ) -> IdsAndErrors:
@@ -100,6 +107,8 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
     compact_body = (
         jobs.together() if type(jobs) is EncodedBatch and transport.accepts_compact_batch else None
     )
+    if (parents := _PARENTS.get()) is not None:
+        NAMED_PARENTS.set(encode_batch([parents.get(id(job), "") for job in jobs]))
     body = compact_body or b"[" + b",".join(jobs) + b"]"
     try:
         response = await transport.request(
@@ -384,6 +393,7 @@ class _PendingSubmission(NamedTuple):
     future: asyncio.Future[str]
     queued_at: float
     sender: Callable[[], RunningJob] | None
+    parent: str
 
 
 class _Queued(msgspec.Struct):
@@ -439,7 +449,7 @@ class BatchingSubmitter:
         room_wait: RoomWait | None = None
         while True:
             future: asyncio.Future[str] = loop.create_future()
-            self._pending.append(_PendingSubmission(job, future, loop.time(), sender))
+            self._pending.append(_PendingSubmission(job, future, loop.time(), sender, as_parent()))
             if self._sender is None:
                 self._sender = loop.create_task(self._send_until_empty())
             try:
@@ -471,6 +481,8 @@ class BatchingSubmitter:
         waited_seconds = max(0.0, started_at - max(batch[0].queued_at, self._outage_since))
         if batch[0].sender is not None:
             SHARING_JOBS.set([item.sender for item in batch if item.sender is not None])
+        _PARENTS.set({id(item.job): item.parent for item in batch if item.parent} or None)
+        NAMED_PARENTS.set("")  # This task has the context of an earlier caller.
         try:
             jobs = [item.job for item in batch]
             try:
@@ -518,6 +530,10 @@ class BatchingSubmitter:
     def _batch_end(self) -> int:
         candidates = [item.job for item in self._pending[:COALESCE_JOBS_MAX]]
         end = _chunk_end(candidates, 0, COALESCE_JOBS_MAX, self._transport.part_bytes_max)
+        if end > RUNS_MAX:  # The parents must fit into a header.
+            parents = [item.parent for item in self._pending[:end]]
+            changes = [n for n in range(1, end) if parents[n] != parents[n - 1]]
+            end = min([end, *changes[RUNS_MAX - 1 :]])
         # Later calls have more retry time left, so they go in another batch.
         if self._outage_since < math.inf:
             cutoff = (

@@ -37,6 +37,7 @@ from ..errors import (
 from ..wire.cluster import CELL_HEADER, SPREAD_HEADER, WARNINGS_HEADER
 from ..wire.cluster_identity import COMPARE_HEADER, FROM_JOB_HEADER
 from ..wire.compatibility import SLOW_ANSWERS, UNCHANGED
+from ..wire.parent_jobs import PARENT_HEADER
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
@@ -70,7 +71,14 @@ from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .current_job import CURRENT, note_submitted
 from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait, adds_work
-from .job_tenant import SERVED_TENANTS, ProcessJob, is_in_job, log_warnings, tenant_headers
+from .job_tenant import (
+    SERVED_TENANTS,
+    ProcessJob,
+    as_parent,
+    is_in_job,
+    log_warnings,
+    tenant_headers,
+)
 from .key_meanings import key_meanings, may_use_keys
 from .texts.secret_masking import mask_urls
 
@@ -358,6 +366,8 @@ class Transport:
             request_headers |= tenant_headers(method, path, self._mode)
         if is_from_job or (self.acts_for_jobs and is_in_job() and adds_work(method, path)):
             request_headers[FROM_JOB_HEADER] = "true"
+        if (parents := as_parent()) and self.acts_for_jobs and adds_work(method, path):
+            request_headers[PARENT_HEADER] = parents
         meanings = self._key_meanings or key_meanings(self._mode)
         if meanings and may_use_keys(path, body, params):
             request_headers.setdefault(MEANING_HEADER, meanings)

@@ -15,6 +15,7 @@ import aiohttp
 from ..errors import QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile
 from ..wire.outgoing.fsspec_transfer import put_file
+from ..wire.outgoing.timed_file_system import deadline_seconds, open_file_system
 from ..wire.parsing.url_credential_masking import USERINFO_PATTERN
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
@@ -68,7 +69,8 @@ def _is_http(address: str) -> bool:
 
 async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
     """Uploads a file with a Content-Length, because object stores refuse chunked bodies."""
-    timeout = aiohttp.ClientTimeout(total=None, sock_read=ANSWER_SECONDS)
+    seconds = ANSWER_SECONDS + deadline_seconds(path.stat().st_size)
+    timeout = aiohttp.ClientTimeout(total=seconds, sock_read=ANSWER_SECONDS)
     with path.open("rb") as file:
         # The middlewares would add the cluster's API key and certificates.
         async with session.put(
@@ -82,10 +84,9 @@ async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
 
 
 def _upload_with_fsspec(path: Path, address: str) -> None:
-    import fsspec
     from fsspec.implementations.local import LocalFileSystem
 
-    file_system, target = fsspec.url_to_fs(address)
+    file_system, target = open_file_system(address)
     if not isinstance(file_system, LocalFileSystem):
         put_file(file_system, path, target)
         return

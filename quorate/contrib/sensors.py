@@ -29,6 +29,7 @@ from ..clients.durations import to_seconds
 from ..errors import NonRetryable, QuorateError, RetryLater
 from ..extend import Duration, mode_of, must_be_awaited, run_in_thread, strip_credentials
 from ..wire.compatibility import SENSOR_INTERVALS
+from ..wire.outgoing.timed_file_system import LISTING_BYTES, open_file_system, sized
 from ..wire.schedule_logical_time import DataInterval
 from .run_sensors import FAILURE_STATUSES, Awaited, Upstream
 
@@ -169,20 +170,16 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
                 paths -= set(glob.glob(pattern.removesuffix("**/")))  # noqa: PTH207
             return sorted(filter(os.path.isfile if only_files else os.path.exists, paths)) or None
         try:
-            import fsspec
-
-            # A cached listing would hide an object that has arrived since the last check.
-            filesystem, inner_path = fsspec.url_to_fs(
-                pattern, skip_instance_cache=True, **storage_options
-            )
+            filesystem, inner_path = open_file_system(pattern, **storage_options)
         except ImportError as error:
             raise NonRetryable(
                 f"{error}. Install 'quorate[stores]' and the fsspec package for this URL scheme."
             ) from None
         is_there = filesystem.isfile if only_files else filesystem.exists
-        found = filesystem.glob(inner_path, detail=True)
+        find = sized(filesystem, "glob", LISTING_BYTES)
+        found = find(inner_path, detail=True)
         if pattern.endswith("**/"):
-            for name in filesystem.glob(inner_path.rstrip("/").removesuffix("/**")):
+            for name in find(inner_path.rstrip("/").removesuffix("/**")):
                 found.pop(name, None)
         names = (
             name

@@ -16,7 +16,7 @@ import msgspec
 
 from ..application.context import CURRENT, Context, GetContext, current
 from ..application.tasks import Task
-from ..clients.job_tenant import job_tenant
+from ..clients.job_tenant import NAMED_PARENTS, job_tenant
 from ..errors import PayloadInvalid
 from .async_function import AsyncFunction
 from .base import Executor, NeverStarted, Tools
@@ -170,6 +170,7 @@ class Batched(Executor):
                     member.has_started = True
                 if members:
                     members[0].is_first = True
+                    NAMED_PARENTS.set("")  # What the call submits belongs to no single job.
                     self._distribute_results(members, await self._run_timed(members))
         except BaseException as error:  # sys.exit() in a task must not end the worker
             # A future cannot deliver these.

@@ -36,6 +36,7 @@ from ..utils.new_session import (
 from ..wire import decoders
 from ..wire.compatibility import BACKGROUND_PROGRAMS, BEHAVE_AS
 from ..wire.fork_safety import without_forks
+from ..wire.parent_jobs import parent_environment
 from . import sandbox as confinement
 from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
 from .cpu_and_memory_metering import child_peak_memory
@@ -223,6 +224,7 @@ def _spawn(
     env = _login_env() | {name: os.environ[name] for name in inherited if name in os.environ}
     env |= {"QUORATE_JOB_ID": context.job_id, "QUORATE_ATTEMPT": str(context.attempt)}
     env["QUORATE_QUEUE"] = context.queue
+    env |= parent_environment(context)
     if public_id := context.find_public_id():
         env["QUORATE_PUBLIC_ID"] = public_id
     if context.traceparent:

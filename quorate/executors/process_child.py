@@ -79,6 +79,7 @@ class Port:
 
     def __init__(self, link: socket.socket) -> None:
         self.worker_id = self.trace_seed = ""
+        self.cluster_tag = ""
         self.trace_below = 0
         self.shutdown_requested = False
         self.log_capture = True
@@ -280,6 +281,7 @@ class Process:
         self._port.worker_id, self._port.non_retryable = job.worker_id, task.non_retryable
         self._port.repeats, self._port.task = task.repeats, task
         self._port.trace_seed, self._port.trace_below = job.trace_seed, job.trace_below
+        self._port.cluster_tag = job.as_parent.partition(" ")[0]
         context = self._context = ProcessContext(
             job.job_number,
             job.attempt,
@@ -300,6 +302,7 @@ class Process:
         token = CURRENT.set(lambda: context)
         ProcessJob.queue, ProcessJob._mode = job.queue, task.app._mode
         ProcessJob.worker_id = job.worker_id
+        ProcessJob._as_parent = job.as_parent
         try:
             signature = task.signature()
             arguments = signature.bind(job.payload)
@@ -326,6 +329,7 @@ class Process:
             self._context = self._port.store = None
             CURRENT.reset(token)
             ProcessJob.queue = ""
+            ProcessJob._as_parent = ""
 
     def _call_with_processes(
         self, task: Task[Any], arguments: dict[str, Any], context: Context

@@ -158,6 +158,7 @@ class ProcessFunction(Executor):
                 context.logical_time,
                 context.find_public_id(),
                 context._feeds_job,
+                context._as_parent,
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))

@@ -60,6 +60,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     logical_time: LogicalTime | None = None
     public_id: str | None = None
     feeds_job: bool = True  # An external engine is not told, and must assume so.
+    as_parent: str = ""
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):

@@ -26,20 +26,22 @@ class EraseFilter(Request):
 
 
 class EraseRequest(Request):
-    """Selects work by `ids` or by `filter`. With `dry_run`, nothing is changed."""
+    """Selects work by `ids` or by `filter`. With `dry_run`, nothing is changed. With `descendants`,
+    the work that the selected jobs have submitted is erased too."""
 
     RULES = FieldRules(exactly_one("ids", "filter"))
 
     ids: Annotated[list[JobId], Meta(min_length=1, max_length=IDS_MAX)] | None = None
     filter: EraseFilter | None = None
     dry_run: bool = False
+    descendants: bool = False
 
 
 class NotErased(Answer):
     """Something that an erasure has left alone. The `id` of a file is its address."""
 
     id: str
-    kind: Annotated[str, choice("job", "workflow", "file", "cell")] = "job"
+    kind: Annotated[str, choice("job", "workflow", "file", "cell", "member", "schedule")] = "job"
     reason: Annotated[
         str,
         choice(
@@ -51,6 +53,8 @@ class NotErased(Answer):
             "foreign",
             "not_found",
             "not_searched",
+            "descendant",
+            "matches",
         ),
     ] = ""
     detail: str = ""
@@ -59,7 +63,8 @@ class NotErased(Answer):
 class EraseAnswer(Answer):
     """The ids of the erased work. `complete` is false if anything is `left`. `files` are the large
     files that workers will delete. `erasure` is the number of the erasure, or null if nothing was
-    erased."""
+    erased. `request` is the number under which `cluster scrub` counts this request. `related` lists
+    descendants and matching schedules, which stay and do not affect `complete`."""
 
     complete: bool = False
     jobs: list[str] = []
@@ -68,6 +73,8 @@ class EraseAnswer(Answer):
     left: list[NotErased] = []
     erasure: int | None = None
     dry_run: bool = False
+    related: list[NotErased] = []
+    request: int | None = None
 
 
 class ErasureView(Answer):

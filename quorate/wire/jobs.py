@@ -396,6 +396,10 @@ class JobView(Answer):
     preview: Annotated[
         RepairPreview | UnsetType, Meta(description="Only in the response to a retry or clone.")
     ] = UNSET
+    parent_job_id: Annotated[
+        str | UnsetType,
+        Meta(description="The job that submitted this job or its workflow, if any."),
+    ] = UNSET
 
     @property
     def finished(self) -> bool:

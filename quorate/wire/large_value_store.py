@@ -3,9 +3,9 @@ but says how to name files and which ones are still referenced."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
 from .jobs import JobId
@@ -57,15 +57,18 @@ class StoredFilesAnswer(Answer):
 
 
 Address = Annotated[str, Meta(max_length=1_000)]
+Versioning = Literal["on", "off", "unknown"]
 
 
 class ErasedFilesRequest(Request):
     """`store` is the address of the caller's store. The caller has `deleted` these files of erased
-    work, and has kept the `shared` files because other jobs use them."""
+    work, and has kept the `shared` files because other jobs use them. `versioning` says whether
+    the store keeps old versions of deleted files, and is unknown by default."""
 
     store: Address = ""
     deleted: Annotated[list[Address], Meta(max_length=ERASED_FILES_MAX)] = []
     shared: Annotated[list[Address], Meta(max_length=ERASED_FILES_MAX)] = []
+    versioning: Versioning | UnsetType = UNSET
 
 
 class ErasedFilesAnswer(Answer):

@@ -17,7 +17,7 @@ from .cross_field_rules import (
     object_schema,
 )
 from .jobs import Delay, DelayMax, OnConflict
-from .parsing.job_fields import CallbackRequest, LaterRequest
+from .parsing.job_fields import METADATA_MAX, CallbackRequest, LaterRequest, MetadataName
 from .workflows import Pointer
 
 EventName = Annotated[
@@ -82,3 +82,13 @@ class StartedRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only
     on_conflict: OnConflict = "in_order"
     delay_seconds: Delay | None = None
     delay_max_seconds: DelayMax | None = None
+    metadata_from: (
+        Annotated[
+            dict[MetadataName, Pointer],
+            Meta(
+                max_length=METADATA_MAX,
+                description='Metadata from fields of the body, such as {"user": "/customer"}.',
+            ),
+        ]
+        | None
+    ) = None

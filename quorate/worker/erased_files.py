@@ -60,31 +60,52 @@ class ErasedFileRemover:
             lock_name = f"erased-files-{wire.file_id_of(addresses[0])}"
             owner = f"erasure {random.getrandbits(64):016x}"
             await self._locks.acquire(lock_name, owner, ttl=LOCK_SECONDS)
-            kept = await self._remove({*map(wire.file_id_of, addresses)})
-            deleted = [each for each in addresses if wire.file_id_of(each) not in kept]
+            kept, refused = await self._remove({*map(wire.file_id_of, addresses)})
+            staying = kept | refused
+            deleted = [each for each in addresses if wire.file_id_of(each) not in staying]
             shared = [each for each in addresses if wire.file_id_of(each) in kept]
             addresses = await self._report(deleted, shared)
+            if refused:
+                raise QuorateError(
+                    f"{self._outputs.public_address} still has {len(refused)} of them, which stay "
+                    "pending; check the permission to delete"
+                )
             await self._locks.release(lock_name, owner)
 
     async def _report(self, deleted: list[str], shared: list[str]) -> list[str]:
         """Returns the addresses of the next files to delete."""
         body = wire.ErasedFilesRequest(self._outputs.public_address, deleted, shared)
+        if deleted:
+            versioning = await run_in_thread(self._outputs.versioning)
+            if versioning == "on":
+                logger.warning(
+                    "%s has versioning, so the deleted files of erased jobs stay readable as old "
+                    "versions. Add a lifecycle rule that expires noncurrent versions",
+                    self._outputs.public_address,
+                )
+            try:
+                with_versioning = msgspec.structs.replace(body, versioning=versioning)
+                return (await self._post("erased", with_versioning, wire.ErasedFilesAnswer)).pending
+            except QuorateError as error:
+                if error.code != "validation":  # Nodes of release 0.6.0 refuse the field.
+                    raise
         return (await self._post("erased", body, wire.ErasedFilesAnswer)).pending
 
-    async def _remove(self, file_ids: Collection[str]) -> set[str]:
-        """Deletes these files with their marks, and returns the ids of those that others use."""
+    async def _remove(self, file_ids: Collection[str]) -> tuple[set[str], set[str]]:
+        """Deletes these files with their marks. Returns the ids of the files that others use, and
+        of the other files that the store still lists."""
         names = await run_in_thread(partial(self._names_of, file_ids))
         known_jobs = await self._known(sorted({each.job for each in names.values()} - {0}))
         kept = {each.file_id for each in names.values() if each.job in known_jobs}
         body = wire.StoredFilesRequest([*file_ids])
         kept.update((await self._post("files", body, wire.StoredFilesAnswer)).used)
-        unused = [name for name, stored in names.items() if stored.file_id not in kept]
-        if unused and await run_in_thread(partial(self._outputs.remove, unused)) < len(unused):
-            raise QuorateError("the store has refused to delete some files; check its permissions")
-        return kept
+        if unused := [name for name, stored in names.items() if stored.file_id not in kept]:
+            await run_in_thread(partial(self._outputs.remove, unused))
+            names = await run_in_thread(partial(self._names_of, file_ids))
+        return kept, {each.file_id for each in names.values()} - kept
 
     def _names_of(self, file_ids: Collection[str]) -> dict[str, StoredName]:
-        parsed = ((name, parse_file_name(name)) for name in self._outputs.names())
+        parsed = ((name, parse_file_name(name)) for name in self._outputs.names(must_exist=True))
         return {name: stored for name, stored in parsed if stored and stored.file_id in file_ids}
 
     async def _known(self, job_ids: Sequence[int]) -> set[int]:

@@ -27,11 +27,12 @@ from ..wire.frames import (
     Attempt,
 )
 from ..wire.frames.from_node import KNOWN, Incoming
+from ..wire.parent_jobs import PARENTS
 from ..wire.parsing.trace_ids import TRACES
 
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
-    PUBLIC_ID_READS,
+    PUBLIC_ID_READS, PARENTS,
     STEPS, CAP_USAGE, SECRETS, STORED, PUBLIC_IDS, RETURNS,
 ]  # fmt: skip
 

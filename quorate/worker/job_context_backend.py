@@ -64,6 +64,7 @@ class JobPort:
 
     def __init__(self, reports: ReportQueue, release_slots: Callable[[int], None]) -> None:
         self.worker_id = self.trace_seed = ""
+        self.cluster_tag = ""
         self.trace_below = 0
         self.shutdown_requested = False
         self.log_capture = True

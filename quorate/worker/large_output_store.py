@@ -19,9 +19,10 @@ from ..clients.payloads import PayloadWithSecrets
 from ..clients.response_types import read
 from ..clients.strict_mode import warn_once
 from ..clients.texts.secret_masking import SecretMask
-from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
+from ..errors import NotFound, PayloadInvalid, QuorateError, RetryLater, Unavailable
 from ..utils.minimal_thread_pool import run_in_thread
 from ..wire.compatibility import UNSTORED_OUTPUTS
+from ..wire.outgoing.timed_file_system import StoreUnderGeventError
 from ..wire.parsing.encoded_attributes import TRACEPARENT_MARK as ORIGIN_MARK
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.workers import OutputLimitAnswer
@@ -149,6 +150,10 @@ async def require_output_store(outputs: LargeOutputStore) -> None:
     except (Unavailable, TimeoutError) as error:
         message = str(error) or "the store of large outputs gives no answer"
         logger.warning("%s; jobs that need the store are tried again until it answers", message)
+    except QuorateError as error:
+        if not isinstance(error.__cause__, StoreUnderGeventError):
+            raise
+        logger.warning("%s. Until then, jobs that need the store fail", error.message)
 
 
 def check_output_size(output: bytes) -> bytes:
@@ -191,13 +196,14 @@ class StoreCircuitBreaker:
         """Runs `work`, a write to the store. The job's work is already done, so during an outage it
         waits as long as it can, and only then raises OutputNotStored or RetryLater."""
         last_error = NO_ANSWER
+        give_up_at = asyncio.get_running_loop().time() + _wait_limit_seconds()
         if not self.is_on:
             try:
                 return await self._call_store(work)
             except Unavailable as error:
                 last_error = error.message
         try:
-            async with asyncio.timeout(_wait_limit_seconds()), self._probe_lock:
+            async with asyncio.timeout_at(give_up_at), self._probe_lock:
                 while self.is_on:
                     await asyncio.sleep(POLL_SECONDS)
                     with suppress(Unavailable):

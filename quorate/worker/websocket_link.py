@@ -27,7 +27,7 @@ from ..clients.connection.member_discovery import (
 )
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import WorkerRefused
-from ..wire import decoders, frames
+from ..wire import decoders, frames, parent_jobs
 from ..wire.cluster_identity import ClusterIdentity
 from ..wire.frames import from_node, from_worker
 from ..wire.parsing import trace_ids as traces
@@ -234,6 +234,7 @@ class WebSocketLink:
             )
         identity.worker_id = parts.runner.worker_id = answer.worker_id
         parts.runner.trace_seed, parts.runner.trace_below = traces.from_capabilities(answer.speaks)
+        parts.runner.cluster_tag = parent_jobs.tag_in(answer.speaks)
         parts.runner.public_ids = {}  # This may be another cluster.
         self._ttl_seconds = max(0.3, answer.ttl_seconds)
         self._drain_sent = False

@@ -10,7 +10,7 @@ from tenants_rig import Tenants
 
 from cluster.api.erasures import routes, selection
 from cluster.machine import invariants
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16
 from cluster.machine.command_results import Rejected
 from cluster.machine.erasures.resource_type import EraseWork
 
@@ -233,3 +233,30 @@ async def test_equal_metadata_in_two_tenants_names_two_people(tenants: Tenants) 
     assert by_id.json["jobs"] == []
     answer = await tenants("cluster", "POST", ERASE, in_red)
     assert answer.json["jobs"] == [flow["steps"][0]["job_id"]]
+
+
+async def test_each_request_is_counted_without_a_row(api: Any) -> None:
+    assert (await api("POST", ERASE, ALICE | {"dry_run": True})).json["request"] is None
+    answer = (await api("POST", ERASE, ALICE)).json
+    assert (answer["erasure"], answer["request"]) == (None, 1)
+    assert (await api("GET", "/v1/erasures")).json["items"] == []
+
+
+async def test_at_level_16_an_empty_erasure_starts_the_scrub(api: Any) -> None:
+    api.node.set_level(LEVEL_16)
+    assert (await api("POST", ERASE, ALICE)).json["erasure"] is None
+    assert [each["jobs"] for each in (await api("GET", "/v1/erasures")).json["items"]] == [[]]
+    assert (await api("POST", ERASE, ALICE | {"descendants": True})).code == "feature_level"
+
+
+async def test_the_document_and_the_routes_agree(api: Any) -> None:
+    jsonschema = pytest.importorskip("jsonschema")
+    document = (await api("GET", "/openapi.json")).json
+    for path in (ERASE, "/v1/workflows/erase"):
+        content = document["paths"][path]["post"]["requestBody"]["content"]
+        schema = content["application/json"]["schema"] | {"components": document["components"]}
+        for body in ({}, ALICE, {"ids": [1]}, ALICE | {"ids": [1]}, ALICE | {"ids": None}):
+            is_valid = jsonschema.Draft202012Validator(schema).is_valid(body)
+            assert is_valid == ((await api("POST", path, body)).status == 200), body
+    replay = await api("POST", "/v1/dlq/replay", {"ids": [1], "from_step": -1e99})
+    assert replay.json["errors"][0]["pointer"] == "/from_step"

@@ -282,3 +282,17 @@ async def test_the_command_line_lists_the_jobs_of_a_key(
     assert await asyncio.to_thread(main, [*argv, "--created-b", "2999-01-01"]) == 0
     (job,) = map(json.loads, capfd.readouterr().out.splitlines())
     assert job["created_by"] == f"ann ({key.id})"
+
+
+async def test_a_public_id_is_resolved_and_clock_readings_are_omitted(
+    site: Site, tmp_path: Path
+) -> None:
+    node = await site.start("eu", access_log_file=tmp_path / "log")
+    job = await site.client.transport.json("POST", "/v1/jobs", JOB)
+    await site.client.transport.json("GET", "/v1/cluster/clock/reading")
+    await site.client.jobs.get(job["public_id"])
+    await node.stop()
+    lines = lines_of(tmp_path / "log")
+    assert not [line for line in lines if "clock" in line["route"]]
+    (read,) = (line for line in lines if line["object"].get("job_id") == job["public_id"])
+    assert read["job_ids"] == [job["id"]]

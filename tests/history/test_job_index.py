@@ -119,3 +119,29 @@ def test_answers_stay_right_through_indexing_merging_and_pruning(store: HistoryD
     latest = {i: row for i, row in latest.items() if row.status == "failed"}
     check()
     assert maintain(store, "*:*=1d") == 0
+
+
+def test_the_index_finds_jobs_by_their_parent_and_ancestry(store: HistoryDatabase) -> None:
+    for band in range(1, 41):
+        notes = [Notes(parent=band * 100 + n, ancestry={"user": f"{n:016x}"}) for n in range(100)]
+        rows = [job(band << 12 | n, n, "completed", notes=notes[n].text) for n in range(100)]
+        store.write(ended(rows), band, durable=False)
+    assert maintain(store)
+    assert search(store, HistoryQuery(notes=Search(parents=frozenset([307])))) == [3 << 12 | 7]
+    of_ancestor = Search(ancestry=(("user", f"{7:016x}"),))
+    assert len(search(store, HistoryQuery(notes=of_ancestor))) == 40
+
+
+def test_a_scrub_removes_expired_jobs_from_a_chunk_with_younger_ones(
+    store: HistoryDatabase,
+) -> None:
+    rows = [order(4_096 + n, 8 * DAY_MS + n * 1_000 - 50_500, "completed", 1) for n in range(100)]
+    store.write(ended(rows), 1, durable=False)
+    with closing(HistoryMaintenance(store._path, store, DAY_MS, ManualClock(9 * DAY_MS))) as upkeep:
+        while upkeep.step():
+            pass
+        assert len(search(store, of_customer(1))) == 100
+        steps = upkeep.pruner.expire_all(9 * DAY_MS)
+        while upkeep.run_step_of(steps):
+            pass
+    assert search(store, of_customer(1)) == [each.job_id for each in rows[:50:-1]]

@@ -119,3 +119,25 @@ def test_a_file_without_a_pointer_map_names_its_conversion(file: File) -> None:
     assert wiper.step()
     assert not file.traces()
     file.check()
+
+
+@pytest.mark.matrix(2)
+@pytest.mark.parametrize("mode", ["TRUNCATE", "PASSIVE"])
+@pytest.mark.parametrize("seed", range(6))
+def test_the_pass_starts_again_after_another_programs_checkpoint(
+    file: File, seed: int, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unused_bytes, "PAGES_PER_STEP", 60)
+    rng = Random(seed)
+    wiper = file.fill_and_erase(rng, 1_500)
+    with closing(sqlite3.connect(file.path)) as other:
+        for _ in range(8):
+            assert wiper.step()
+            file.write(rng, 20, [b"<stayed>"])
+            file.store.db.execute("PRAGMA incremental_vacuum(20)").fetchall()
+            other.execute(f"PRAGMA wal_checkpoint({mode})")
+            file.write(rng, 1, [b"<stayed>"])
+        while not wiper.is_done:
+            assert wiper.step()
+    assert not file.traces()
+    file.check()

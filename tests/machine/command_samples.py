@@ -62,7 +62,12 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.erasures.resource_type import EraseWork, SettleErasedFiles
+from cluster.machine.erasures.resource_type import (
+    EraseWork,
+    NoteCleanedStore,
+    RequestScrub,
+    SettleErasedFiles,
+)
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.imports.commands import (
     ImportLost,
@@ -367,6 +372,8 @@ SAMPLES: list[Command] = [
     NoteStreaming(1, 2),
     EraseWork([2], [1], [1], {2: "k"}, ["r"], ("f",), "red", "ann (k1)"),
     SettleErasedFiles(["f"], ["g"]),
+    RequestScrub(),
+    NoteCleanedStore("s3://b/outputs", "on"),
     SaveCheckpoints(1, [2, 3], [4, 5], [b"{}", b""]),
     AdvanceFunctions(
         1,

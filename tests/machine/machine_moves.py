@@ -55,7 +55,12 @@ from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.erasures.resource_type import EraseWork, SettleErasedFiles
+from cluster.machine.erasures.resource_type import (
+    EraseWork,
+    NoteCleanedStore,
+    RequestScrub,
+    SettleErasedFiles,
+)
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
@@ -328,7 +333,8 @@ def _expire(state: State, m: Move) -> c.Command:
 
 def _erase(state: State, m: Move) -> c.Command:
     if m.c % 5 == 0:
-        return SettleErasedFiles(["f"], ["g"])
+        others = SettleErasedFiles(["f"], ["g"]), RequestScrub(), NoteCleanedStore("s3://b", "on")
+        return others[m.a % 3]
     job_ids = {each % state.next_job_id for each in (pick(list(state.tables.dead), m.a), m.b)}
     ended = [row.id for row in state.tables.workflows.rows() if row.ended_ms]
     return EraseWork(sorted(job_ids), ended[: m.c % 2], files=("f", "g"), by="ann (k1)")

@@ -15,6 +15,7 @@ from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.applications import resource_type as apps
 from cluster.machine.applications.tables import Outline, Version
+from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.broker_records import PutRecord
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable import step_journal as journal
@@ -26,7 +27,12 @@ from cluster.machine.durable.repair_decisions import (
     workflow_checksum,
 )
 from cluster.machine.durable.steps_kept_on_retry import plan_trim
-from cluster.machine.erasures.resource_type import EraseWork, SettleErasedFiles
+from cluster.machine.erasures.resource_type import (
+    EraseWork,
+    NoteCleanedStore,
+    RequestScrub,
+    SettleErasedFiles,
+)
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.invariants import check_invariants
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
@@ -256,6 +262,9 @@ def erase(run: Run) -> None:
         )
     )
     run.tell(SettleErasedFiles(["deleted"], ["shared"]))
+    if run.state.level >= LEVEL_17:
+        run.tell(RequestScrub())
+        run.tell(NoteCleanedStore("s3://b/outputs", "on"))
     run.tell(DropTenant("blue"))
 
 

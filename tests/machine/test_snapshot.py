@@ -30,6 +30,7 @@ from cluster.machine.cell_split_table import Split, Splits
 from cluster.machine.cells import Placement, Placements
 from cluster.machine.commands import encode_batch
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
+from cluster.machine.erasures.table import CleanedStore, CleanedStores, ScrubRequest, ScrubRequests
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import UNIQUE, keep_until_expiry
 from cluster.machine.jobs.storage.snapshot_columns import JobColumns
@@ -98,6 +99,8 @@ def busy() -> bytes:
     state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # an evicted entry
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
     state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
+    state.tables[ScrubRequests].put(ScrubRequest(1, 1))
+    state.tables[CleanedStores].put(CleanedStore("s3://b/outputs", "on", 1))
     state.tables[Placements].put(Placement("green", "home"))
     state.tables[WorkerVersions].put(WorkerVersion(1, "gone@1", "1.0"))
     state.tables[ShardMaps].load([ShardMap(1, "customer", ("home",), bytes(BUCKETS))])

@@ -22,6 +22,7 @@ from cluster.actors.maintenance import scrubber
 from cluster.backup.log_archive import LogArchiveWriter
 from cluster.consensus.log import journal
 from cluster.consensus.read_only_views import log_scrub_of
+from cluster.history.retention.policy import Dropped, Retention
 from cluster.machine.commands import decode_batch
 from cluster.machine.invariants import check_invariants
 from cluster.raft_state import RaftState
@@ -353,3 +354,51 @@ def test_below_level_16_nothing_is_scrubbed_or_reported_as_clean() -> None:
         assert all(site.traces("red", node) for node in site.nodes)
 
     play(story, feature_level_max=15)
+
+
+async def expired_job(site: Site, pruning: list[RaftNode]) -> str:
+    """Returns a job of the person `old`, whose retention has ended on all nodes."""
+    job = await site.admin.submit("t", mark("old", "payload"), metadata={"user": "old"})
+    await site.admin.jobs.cancel(job.id)
+    await asyncio.sleep(5)
+    for node in site.nodes:
+        node.storage.history.retain(Retention(1_000))
+    for node in pruning:
+        await node.process.spawn(
+            node.storage.history.delete_expired(0, node.raft.state.now_ms + 5_000)
+        )
+    return job.id
+
+
+@pytest.mark.parametrize("only_on_leader", [False, True])
+def test_a_request_that_matches_nothing_is_scrubbed(only_on_leader: bool) -> None:
+    async def story(site: Site) -> None:
+        leader = [node for node in site.home if node.raft.is_leader]
+        await expired_job(site, leader if only_on_leader else site.nodes)
+        await site.admin.jobs.erase(metadata={"user": "old"}, dry_run=True)
+        await asyncio.sleep(30)
+        assert all(site.traces("old", node) for node in site.nodes)
+        answer = await site.admin.jobs.erase(metadata={"user": "old"})
+        assert (answer.complete, answer.erasure, answer.request) == (True, None, 1)
+        assert (await site.admin.members.scrub_status()).clean_at is None
+        status = await site.admin.members.wait_scrubbed(120)
+        assert [site.traces("old", node) for node in site.nodes] == [{}] * 4
+        assert (status.last_erasure, status.requests_clean_to) == (0, 1)
+        assert status.clean_at == max(each.clean_at for each in status.members)
+        assert status.last_request_at < min(each.clean_at for each in status.members)
+        await site.admin.jobs.erase(metadata={"user": "old"})
+        await site.check_waits("next hourly scrub")
+
+    play(story)
+
+
+def test_a_silent_member_that_may_have_dropped_jobs_is_reported() -> None:
+    async def story(site: Site) -> None:
+        (leader,) = (node for node in site.home if node.raft.is_leader)
+        site.cluster.outside(site.standby.crash)
+        assert (await site.admin.jobs.erase(metadata={"user": "old"})).complete
+        leader.storage.history.pruner.dropped = Dropped(leader.raft.state.now_ms, 0)
+        answer = await site.admin.jobs.erase(metadata={"user": "old"})
+        assert (site.standby.id, "not_searched") in [(each.id, each.reason) for each in answer.left]
+
+    play(story)

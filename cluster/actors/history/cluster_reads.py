@@ -23,9 +23,11 @@ from quorate.wire import decoders
 if TYPE_CHECKING:
     from cluster.actors.services_for_api import Services
 
-# Both describe the current request.
+# These describe the current request.
 STAYS_LOCAL = ContextVar("history_stays_local", default=False)
 WAS_COMPLETED = ContextVar("history_was_completed", default=False)
+# If set, it collects the silent members that may have jobs which this node has dropped for space.
+UNSEARCHED: ContextVar[set[str] | None] = ContextVar("history_unsearched", default=None)
 
 NUMBER_MAX = (1 << 63) - 1
 Number = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
@@ -128,6 +130,8 @@ async def read_history(services: Services, read: HistoryRead) -> Found:
             f"this node's history is incomplete, and {', '.join(names)}, which may have the "
             "jobs, does not answer; try again later, or read with consistency=stale"
         )
+    if wants_dropped and (unsearched := UNSEARCHED.get()) is not None:
+        unsearched.update(silent)
     WAS_COMPLETED.set(not gaps)
     return found
 

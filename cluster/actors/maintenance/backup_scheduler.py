@@ -51,6 +51,7 @@ FLUSH_S = 1.0
 CHECK_INTERVAL_S = 2.0
 RETRY_S = 60.0
 STOP_S = 3.0  # The time allowed at shutdown for archiving the remaining entries.
+STOP_UPLOAD_S = 10.0  # The further time for uploading them to the store.
 FOLDER_HUNG_S = 30.0  # A folder that has not responded for this long counts as hung.
 UPLOAD_LATE_S = 3_600.0  # An upload to the store that takes longer counts as late.
 WAITING_BYTES_MAX = 64 << 20  # Log entries buffered while the folder is unwritable.
@@ -259,8 +260,13 @@ class BackupScheduler(Actor):
         return self._upload_task is not None and not self._upload_task.done()
 
     async def on_stop(self) -> None:
-        if self._upload_task is not None:
-            self._upload_task.cancel()
+        try:
+            await self._archive_and_upload_rest()
+        finally:
+            if self._upload_task is not None:
+                self._upload_task.cancel()
+
+    async def _archive_and_upload_rest(self) -> None:
         try:
             async with asyncio.timeout(STOP_S):
                 await self._finish_log()
@@ -271,6 +277,22 @@ class BackupScheduler(Actor):
                 "%s: %s",
                 self._policy.folder,
                 why,
+            )
+            return
+        if not (self._policy.store and self._is_ours and self._folder is not None):
+            return
+        try:
+            async with asyncio.timeout(STOP_UPLOAD_S):
+                if self._upload_task is not None:  # It may lack the last entries.
+                    await asyncio.wait([self._upload_task])
+                await self._upload(self._folder, prunes=False)
+        except TimeoutError:
+            log.error(
+                "while the node was stopping, its last backup files could not be uploaded to %s "
+                "within %.0f s. They are in %s, and are uploaded after the next start",
+                mask_url_credentials(self._policy.store),
+                STOP_UPLOAD_S,
+                self._policy.folder,
             )
 
     async def _finish_log(self) -> None:
@@ -532,8 +554,9 @@ class BackupScheduler(Actor):
 
     # -- the second place ------------------------------------------------------------------------
 
-    async def _upload(self, backup_folder: BackupFolder) -> None:
+    async def _upload(self, backup_folder: BackupFolder, *, prunes: bool = True) -> None:
         """Close the current log archive file, and upload the folder's new files to the store."""
+        failure = "backups cannot be uploaded to"
         try:
             if self._log_archive is not None:
                 await run_in_daemon_thread(self._log_archive.close)
@@ -542,9 +565,11 @@ class BackupScheduler(Actor):
                 return
             await run_in_daemon_thread(lambda: copies.send(backup_folder.folder))
             leads, keep = self._raft.is_leader, self._policy.keep
-            await run_in_daemon_thread(
-                lambda: copies.prune(backup_folder.folder, keep, leads=leads)
-            )
+            if prunes:
+                failure = "old backups cannot be deleted from"
+                await run_in_daemon_thread(
+                    lambda: copies.prune(backup_folder.folder, keep, leads=leads)
+                )
             self._problems.resolve("sending")
         except Exception as error:  # Each storage library raises its own exceptions.
             self._is_connected = False
@@ -552,7 +577,7 @@ class BackupScheduler(Actor):
             store = mask_url_credentials(self._policy.store)
             self._problems.record(
                 "sending",
-                f"backups cannot be uploaded to {store}: {describe_error(error)}; check the "
+                f"{failure} {store}: {describe_error(error)}; check the "
                 "store, its address and the credentials",
             )
 

@@ -30,7 +30,7 @@ from cluster.consensus.read_only_views import log_scrub_of
 from cluster.history import History, HistoryError
 from cluster.history.unused_bytes import UnusedBytesWiper
 from cluster.machine.cold_fields import unshare_values
-from cluster.machine.erasures.table import erasures
+from cluster.machine.erasures.table import erasures, last_request
 from cluster.raft_state import RaftState
 from quorate.wire import decoders
 
@@ -51,11 +51,13 @@ class ScrubMark(msgspec.Struct, frozen=True):
 
     cluster_id: str
     folder_id: str
-    clean_to: int
+    clean_to: int = 0
+    requests_clean_to: int = 0
+    clean_ms: int = 0
 
 
 class Scrubber(Actor):
-    """Runs a scrub whenever the state has an erasure that this node is not clean of."""
+    """Runs a scrub after each erasure, and after each request that has erased nothing."""
 
     name = "scrubber"
     _log_scrub: LogScrub
@@ -91,27 +93,39 @@ class Scrubber(Actor):
             return  # A node of the test kit has no files.
         self._log_scrub = log_scrub
         log_scrub.reports.propose_entry = self._propose_entry
-        log_scrub.reports.clean_to = self._read_mark()
+        self._report(self._read_mark())
         self._wake()
 
     def _propose_entry(self) -> None:
         if self._raft.is_leader:
             self._proposer.tick()
 
-    def _mark(self, number: int) -> ScrubMark:
+    def _due(self) -> ScrubMark:
+        """Return the mark that a scrub would earn if it started now."""
         consensus = self._raft.consensus
-        return ScrubMark(consensus.cluster_id, consensus.folder_id, number)
+        state = self._raft.state
+        return ScrubMark(
+            cluster_id=consensus.cluster_id,
+            folder_id=consensus.folder_id,
+            clean_to=erasures(state).last_number,
+            requests_clean_to=last_request(state).number,
+        )
 
-    def _read_mark(self) -> int:
+    def _read_mark(self) -> ScrubMark:
+        consensus = self._raft.consensus
+        empty = ScrubMark(consensus.cluster_id, consensus.folder_id)
         try:
             mark = decoders.decode(self._mark_path.read_bytes(), type=ScrubMark)
         except (OSError, msgspec.MsgspecError):
-            return 0
-        return mark.clean_to if mark == self._mark(mark.clean_to) else 0
+            return empty
+        return mark if ScrubMark(mark.cluster_id, mark.folder_id) == empty else empty
 
-    @property
-    def _last_erasure(self) -> int:
-        return erasures(self._raft.state).last_number
+    def _report(self, mark: ScrubMark) -> None:
+        reports = self._log_scrub.reports
+        reports.clean_to = mark.clean_to
+        reports.requests_clean_to = mark.requests_clean_to
+        reports.clean_ms = mark.clean_ms
+        reports.activity = ""
 
     async def _pause(self, activity: str, seconds: float = POLL_S) -> None:
         self._log_scrub.reports.activity = activity
@@ -119,15 +133,13 @@ class Scrubber(Actor):
 
     async def receive(self, message: Any) -> None:
         reports = self._log_scrub.reports
-        if self._last_erasure <= reports.clean_to:
+        due = self._due()
+        if due.clean_to <= reports.clean_to and due.requests_clean_to <= reports.requests_clean_to:
             return
         await self._until_due()
         await self._raft.between_entries()
-        number = self._last_erasure
-        await self._scrub(number, self._raft.applied_index)
-        reports.clean_to = number
-        reports.activity = ""
-        log.info("this node's data folder is clean up to erasure %d", number)
+        await self._scrub(self._due(), self._raft.applied_index)
+        log.info("this node's data folder is clean up to erasure %d", reports.clean_to)
 
     async def _until_due(self) -> None:
         loop = asyncio.get_running_loop()
@@ -137,9 +149,9 @@ class Scrubber(Actor):
         while not await self._catch_up():
             await self._pause("waiting to catch up with a leader")
         for _ in range(QUIET_ROUNDS_MAX):
-            number = self._last_erasure
+            due = self._due()
             await self._pause("starting", QUIET_S)
-            if number == self._last_erasure:
+            if due == self._due():
                 break
         self._next_start_s = loop.time() + INTERVAL_S
 
@@ -150,14 +162,13 @@ class Scrubber(Actor):
             return False
         return True
 
-    async def _scrub(self, number: int, index: int) -> None:
-        mark = msgspec.json.encode(self._mark(number))
+    async def _scrub(self, mark: ScrubMark, index: int) -> None:
         stages: list[Callable[[], Any]] = [
             lambda: self._log_scrub.run(index, self._is_archived),
-            lambda: self._scrub_history(number),
+            lambda: self._scrub_history(mark.clean_to),
             self._scrub_scratch_files,
             self._until_damaged_files_are_gone,
-            lambda: asyncio.to_thread(write_atomically, OS_FILES, self._mark_path, mark),
+            lambda: self._record(mark),
         ]
         retry_s = RETRY_S
         while stages:
@@ -170,11 +181,21 @@ class Scrubber(Actor):
             else:
                 del stages[0]
 
+    async def _record(self, mark: ScrubMark) -> None:
+        mark = msgspec.structs.replace(mark, clean_ms=self._clock.now_ms())
+        text = msgspec.json.encode(mark)
+        await asyncio.to_thread(write_atomically, OS_FILES, self._mark_path, text)
+        self._report(mark)
+
     async def _scrub_history(self, number: int) -> None:
         history = self._history
         await self._log_scrub.until(
             lambda: history.erased_to >= number, "removing the jobs from the history"
         )
+        # The leader may have pruned a job, and so not erased it, that this member still has.
+        self._log_scrub.reports.activity = "removing expired jobs from the history"
+        now_ms = max(self._clock.now_ms(), self._raft.state.now_ms)
+        await history.delete_expired(self._raft.applied_index, now_ms)
         wiper = UnusedBytesWiper(history.path, history.pruner.space)
         loop = asyncio.get_running_loop()
         async with self._log_scrub.turn("clearing the history file"):

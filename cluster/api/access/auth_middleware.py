@@ -40,6 +40,7 @@ from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.access.sending_job import (
     MEANINGS,
+    NAMED_PARENTS,
     SENDING_JOB,
     SendingJob,
     compatible_principal,
@@ -60,6 +61,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from quorate.wire.cluster import TENANT_HEADER, WARNINGS_HEADER
 from quorate.wire.cluster_identity import FROM_JOB_HEADER
+from quorate.wire.parent_jobs import PARENT_HEADER
 
 log = logging.getLogger("quorate.access")
 
@@ -338,6 +340,7 @@ def _from_worker(
     job = sending_job(request, keyring.state, key) if is_from_worker else None
     MEANINGS.set(meanings_of(request, job))
     IS_FROM_JOB.set(request.headers.get(FROM_JOB_HEADER) == "true")
+    NAMED_PARENTS.set(request.headers.get(PARENT_HEADER, ""))
     SOURCE_TENANT.set(source_tenant(request, key))
     IS_CHILD_OF_TENANT.set(is_from_worker)
     if not is_from_worker:

@@ -48,6 +48,8 @@ TENANT_ROUTES = ("/v1/broker",)
 PLACING_ROUTES = ("/v1/jobs", "/v1/jobs/batch", "/v1/messages", "/v1/workflows")
 NAMED_KINDS = ("locks", "queues", "limits", "schedules", "templates", "checkins", "rules", "dlq")
 
+NAMED_PARENTS = ContextVar("named_parents", default="")  # the request's PARENT_HEADER
+
 _match_sender = re.compile(r"(w?)([0-9]{1,18})").fullmatch
 
 

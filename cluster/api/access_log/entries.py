@@ -22,6 +22,8 @@ from cluster.api.endpoint_framework import BODY_JOB_IDS, route_locations
 from cluster.api.http.forwarding import FORWARDED_BY
 from cluster.api.http.minimal_http import HEAD_END
 from cluster.api.jobs.finished_job_peer_lookup import PEER_LOOKUP_HEADER
+from cluster.api.jobs.lookup_and_listing import job_id_of
+from cluster.api.nodes.peer_clock_client import READING_PATH
 
 NO_RESPONSE = 499  # as in nginx
 TEXT_CHARACTERS_MAX = 256
@@ -143,12 +145,22 @@ class AccessLog:
 
     def _write(self, opened: OpenEntry, keyring: Keyring) -> None:
         entry = opened.entry
+        if entry.route == READING_PATH and not opened.credential:
+            return  # Nodes read each other's clocks every second, without a key.
+        _add_resolved_ids(entry, keyring)
         if not entry.key_name:  # This node may have received a new key during the request.
             _identify(entry, opened.credential, keyring)
         if not entry.key_name:
             entry.unknown_key = claimed_key_id(opened.credential)
         entry.seconds = round(self._loop.time() - opened.began_s, 4)
         self.file.append(_encode(entry) + b"\n")
+
+
+def _add_resolved_ids(entry: Entry, keyring: Keyring) -> None:
+    """Adds the numbers of the jobs that the request names by a public id or a Celery task's id."""
+    named = [*filter(None, [entry.object.get("job_id")]), *entry.job_ids]
+    numbers = (job_id_of(each, keyring.state) for each in named if not each.isdigit())
+    entry.job_ids = [*entry.job_ids, *map(str, filter(None, numbers))]
 
 
 def _identify(entry: Entry, credential: str, keyring: Keyring) -> None:

@@ -127,7 +127,7 @@ async def _copies(
         if caller is not None and await find_step_journal(services, caller) is not None:
             for job_id in calls[caller_id]:
                 yield job_id, caller
-    failed_at = {at_ms for work in works.values() if work.has_error for at_ms in work.end_times}
+    failed_at = {span for work in works.values() for span in work.failure_times}
     async for view in job_search.skipped_at(services, failed_at):
         if (cause := ROOT_CAUSE.match(view.error_message)) and int(cause[1]) in works:
             yield int(cause[1]), view

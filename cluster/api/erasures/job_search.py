@@ -102,8 +102,8 @@ def possible_children(
     return search(services, in_state, (HistoryQuery(keys_and_dates=between(*s)) for s in spans))
 
 
-def skipped_at(services: Services, times: Iterable[int]) -> AsyncIterator[JobView]:
-    spans = _merged((each, each) for each in times)
+def skipped_at(services: Services, times: Iterable[Span]) -> AsyncIterator[JobView]:
+    spans = _merged(times)
     dates = (KeysAndDates(finished=(first, last + 1)) for first, last in spans)
     return search(services, None, (HistoryQuery("skipped", keys_and_dates=each) for each in dates))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
+from cluster.actors.history.cluster_reads import UNSEARCHED
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
@@ -12,7 +13,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
-from cluster.api.erasures import large_files
+from cluster.api.erasures import large_files, related_work
 from cluster.api.erasures.decision import decide
 from cluster.api.erasures.selection import Selection, Work
 from cluster.api.errors import ProblemError, require_level
@@ -28,9 +29,9 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import cells
 from cluster.machine.access.views import is_tenant
-from cluster.machine.base.feature_levels import LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_17
 from cluster.machine.broker_records import records_of
-from cluster.machine.erasures.resource_type import EraseWork
+from cluster.machine.erasures.resource_type import EraseWork, RequestScrub
 from cluster.machine.erasures.table import Erasure, erasures
 from quorate.wire.base import Page
 from quorate.wire.erasures import (
@@ -47,6 +48,10 @@ routes = Routes("jobs")
 WORK_PER_COMMAND = 1_000
 NEED = ADMIN._replace(by_tenant=True)
 PROBLEMS = ("conflict", "feature_level", "history_unavailable")
+SILENT = (
+    "it does not answer, and may have jobs that the leader has dropped for space; start the node "
+    "or remove it, and erase again"
+)
 CELERY_RESULT = "celery-task-meta-"  # Celery's name for a result ends with this and the task's id.
 
 
@@ -82,12 +87,12 @@ async def erase_workflows(call: ApiRequest[EraseRequest, Query]) -> EraseAnswer:
 async def list_erasures(call: ApiRequest[None, PageQuery]) -> Page[ErasureView]:
     """A tenant's key sees the erasures that were made with the tenant's keys."""
     limit = call.query.limit
-    rows = [*islice(_visible_erasures(call.services, decode_cursor(call.query.cursor)), limit + 1)]
+    rows = [*islice(visible_erasures(call.services, decode_cursor(call.query.cursor)), limit + 1)]
     items = await items_fitting_page(call.services, map(_view, rows[:limit]))
     return Page(items, encode_cursor(items[-1].number) if len(items) < len(rows) else None)
 
 
-def _visible_erasures(services: Services, after: int) -> Iterator[Erasure]:
+def visible_erasures(services: Services, after: int) -> Iterator[Erasure]:
     rows = erasures(services.raft.state).after(after)
     if not (tenant := PRINCIPAL.get().tenant):
         return rows
@@ -110,6 +115,19 @@ def _view(row: Erasure) -> ErasureView:
 
 async def _erase(services: Services, request: EraseRequest, kind: str) -> EraseAnswer:
     require_level(services.raft.feature_level, LEVEL_16, "erasing needs")
+    if request.descendants:
+        require_level(services.raft.feature_level, LEVEL_17, "erasing descendants needs")
+    unsearched = set[str]()
+    token = UNSEARCHED.set(unsearched)
+    try:
+        return await _search_and_erase(services, request, kind, unsearched)
+    finally:
+        UNSEARCHED.reset(token)
+
+
+async def _search_and_erase(
+    services: Services, request: EraseRequest, kind: str, unsearched: set[str]
+) -> EraseAnswer:
     named = {str(each): job_id_of(each) for each in request.ids or ()}
     selection = Selection(services, {}, None)
     if request.filter is not None:
@@ -119,14 +137,22 @@ async def _erase(services: Services, request: EraseRequest, kind: str) -> EraseA
     else:
         await selection.add_jobs(filter(None, named.values()))
     await selection.add_children()
-    erased, left = await decide(services, selection)
     missing = {text: each for text, each in named.items() if each not in selection.work}
+    gone = {each for each in missing.values() if each and kind == "job"}
+    search = related_work.DescendantSearch(services, gone, only_workflows=kind == "workflow")
+    if request.descendants:
+        await search.add_to(selection)
+    erased, left = await decide(services, selection)
+    related = [] if request.descendants else await search.listed(selection)
+    related += await related_work.matching_schedules(services, selection)
     left += await _not_found(services, missing, kind)
     left += await _assign_files(services, erased)
     if request.filter is not None:
         left += _omitted_cells(services)
+    left += (NotErased(each, "member", "not_searched", SILENT) for each in sorted(unsearched))
     files = {each for work in erased for each in work.files}
     number = None
+    request_number = None
     if not request.dry_run:
         # The parts have a fixed size, because each command reads all undo data.
         pace = BulkParts(services, WORK_PER_COMMAND)
@@ -134,6 +160,10 @@ async def _erase(services: Services, request: EraseRequest, kind: str) -> EraseA
             command = await _command(services, erased[start : start + WORK_PER_COMMAND])
             number = (await propose(services, command)).number
             await pace.after_part()
+        if services.raft.feature_level >= LEVEL_17:
+            request_number = (await propose(services, RequestScrub())).number
+        elif not erased:  # Older members scrub only after an erasure.
+            await propose(services, await _command(services, ()))
         in_use = {each.id: each for each in await large_files.still_in_use(services, sorted(files))}
         left = [*(each for each in left if each.id not in in_use), *in_use.values()]
     return EraseAnswer(
@@ -144,6 +174,8 @@ async def _erase(services: Services, request: EraseRequest, kind: str) -> EraseA
         left=left,
         erasure=number,
         dry_run=request.dry_run,
+        related=related,
+        request=request_number,
     )
 
 
@@ -172,7 +204,7 @@ async def _not_found(services: Services, ids: dict[str, int | None], kind: str) 
         return []
     unknown = set(ids.values())
     slicer = TimeSlicer(services.clock)
-    for row in [*_visible_erasures(services, 0)]:
+    for row in [*visible_erasures(services, 0)]:
         unknown.difference_update(row.job_ids if kind == "job" else row.workflow_ids)
         await slicer.step()
     other = "workflow" if kind == "job" else "job"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -16,13 +17,14 @@ from cluster.api.erasures.job_search import Span
 from cluster.api.erasures.large_files import files_in
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.step_journal_queries import find_step_journal
+from cluster.api.jobs.submitting_job import fingerprints
 from cluster.history.record_types import HistoryQuery
 from cluster.history.step_journals import OmittedValue
 from cluster.machine.durable.call_origins import JOB_ID
 from cluster.machine.durable.questions import questions
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL
 from cluster.machine.erasures.table import erasures
-from cluster.machine.jobs.description_and_metadata import Search, decode_notes
+from cluster.machine.jobs.description_and_metadata import Notes, Search, decode_notes
 from cluster.machine.jobs.key_and_date_filter import leading_id
 from cluster.machine.views import JobFilter, JobView
 from cluster.machine.workflows.table import Workflow
@@ -31,9 +33,10 @@ from quorate.wire.erasures import WORK_MAX, NotErased
 from quorate.wire.parsing import encoded_attributes as attributes
 
 WARNING = "that may erase another person's work"
+MAY_STAY = "it can stay if it belongs to another person"
 SHOWN_PAIRS_MAX = 5
 
-Notes = tuple[bytes, str]  # The encoded notes of a job or step, and its queue.
+QueueNotes = tuple[bytes, str]  # The encoded notes of a job or step, and its queue.
 
 
 @dataclass(slots=True)
@@ -46,8 +49,8 @@ class Work:
     parent_id: int = 0
     workflow_id: int = 0
     run_time: Span | None = None
-    end_times: tuple[int, ...] = ()
-    has_error: bool = False
+    end_times: set[int] = field(default_factory=set)
+    failure_times: tuple[Span, ...] = ()  # when other jobs may have copied an error
     called_ids: list[int] = field(default_factory=list)
     files: list[str] = field(default_factory=list)
     cache_key: str = ""
@@ -59,6 +62,15 @@ class Work:
         return self.run_time is not None and self.run_time[0] <= at_ms <= self.run_time[1]
 
 
+class TooMuchWorkError(ProblemError):
+    def __init__(self) -> None:
+        super().__init__(
+            "conflict",
+            f"this selects more than {WORK_MAX:,} jobs and workflows, so nothing was erased; "
+            "erase them in parts, by ids or with more metadata",
+        )
+
+
 class Selection:
     """The work that one request selects. `left` has related work that is not selected."""
 
@@ -67,13 +79,21 @@ class Selection:
         self.left: dict[int, NotErased] = {}
         self.possible_parents: dict[int, int] = {}  # by child; only for a filter
         self.matching_tenants: set[str] = set()
-        self._tenant = tenant or NO_TENANT
+        self.tenant = tenant or NO_TENANT
         self._wanted = Search.of(metadata.items(), ())
         self._services = services
         self._tables = services.raft.state.tables
-        self._metadata = metadata
+        self.metadata = metadata
         self._slicer = TimeSlicer(services.clock)
         self._newest: dict[int, Work] = {}  # Their children have not been searched for yet.
+
+    def copy(self) -> Selection:
+        other = copy.copy(self)
+        other.work = {work_id: copy.copy(work) for work_id, work in self.work.items()}
+        other.left = dict(self.left)
+        other.possible_parents = dict(self.possible_parents)
+        other._newest = {}
+        return other
 
     # -- the work that the request names ---------------------------------------------------------
 
@@ -101,11 +121,11 @@ class Selection:
                 self._add_workflow(flow)
             await self._slicer.step()
         tags = [*map(attributes.workflow_tag, evicted)]
-        steps = defaultdict[int, set[Notes]](set)
+        steps = defaultdict[int, set[QueueNotes]](set)
         async for view in job_search.with_tags(self._services, tags):
-            if _workflow_of(view) in evicted:
+            if workflow_of(view) in evicted:
                 self._add_evicted_workflow(view)
-                steps[_workflow_of(view)].add((view.notes, view.spec.queue))
+                steps[workflow_of(view)].add((view.notes, view.spec.queue))
         # The jobs that an earlier erasure has left can all belong to one other person.
         for workflow_id in await self.never_erased(steps.keys() & self.work.keys()):
             self.work[workflow_id].metadata = self._agreed_metadata(steps[workflow_id])
@@ -123,9 +143,9 @@ class Selection:
     async def add_matches(self, *, only_workflows: bool) -> None:
         wanted = self._wanted
         for flow in [*self._tables.workflows.by_id.values()]:
-            queues = [queue for notes, queue in _notes_of(flow) if wanted.fits(notes)]
+            queues = [queue for notes, queue in notes_of_steps(flow) if wanted.fits(notes)]
             self.matching_tenants.update(map(self._owner, filter(PRINCIPAL.get().sees, queues)))
-            if any(map(self._is_in_tenant, queues)):
+            if any(map(self.is_in_tenant, queues)):
                 self._add_workflow(flow)
             await self._slicer.step()
         for source in (
@@ -135,9 +155,9 @@ class Selection:
             job_search.in_undo_data(self._services, (), wanted),
         ):
             async for view in source:
-                if wanted.fits(view.notes) and (_workflow_of(view) or not only_workflows):
+                if wanted.fits(view.notes) and (workflow_of(view) or not only_workflows):
                     self.matching_tenants.add(self._owner(view.spec.queue))
-                    if self._is_in_tenant(view.spec.queue):
+                    if self.is_in_tenant(view.spec.queue):
                         self._add_evicted_workflow(view)
                         await self._add_job(view)
 
@@ -159,11 +179,13 @@ class Selection:
             elif each.run_time is not None:
                 tags += attributes.creator_tags(attributes.caller_as_creator(each.id))
         async for view in job_search.with_tags(self._services, tags):
-            if (flow := parents.get(_workflow_of(view))) is not None:
+            if (flow := parents.get(workflow_of(view))) is not None:
                 # Anybody can imitate the tag, so it does not lead into another tenant.
                 is_kept = flow.id in self._tables.workflows.by_id
                 if is_kept or self._owner(flow.queue) == self._owner(view.spec.queue):
                     await self._add_child(view, flow.id)
+                    # Each end of a run, also of a rerun, may have started a schedule's callback.
+                    flow.end_times.update(_end_times(view))
             elif (caller_id := _caller_of(view)) in parents:
                 if view.unique_key and _key_parent(view) != caller_id:
                     detail = f"job {caller_id} has called it with a key that others can use too"
@@ -190,7 +212,7 @@ class Selection:
             parent = parents.get(leading_id(key))
             queue = flow.plans[0].spec.queue
             if parent and self._may_have_made(parent, queue, flow.created_ms) and _is_visible(flow):
-                self._note_key_match(flow.id, "workflow", parent.id, _notes_of(flow))
+                self._note_key_match(flow.id, "workflow", parent.id, notes_of_steps(flow))
             await self._slicer.step()
 
     async def _add_notifications(self, parents: Mapping[int, Work]) -> None:
@@ -204,23 +226,23 @@ class Selection:
             return
         if view.id not in self.work:
             inherited = self.work[parent_id].metadata
-            has_own = not decode_notes(view.notes).metadata.items() <= inherited.items()
-            if self._is_of_another(view.notes, view.spec.queue) if self._metadata else has_own:
-                detail = "it can stay if it belongs to another person"
-                self.leave(view.id, "job", "shared", detail, [view.notes])
+            if self._may_be_shared(view.notes, view.spec.queue, inherited):
+                self.leave(view.id, "job", "shared", MAY_STAY, [view.notes])
                 return
             await self._add_job(view)
             self.work[view.id].metadata = inherited
         self.work[view.id].parent_id = parent_id
 
-    def _note_key_match(self, work_id: int, kind: str, parent_id: int, own: list[Notes]) -> None:
+    def _note_key_match(
+        self, work_id: int, kind: str, parent_id: int, own: list[QueueNotes]
+    ) -> None:
         """A key never selects work, because an order number or a date can look like a job's id."""
         if (work := self.work.get(work_id)) is not None:
             work.parent_id = work.parent_id or parent_id
         elif work_id not in self.left:
             detail = f"its key starts with the id of job {parent_id}, which may have submitted it"
             self.leave(work_id, kind, "possible_child", detail, [notes for notes, _ in own])
-            if self._metadata and not any(self._is_of_another(*each) for each in own):
+            if self.metadata and not any(self._is_of_another(*each) for each in own):
                 self.possible_parents[work_id] = parent_id
 
     def _may_have_made(self, parent: Work, queue: str, created_ms: int) -> bool:
@@ -229,23 +251,76 @@ class Selection:
     def _owner(self, queue: str) -> str:
         return self._services.data_keys.owner_of(queue)
 
-    def _is_in_tenant(self, queue: str) -> bool:
+    def is_in_tenant(self, queue: str) -> bool:
         """A tenant's key needs no check, because it sees only the tenant's queues."""
-        return bool(PRINCIPAL.get().tenant) or self._owner(queue) == self._tenant
+        return bool(PRINCIPAL.get().tenant) or self._owner(queue) == self.tenant
 
     def _is_of_another(self, notes: bytes, queue: str) -> bool:
-        if self._metadata and self._wanted.fits(notes):
-            return not self._is_in_tenant(queue)
+        if self.metadata and self._wanted.fits(notes):
+            return not self.is_in_tenant(queue)
         own = decode_notes(notes).metadata
-        return any(own.get(name, value) != value for name, value in self._metadata.items())
+        return any(own.get(name, value) != value for name, value in self.metadata.items())
 
-    def _agreed_metadata(self, steps: Collection[Notes]) -> dict[str, str]:
+    def _agreed_metadata(self, steps: Collection[QueueNotes]) -> dict[str, str]:
         """Returns the metadata of one tenant's steps, without names that have several values."""
         if len({self._owner(queue) for _, queue in steps}) > 1:
             return {}
         pairs = _metadata_pairs(notes for notes, _ in steps)
         counts = Counter(name for name, _ in pairs)
         return {name: value for name, value in pairs if counts[name] == 1}
+
+    # -- descendants -----------------------------------------------------------------------------
+
+    async def add_submitted_job(self, view: JobView) -> None:
+        """Adds a job whose recorded parent is selected or no longer kept."""
+        notes = decode_notes(view.notes)
+        flow_id = workflow_of(view)
+        if view.id in self.work or flow_id in self._tables.workflows.by_id:
+            return  # The workflow decides for its jobs.
+        inherited = self._inherited(notes, view.spec.queue)
+        if self._may_be_shared(view.notes, view.spec.queue, inherited):
+            if self._is_listed(notes):
+                self.leave(view.id, "job", "shared", MAY_STAY, [view.notes])
+            return
+        await self._add_job(view)
+        self._adopt(view.id, notes.parent, inherited)
+        if flow_id not in self.work:
+            self._add_evicted_workflow(view)
+            self._adopt(flow_id, notes.parent, inherited)
+
+    def add_submitted_workflow(self, flow: Workflow, notes: Notes) -> None:
+        if flow.id in self.work or not _is_visible(flow):
+            return
+        steps = notes_of_steps(flow)
+        inherited = self._inherited(notes, flow.plans[0].spec.queue)
+        if any(self._may_be_shared(text, queue, inherited) for text, queue in steps):
+            if self._is_listed(notes):
+                self.leave(flow.id, "workflow", "shared", MAY_STAY, [text for text, _ in steps])
+            return
+        self._add_workflow(flow)
+        self._adopt(flow.id, notes.parent, inherited)
+
+    def _is_listed(self, notes: Notes) -> bool:
+        """A repeated filter is complete although another person's descendant stays."""
+        return not self.metadata or notes.parent in self.work
+
+    def _inherited(self, notes: Notes, queue: str) -> Mapping[str, str]:
+        """Returns the metadata that a descendant may have without counting as shared."""
+        if (parent := self.work.get(notes.parent)) is not None:
+            return parent.metadata
+        marks = fingerprints(self._services, self._owner(queue), notes.metadata)
+        return {name: notes.metadata[name] for name, _ in marks.items() & notes.ancestry.items()}
+
+    def _adopt(self, work_id: int, parent_id: int, inherited: Mapping[str, str]) -> None:
+        if (work := self.work.get(work_id)) is not None:
+            work.metadata = inherited
+            if parent_id in self.work:
+                work.parent_id = parent_id
+
+    def _may_be_shared(self, notes: bytes, queue: str, inherited: Mapping[str, str]) -> bool:
+        if self.metadata:
+            return self._is_of_another(notes, queue)
+        return not decode_notes(notes).metadata.items() <= inherited.items()
 
     # -- single items ----------------------------------------------------------------------------
 
@@ -255,8 +330,8 @@ class Selection:
         """Lists related work with its metadata, so that the operator sees whose work it is."""
         if work_id in self.work:
             return
-        if pairs := _metadata_pairs(notes) - self._metadata.items():
-            ordered = sorted(pairs, key=lambda pair: (pair[0] not in self._metadata, pair))
+        if pairs := _metadata_pairs(notes) - self.metadata.items():
+            ordered = sorted(pairs, key=lambda pair: (pair[0] not in self.metadata, pair))
             shown = ", ".join(map("=".join, ordered[:SHOWN_PAIRS_MAX]))
             detail += f"; it has the metadata {shown}{', ...' * (len(pairs) > SHOWN_PAIRS_MAX)}"
         remedy = f"`quorate {kind}s erase {work_id}` erases it with its children, but {WARNING}"
@@ -266,50 +341,46 @@ class Selection:
         if work.id in self.work:
             return
         if len(self.work) >= WORK_MAX:
-            raise ProblemError(
-                "conflict",
-                f"this selects more than {WORK_MAX:,} jobs and workflows, so nothing was erased; "
-                "erase them in parts, by ids or with more metadata",
-            )
+            raise TooMuchWorkError
         self.work[work.id] = self._newest[work.id] = work
         self.left.pop(work.id, None)
 
     def _add_workflow(self, flow: Workflow) -> None:
         if not _is_visible(flow):
             return
-        if any(self._is_of_another(notes, queue) for notes, queue in _notes_of(flow)):
-            own = [notes for notes, _ in _notes_of(flow)]
+        if any(self._is_of_another(notes, queue) for notes, queue in notes_of_steps(flow)):
+            own = [notes for notes, _ in notes_of_steps(flow)]
             self.leave(flow.id, "workflow", "shared", "a step belongs to another person", own)
             return
         texts = [text for plan in flow.plans for text in (*plan.texts, plan.items)]
         files = files_in(self._services, texts)
         work = Work(flow.id, "workflow", flow.plans[0].spec.queue, files=files)
-        work.metadata = self._agreed_metadata(_notes_of(flow))
+        work.metadata = self._agreed_metadata(notes_of_steps(flow))
+        work.end_times = {flow.ended_ms} - {0}
         self._add(work)
 
     def _add_evicted_workflow(self, step: JobView) -> None:
         """The history has the jobs of a workflow for longer than the state has the workflow."""
-        workflow_id = _workflow_of(step)
+        workflow_id = workflow_of(step)
         if 0 < workflow_id < step.id and workflow_id not in self._tables.workflows.by_id:
             self._add(Work(workflow_id, "workflow", step.spec.queue))
 
     async def _add_job(self, view: JobView) -> None:
         if view.id in self.work:
             return
-        attempts = view.attempts or ()
         metadata = decode_notes(view.notes).metadata
         work = Work(
             view.id,
             "job",
             view.spec.queue,
             parent_id=_caller_of(view),
-            workflow_id=_workflow_of(view),
-            end_times=tuple({view.finished_ms, *(each.ended_ms for each in attempts)} - {0}),
-            has_error=bool(view.error_message),
+            workflow_id=workflow_of(view),
+            end_times=_end_times(view),
+            failure_times=_failure_times(view),
             files=files_in(self._services, (view.payload, view.output or b"")),
             cache_key=view.unique_key if attributes.is_cache_key(view.unique_key) else "",
             celery_task_id=metadata.get(TASK_ID, ""),
-            metadata={} if self._metadata else metadata,
+            metadata={} if self.metadata else metadata,
         )
         self._add(work)
         if view.attempt:
@@ -331,11 +402,23 @@ class Selection:
             await self._slicer.step()
 
 
+def _end_times(view: JobView) -> set[int]:
+    return {view.finished_ms, *(each.ended_ms for each in view.attempts or ())} - {0}
+
+
+def _failure_times(view: JobView) -> tuple[Span, ...]:
+    if view.attempt > 1:  # Not every earlier attempt is recorded.
+        return ((view.created_ms, max(_end_times(view), default=view.created_ms)),)
+    if view.error_message or view.attempts:
+        return tuple((at_ms, at_ms) for at_ms in _end_times(view))
+    return ()
+
+
 def _is_visible(flow: Workflow) -> bool:
     return all(PRINCIPAL.get().sees(plan.spec.queue) for plan in flow.plans)
 
 
-def _notes_of(flow: Workflow) -> list[Notes]:
+def notes_of_steps(flow: Workflow) -> list[QueueNotes]:
     """Returns the notes of the steps, each with its queue."""
     return [(plan.needs.notes, plan.spec.queue) for plan in flow.plans if plan.needs is not None]
 
@@ -344,7 +427,7 @@ def _metadata_pairs(notes: Iterable[bytes]) -> set[tuple[str, str]]:
     return {pair for each in notes for pair in decode_notes(each).metadata.items()}
 
 
-def _workflow_of(view: JobView) -> int:
+def workflow_of(view: JobView) -> int:
     return next((step[0] for tag in view.spec.tags[::-1] if (step := attributes.step_in(tag))), 0)
 
 

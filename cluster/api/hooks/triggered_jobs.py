@@ -24,6 +24,7 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.jobs.write_route_helpers import IdempotencyKey, earlier_result_if_full, submit
+from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
 from cluster.machine.event_rules import Rule
@@ -34,7 +35,12 @@ from quorate.wire import decoders
 from quorate.wire.hooks import DeduplicateBy
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
-from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, TAGS_MAX
+from quorate.wire.parsing.job_fields import (
+    KEY_CHARACTERS_MAX,
+    METADATA_MAX,
+    NOTE_CHARACTERS_MAX,
+    TAGS_MAX,
+)
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 from quorate.wire.triggered_jobs import StartedRequest
@@ -55,6 +61,12 @@ def validated_definition(services: Services, job: StartedRequest, tag: str) -> b
         raise validation_error("/job/tags", detail)
     request = _request(job, b"null")
     request.unique_key = None if job.key is None else "any"
+    if job.metadata_from:
+        require_level(services.raft.feature_level, LEVEL_17, "metadata_from needs")
+        request.metadata = (job.metadata or {}) | dict.fromkeys(job.metadata_from, "any")
+        if len(request.metadata) > METADATA_MAX:
+            detail = f"Give at most {METADATA_MAX} names in metadata and metadata_from together."
+            raise validation_error("/job/metadata_from", detail)
     enforce_rules(request, "/job")
     single_job_group(request, services.clock.now_ms(), services.settings)
     keys_and_notes_of(request)
@@ -98,9 +110,16 @@ def triggered_job_request(
         payload["headers"] = headers
     request = _request(job, escape_secret_refs(encode_json(payload)))
     request.tags = [*(request.tags or ()), tag]
+    if job.key is None and not job.metadata_from:
+        return request
+    parsed_body = lenient_json(bytes(body)) if isinstance(body, Raw) else body
     if job.key is not None:
-        parsed_body = lenient_json(bytes(body)) if isinstance(body, Raw) else body
         request.unique_key = _key_of(value_at(parsed_body, job.key))
+    for name, pointer in (job.metadata_from or {}).items():
+        if (value := value_at(parsed_body, pointer)) is not None:
+            text = value if isinstance(value, str) else encode_json(value).decode()
+            text = text[:NOTE_CHARACTERS_MAX].encode(errors="replace").decode()
+            request.metadata = {**(request.metadata or {}), name: text}
     return request
 
 
@@ -110,15 +129,13 @@ def report_missing_key(
     """Returns whether the body lacks the field that the definition's `key` names, and logs that
     once in a while for each `source`, such as `rule book`. The job still starts, because a refusal
     would lose the event for all other receivers."""
+    if b'"metadata_from"' in definition:
+        _report_missing_metadata(services, source, definition, request)
     if request.unique_key is not None or b'"key"' not in definition:
         return False
     if (pointer := _decode(definition).key) is None:
         return False
-    logged, now_ms = services.keyless_logged_ms, services.clock.monotonic_ms()
-    if source not in logged or now_ms - logged[source] >= LOG_INTERVAL_MS:
-        if len(logged) >= LOGGED_MAX:
-            logged.clear()
-        logged[source] = now_ms
+    if _is_log_due(services, source):
         log.warning(
             "the %s takes its jobs' unique key from the field %r, but received a body in which "
             "that field is missing or null. Such a job starts without a key, so it is not "
@@ -126,6 +143,29 @@ def report_missing_key(
             source,
             pointer,
         )
+    return True
+
+
+def _report_missing_metadata(
+    services: Services, source: str, definition: bytes, request: JobRequest
+) -> None:
+    missing = {*(_decode(definition).metadata_from or ())} - {*(request.metadata or ())}
+    if missing and _is_log_due(services, f"metadata of {source}"):
+        log.warning(
+            "the %s takes the metadata %r from a field that a body lacks. Such a job starts "
+            "without that metadata, so an erasure misses it. Correct the sender or metadata_from",
+            source,
+            min(missing),
+        )
+
+
+def _is_log_due(services: Services, subject: str) -> bool:
+    logged, now_ms = services.keyless_logged_ms, services.clock.monotonic_ms()
+    if subject in logged and now_ms - logged[subject] < LOG_INTERVAL_MS:
+        return False
+    if len(logged) >= LOGGED_MAX:
+        logged.clear()
+    logged[subject] = now_ms
     return True
 
 
@@ -140,7 +180,7 @@ def _key_of(value: Any) -> str | None:
 
 
 def _request(job: StartedRequest, payload: bytes) -> JobRequest:
-    fields = {name: getattr(job, name) for name in FIELDS if name != "key"}
+    fields = {name: getattr(job, name) for name in FIELDS if name not in ("key", "metadata_from")}
     return JobRequest(**{**fields, "payload": Raw(payload)})
 
 

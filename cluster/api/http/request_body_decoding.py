@@ -156,7 +156,8 @@ def _without_decimal_point(raw: bytes, segments: Sequence[str]) -> bytes:
     the segment "..." applies to every value of a mapping."""
     if not segments:
         value = float(raw) if _NUMBER.fullmatch(raw) else 0.5
-        return b"%d" % int(value) if value.is_integer() else raw
+        is_exact = value.is_integer() and abs(value) <= 2**63  # 1e99 names no particular integer.
+        return b"%d" % int(value) if is_exact else raw
     segment, *rest = segments
     if raw.startswith(b"["):
         items = [bytes(item) for item in _list_of(raw)]

@@ -210,11 +210,13 @@ def placement_fields(wants: Wants) -> dict[str, Any]:
 def _needs_fields(needs: Needs | None) -> dict[str, Any]:
     if needs is None:
         return {}
+    notes = decode_notes(needs.notes)
     keys, wants = ((), None) if needs.keys is None else (needs.keys.keys, needs.keys.wants)
     return {
         "keys": {without_tenant(key.name): key.value for key in keys},
         "costs": {without_tenant(key.name): key.cost for key in keys if key.cost != 1},
         "locks": [*map(without_tenant, needs.locks)],
         **({} if wants is None else placement_fields(wants)),
-        **asdict(decode_notes(needs.notes)),
+        "description": notes.description,
+        "metadata": notes.metadata,
     }

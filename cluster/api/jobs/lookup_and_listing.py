@@ -39,6 +39,7 @@ from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
 from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.state import State
 from cluster.machine.views import JobFilter, JobView, MatchingSpecs
 from quorate.wire import decoders
 from quorate.wire import jobs as wire
@@ -115,7 +116,7 @@ def unknown_job(
     return NotInLocalHistoryError("unknown_job", text, headers={HISTORY_HEADER: "incomplete"})
 
 
-def job_id_of(text: str | int) -> int | None:
+def job_id_of(text: str | int, state: State | None = None) -> int | None:
     """Parses a job's number, its public id or the id of its Celery task from user input. Returns
     None if it is none of them."""
     if isinstance(text, int):
@@ -126,12 +127,13 @@ def job_id_of(text: str | int) -> int | None:
         return task_jobs[text]
     if len(text) != UUID_CHARACTERS:
         return None
-    services = CURRENT_SERVICES.get()
-    if services is None or not (secret := services.raft.state.public_id_secret):
+    if state is None and (services := CURRENT_SERVICES.get()) is not None:
+        state = services.raft.state
+    if state is None or not (secret := state.public_id_secret):
         return None
     if (job_id := cipher_of(secret).number_of(text)) is None:
         return None
-    return max(services.raft.state.tables.callers.repeating_jobs.get(job_id, ()), default=job_id)
+    return max(state.tables.callers.repeating_jobs.get(job_id, ()), default=job_id)
 
 
 def parse_job_id(text: str | int) -> int:

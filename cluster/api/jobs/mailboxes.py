@@ -41,6 +41,7 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
 from cluster.api.jobs.shard_placement import Shards
+from cluster.api.jobs.submitting_job import with_parent
 from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import queue_of_finished, unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
@@ -222,7 +223,7 @@ async def _submit_or_send(
     The state machine decides which happens. The key is checked here only so that a full queue does
     not reject a message for an existing job.
     """
-    keys, notes = keys_of(job), notes_of(job)
+    keys, notes = keys_of(job), with_parent(services, notes_of(job))
     for _ in range(TRIES):
         state = services.raft.state
         holder = recipient(state, group)

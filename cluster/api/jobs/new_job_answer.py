@@ -91,6 +91,8 @@ class NewJobAnswers:
             keys = encode_json({key.name.removeprefix(prefix): key.value for key in row.places})
         if job_id in tables.job_notes.by_job:
             notes = decode_notes(tables.job_notes.of(job_id))
+            if notes.parent:
+                return None
             description = encode_json(notes.description or None)
             metadata = encode_json(notes.metadata or None)
         created = _time_json(job.created_ms)

@@ -25,6 +25,7 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
 from cluster.api.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.api.jobs.submission_warnings import change_warnings
+from cluster.api.jobs.submitting_job import with_parent_of
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
@@ -130,10 +131,11 @@ def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
     if patch.description is UNSET and patch.metadata is UNSET:
         return None
     notes = decode_notes(old.notes)
-    return encode_notes(
+    text = encode_notes(
         notes.description if patch.description is UNSET else patch.description,
         notes.metadata if patch.metadata is UNSET else patch.metadata,
     )
+    return with_parent_of(text, notes)
 
 
 @routes.add(

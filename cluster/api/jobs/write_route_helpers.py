@@ -31,6 +31,7 @@ from cluster.api.jobs.bulk_parts import BulkParts
 from cluster.api.jobs.job_dependencies import submit_linked
 from cluster.api.jobs.keys_across_queues import match_in_other_queues
 from cluster.api.jobs.keys_in_shared_queues import separated_jobs, tagged_groups
+from cluster.api.jobs.submitting_job import with_parents
 from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
@@ -248,7 +249,9 @@ async def submit(
 ) -> Submitted:
     """Runs admission control and creates the jobs of all groups. `keys` has each job's keys and
     notes. `steps` has the initial steps of a single cloned function. Raises ProblemError."""
-    admit(services, count_by_queue(groups))
+    jobs_by_queue = count_by_queue(groups)
+    admit(services, jobs_by_queue)
+    keys = with_parents(services, keys, range(sum(jobs_by_queue.values())))
     return await submit_admitted(services, groups, key, keys, steps)
 
 

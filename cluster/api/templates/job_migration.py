@@ -29,6 +29,7 @@ from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import live_ids, matching_specs
 from cluster.api.jobs.request_to_job_groups import check_payload, single_job_group
 from cluster.api.jobs.shard_placement import require_unsharded
+from cluster.api.jobs.submitting_job import with_parent_of
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import VersionPrecondition, partial_update, update
@@ -44,6 +45,7 @@ from cluster.api.templates.validation_and_filling import (
 from cluster.machine import views
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
+from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.edit_pending_jobs import CurrentDefinition, current_definition, spec_of
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
@@ -268,9 +270,12 @@ class TemplateMigration:
         if spec.name == job.spec.name and _is_same(migrated.payload, text):
             payload = None
         spec_index = specs.setdefault(spec, len(specs))
+        notes = migrated.notes
+        if notes is not None:
+            notes = with_parent_of(notes, decode_notes(job.notes))
         return Remade(
             job_id, job.version, spec_index, payload, migrated.keys, _new_unique_key(job, spec),
-            job_id in self._held, migrated.notes,
+            job_id in self._held, notes,
         )  # fmt: skip
 
     def _converter_for(self, spec: JobSpec) -> VersionConverter:

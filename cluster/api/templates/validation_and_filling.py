@@ -178,6 +178,7 @@ def filled_request(
     filled_fields = {
         k: v for k, v in filled_fields.items() if v is not None or not isinstance(tree.get(k), dict)
     }
+    filled_fields = _with_text_metadata(filled_fields)
     if kind != "workflow":
         return _tagged(filled_fields, tag)
     return (
@@ -185,6 +186,21 @@ def filled_request(
         if "steps" in filled_fields
         else filled_fields
     )
+
+
+def _with_text_metadata(job: Any) -> Any:
+    """Turns integers in the metadata of a request and its nested jobs into text, so that a
+    parameter such as a customer's number can fill them."""
+    if isinstance(job, list):
+        return [*map(_with_text_metadata, job)]
+    if not isinstance(job, dict):
+        return job
+    job = job | {name: _with_text_metadata(job[name]) for name in NESTED_JOB_FIELDS if name in job}
+    if isinstance(metadata := job.get("metadata"), dict):
+        job["metadata"] = {
+            name: str(value) if type(value) is int else value for name, value in metadata.items()
+        }
+    return job
 
 
 def _tagged(job: dict[str, Any], tag: str) -> dict[str, Any]:

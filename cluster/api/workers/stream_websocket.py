@@ -49,6 +49,7 @@ from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire import frames as wire
 from quorate.wire.frames import Attempt, encode, from_node, from_worker
 from quorate.wire.frames.from_worker import Incoming
+from quorate.wire.parent_jobs import PARENTS
 from quorate.wire.parsing.trace_ids import ALL, TRACES, to_capabilities, trace_seed_of
 
 log = logging.getLogger("quorate.api.stream")
@@ -410,8 +411,9 @@ class WorkerConnection:
             self._send_queue.put, self._on_commit_failed,
         )  # fmt: skip
         capabilities = [each for each in wire.OF_NODES if each in offer.speaks]
+        seed = trace_seed_of(self.services.raft.consensus.cluster_id)
+        capabilities += [f"{PARENTS}={seed}"] * (PARENTS in offer.speaks)
         if self.services.settings.traces_to and TRACES in offer.speaks:
-            seed = trace_seed_of(self.services.raft.consensus.cluster_id)
             capabilities += to_capabilities(seed, round(self.services.settings.traces_part * ALL))
         welcome = from_node.Registered(
             f"w{self.worker_id}", self._ttl_s, attempts_to_drop, capabilities

@@ -18,8 +18,10 @@ from msgspec.structs import replace
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_text
 from cluster.api.jobs.job_options import render_callback, request_fields
+from cluster.api.jobs.submitting_job import notes_of_step, with_notes, with_parent_of
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.machine.jobs.description_and_metadata import NO_NOTES
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import (
@@ -80,8 +82,8 @@ def _nonempty(**fields: Any) -> Fields:
 
 
 def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
-    """Return the plans with one decrypted text as their payload, and without their creator and
-    trace context, which belong to the first submission."""
+    """Return the plans with one decrypted text as their payload, and without their creator,
+    parent and trace context, which belong to the first submission."""
 
     def plain(text: bytes) -> bytes:
         return split_traceparent(decrypt(text))[0].replace(b"\n", b" ").replace(b"\r", b" ")
@@ -94,7 +96,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
 
     return [
         replace(
-            plan,
+            with_notes(plan, with_parent_of(notes_of_step(plan), NO_NOTES)),
             # The options of a step that stands for a nested workflow have no effect.
             spec=JobSpec("") if plan.is_whole else _without_creator(plan.spec),
             texts=(plain(_payload(plan, plans)),),

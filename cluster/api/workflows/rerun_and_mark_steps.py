@@ -36,6 +36,7 @@ from cluster.api.schedules.runs_by_date import (
     period_of,
 )
 from cluster.api.workflows.item_results import count_results
+from cluster.api.workflows.rerun_metadata import with_run_metadata
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.waits_in_tenants import with_requested_waits
 from cluster.api.workflows.workflow_routes import (
@@ -391,7 +392,7 @@ async def _rerun_command(
         )
     if isinstance(request.graph, str):
         plans = await declared_plans(services, workflows[0]) if len(workflows) == 1 else ()
-        return RerunWithGraph((), *options, plans=plans)
+        return RerunWithGraph((), *options, plans=with_run_metadata(plans, workflows))
     definition, fill = (
         wire.WorkflowRequest("rerun", request.graph),
         partial(with_defaults, services),
@@ -404,7 +405,7 @@ async def _rerun_command(
         problem.pointer = "/graph" + (problem.pointer or "").removeprefix("/steps")
         raise
     require_supported_features(services, definition, plans)
-    return RerunWithGraph((), *options, plans=plans)
+    return RerunWithGraph((), *options, plans=with_run_metadata(plans, workflows))
 
 
 def _with_new_graph(services: Services, workflow: Workflow, command: RerunSteps) -> Workflow:

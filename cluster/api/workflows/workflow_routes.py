@@ -43,6 +43,7 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.jobs.request_to_job_groups import logical_time_of
 from cluster.api.jobs.shard_placement import require_unsharded
 from cluster.api.jobs.submission_warnings import definition_warnings
+from cluster.api.jobs.submitting_job import steps_with_parent
 from cluster.api.jobs.tenant_placement import placed
 from cluster.api.jobs.write_route_helpers import (
     FROM_JOB,
@@ -128,7 +129,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))
     require_supported_features(services, request, plans)
     warnings = await TimeSlicer(services.clock).run(definition_warnings(services, plans))
-    plans = tuple(ahead_of_backlog(services, [*plans]))
+    plans = steps_with_parent(services, tuple(ahead_of_backlog(services, [*plans])))
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):
         job.has_own_keys = True

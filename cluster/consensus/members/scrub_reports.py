@@ -17,6 +17,8 @@ class ScrubReports:
 
     def __init__(self, core: RaftCore, meta_of: Callable[[str], Mapping[str, str]]) -> None:
         self.clean_to = 0
+        self.requests_clean_to = 0
+        self.clean_ms = 0
         self.activity = ""
         self.has_turn = False
         self.propose_entry: Callable[[], None] = lambda: None
@@ -35,6 +37,8 @@ class ScrubReports:
             clean_to=self.clean_to,
             activity=self.activity,
             has_turn=self.has_turn,
+            requests_clean_to=self.requests_clean_to,
+            clean_ms=self.clean_ms,
         )
 
     async def ask(self) -> dict[str, ScrubReport]:

@@ -194,6 +194,8 @@ class ScrubReport(msgspec.Struct, tag=36, array_like=True, frozen=True):
     clean_to: Natural  # The last erasure whose data has left the sender's disk.
     activity: str
     has_turn: bool
+    requests_clean_to: Natural = 0  # The last erasure request that the sender has scrubbed for.
+    clean_ms: Natural = 0  # When its last scrub ended, or 0.
 
 
 class ReadPing(msgspec.Struct, tag=13, array_like=True, frozen=True):

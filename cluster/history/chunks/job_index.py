@@ -131,6 +131,8 @@ class NewPostings:
                     terms[f"m{field}\n{value}"].append(job_id)
                 for word in {*split_search_words(notes.description)} if notes.description else ():
                     terms["m" + word].append(job_id)
+                for term in notes.parent_terms:
+                    terms["m" + term].append(job_id)
             self._gathered[band] += len(part)
             if self._gathered.total() >= JOBS_PER_STEP:
                 self._encode()

@@ -55,6 +55,7 @@ class FileSpace:
     def __init__(self, path: Path, writer: HistoryDatabase, free_bytes: Callable[[], int]) -> None:
         self.free_bytes = free_bytes
         self.before_checkpoint: Callable[[], None] = lambda: None  # A scrub replaces it.
+        self.after_checkpoint: Callable[[], None] = lambda: None
         self._path = path
         self.writer = writer
         self._ballast = ballast_of(path)
@@ -136,6 +137,7 @@ class FileSpace:
                 return not db.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()[0]
             finally:
                 db.execute(f"PRAGMA busy_timeout = {timeout_ms}")
+                self.after_checkpoint()
 
     def _punch_free_pages(self, page_bytes: int, free_pages: int, wanted_bytes: int) -> None:
         """The caller has checkpointed and holds the writer's lock. So the free list in the file is

@@ -21,6 +21,7 @@ from cluster.consensus.log.compacted_log_archive import shrink_archive
 from cluster.history import schedule_runs, step_journals
 from cluster.history.chunks.inserts import STATUS_BITS, STATUSES_SQL
 from cluster.history.chunks.job_index_upkeep import shrink_index
+from cluster.history.chunks.merging import SPAN_MS_MAX
 from cluster.history.retention.file_space import FileSpace
 from cluster.history.retention.policy import Dropped, Retention
 from cluster.history.retention.row_removal import RowRemover
@@ -177,7 +178,9 @@ class Pruner:
         cutoff_ms = retention.cutoff_ms(now_ms)
         # Only chunks with jobs of workflows must be read before they expire.
         has_workflows = f"(labels IS NULL OR instr(labels, 't={WORKFLOW_TAG}'))"
-        yield from self._expire_rows(now_ms, retention.longest_ms, cutoff_ms, has_workflows)
+        yield from self._expire_rows(
+            now_ms, retention.longest_ms, self._oldest_first(cutoff_ms, has_workflows)
+        )
         yield from self._expire_chunks(cutoff_ms, now_ms - step_journals.RETENTION_MS)
         for duration_ms in {*retention.durations_ms} - {0, retention.longest_ms}:
             (last_id,) = self._reader.db.execute("SELECT chunk_last FROM progress").fetchone()
@@ -186,9 +189,33 @@ class Pruner:
                 f"(finished_ms >= {swept_ms} OR id > {swept_id}"
                 f" OR id IN ({', '.join(map(str, released))}))"
             )
-            yield from self._expire_rows(now_ms, duration_ms, now_ms - duration_ms, is_new)
+            yield from self._expire_rows(
+                now_ms, duration_ms, self._oldest_first(now_ms - duration_ms, is_new)
+            )
             self._swept[duration_ms] = now_ms - duration_ms, last_id
         yield from shrink_index(self._reader, self._writer)
+
+    def expire_all(self, now_ms: int) -> Iterator[None]:
+        """Also remove the expired jobs that share a chunk with younger ones. Ordinary pruning
+        leaves those for later, and each member has other chunks."""
+        for duration_ms in {*self.retention.durations_ms} - {0}:
+            chunks = self._lowest_id_first(now_ms - duration_ms + SPAN_MS_MAX)
+            yield from self._expire_rows(now_ms, duration_ms, chunks)
+        yield from self._expire(now_ms)
+
+    def _lowest_id_first(self, before_ms: int) -> Iterator[list[Candidate]]:
+        """A chunk that is merged between two steps gets a higher id, so none is missed. Of the
+        chunks that appear meanwhile, only those with jobs from before the start count."""
+        (last_index,) = self._reader.db.execute("SELECT max(last_index) FROM chunk").fetchone()
+        chunk_id = 0
+        while rows := self._reader.db.execute(
+            "SELECT finished_ms, id, 0, statuses, labels FROM chunk WHERE id > ?"
+            " AND finished_ms < ? AND ifnull(first_index, 0) <= ? ORDER BY id LIMIT ?",
+            (chunk_id, before_ms, last_index or 0, CHUNKS_PER_STEP),
+        ).fetchall():
+            chunks = [Candidate(*row) for row in rows]
+            chunk_id = chunks[-1].id
+            yield chunks
 
     def _expire_chunks(self, cutoff_ms: int, steps_cutoff_ms: int) -> Iterator[None]:
         while True:
@@ -203,7 +230,7 @@ class Pruner:
             self._chunks_max = min(max(limit, EXPIRED_CHUNKS_MIN), EXPIRED_CHUNKS_MAX)
 
     def _expire_rows(
-        self, now_ms: int, duration_ms: int, before_ms: int, condition: str
+        self, now_ms: int, duration_ms: int, candidates: Iterator[list[Candidate]]
     ) -> Iterator[None]:
         duration_of = cache(self.retention.duration_ms)
 
@@ -217,7 +244,7 @@ class Pruner:
             statuses = [status for status, bit in STATUS_BITS.items() if chunk.statuses & bit]
             return any(0 < duration_of(*each) <= duration_ms for each in product(queues, statuses))
 
-        for chunks in self._oldest_first(before_ms, condition):
+        for chunks in candidates:
             ids = [chunk.id for chunk in chunks if may_have_expired(chunk)]
             while ids:
                 yield from self._count_up_to(max(ids))

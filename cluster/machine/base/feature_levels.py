@@ -119,5 +119,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "the directory of cells has a shard map; a concurrency limit can be adaptive; "
     "code can declare limits, and an operator can lift them; "
     "the last uses of API keys, and the digests of revoked keys; "
+    "erasure requests are counted, and cleaned stores recorded; "
+    "a job records the job that submitted it; rules and hooks take metadata from the body; "
     "an alert can watch overdue jobs",
 }

@@ -15,8 +15,21 @@ from cluster.machine.command_results import DONE, CreatedId, Rejected, Result
 from cluster.machine.durable.questions import questions
 from cluster.machine.effects import Effects
 from cluster.machine.erasures.obstacles import is_unfinished
-from cluster.machine.erasures.resource_type import EraseWork, SettleErasedFiles
-from cluster.machine.erasures.table import Erasure, erasures, pack_ids
+from cluster.machine.erasures.resource_type import (
+    EraseWork,
+    NoteCleanedStore,
+    RequestScrub,
+    SettleErasedFiles,
+)
+from cluster.machine.erasures.table import (
+    CleanedStore,
+    CleanedStores,
+    Erasure,
+    ScrubRequest,
+    ScrubRequests,
+    erasures,
+    pack_ids,
+)
 from cluster.machine.jobs.dead_letters import delete_dead_letter
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import free_unique
 from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
@@ -106,4 +119,24 @@ def settle_files(state: State, command: SettleErasedFiles, effects: Effects) -> 
         table.put(replace(row, files=pending, shared_files=row.shared_files + kept))
         yield
     effects.erasures_changed = True
+    return DONE
+
+
+@reduces(RequestScrub)
+def request_scrub(state: State, command: RequestScrub, effects: Effects) -> Result:
+    table = state.tables[ScrubRequests]
+    table.put(ScrubRequest(table.last.number + 1, state.now_ms))
+    effects.erasures_changed = True
+    return CreatedId(table.last.number)
+
+
+@reduces(NoteCleanedStore)
+def note_cleaned_store(state: State, command: NoteCleanedStore, effects: Effects) -> Result:
+    table = state.tables[CleanedStores]
+    earlier = table.find(command.address)
+    versioning = command.versioning
+    # The old versions of earlier files do not go away when a later worker cannot tell.
+    if earlier is not None and earlier.versioning == "on" and versioning == "unknown":
+        versioning = "on"
+    table.put(CleanedStore(command.address, versioning, state.now_ms))
     return DONE

@@ -5,11 +5,11 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.machine.audit.trail import Label
-from cluster.machine.base.feature_levels import LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_17
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Id
 from cluster.machine.command_results import Rejected
-from cluster.machine.erasures.table import Erasures
+from cluster.machine.erasures.table import CleanedStores, Erasures, ScrubRequests
 
 
 class EraseWork(Struct, array_like=True, frozen=True, gc=False, tag=430):
@@ -36,12 +36,24 @@ class SettleErasedFiles(Struct, array_like=True, frozen=True, gc=False, tag=431)
     shared: list[str] = []
 
 
+class RequestScrub(Struct, array_like=True, frozen=True, gc=False, tag=490):
+    """Count an erasure request, so that every member scrubs its disk. Return the new count."""
+
+
+class NoteCleanedStore(Struct, array_like=True, frozen=True, gc=False, tag=491):
+    """Record that erased files have just left a store, and whether it keeps old versions."""
+
+    address: str
+    versioning: str
+
+
 RESOURCE_TYPE = ResourceType(
     name="erasure",
     level=LEVEL_16,
+    later={LEVEL_17: (ScrubRequests, CleanedStores, RequestScrub, NoteCleanedStore)},
     counts_as="audit",
-    tables=(Erasures,),
-    commands=(EraseWork, SettleErasedFiles),
+    tables=(Erasures, ScrubRequests, CleanedStores),
+    commands=(EraseWork, SettleErasedFiles, RequestScrub, NoteCleanedStore),
     reducers=("erasures.reducers",),
     refusals={
         Rejected.IN_USE: (

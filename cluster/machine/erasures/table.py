@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 ROWS_MAX = 50_000
 IDS_MAX = 1_000_000
 ID_BYTES = 8
+STORES_MAX = 100
 
 
 def pack_ids(ids: Collection[int]) -> bytes:
@@ -108,3 +109,50 @@ class Erasures(KeyedTable[int, Erasure]):
 
 def erasures(state: State) -> Erasures:
     return state.tables[Erasures]
+
+
+class ScrubRequest(Struct, array_like=True, frozen=True, gc=False):
+    """The latest erasure request. Requests are counted even if they erase nothing, because the
+    disks can have old copies of work that is no longer kept."""
+
+    number: int = 0
+    at_ms: int = 0
+
+
+class ScrubRequests(KeyedTable[None, ScrubRequest]):
+    section = "scrub_requests"
+    row = ScrubRequest
+    timestamp_fields = ("at_ms",)
+
+    def put(self, row: ScrubRequest) -> None:
+        self._rows[None] = row
+
+    @property
+    def last(self) -> ScrubRequest:
+        return self._rows.get(None) or ScrubRequest()
+
+
+class CleanedStore(Struct, array_like=True, frozen=True, gc=False):
+    """The latest report that erased files have left a store of large files."""
+
+    address: str
+    versioning: str
+    at_ms: int
+
+
+class CleanedStores(KeyedTable[str, CleanedStore]):
+    section = "cleaned_stores"
+    row = CleanedStore
+    timestamp_fields = ("at_ms",)
+
+    def put(self, row: CleanedStore) -> None:
+        self._rows[row.address] = row
+        if len(self._rows) > STORES_MAX:
+            del self._rows[min(self._rows.values(), key=lambda each: each.at_ms).address]
+
+    def find(self, address: str) -> CleanedStore | None:
+        return self._rows.get(address)
+
+
+def last_request(state: State) -> ScrubRequest:
+    return state.tables[ScrubRequests].last

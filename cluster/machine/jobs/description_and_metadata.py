@@ -1,4 +1,4 @@
-"""Notes of jobs: a description and searchable metadata.
+"""Notes of jobs: a description, searchable metadata, and the job that has submitted them.
 
 Notes are in a side table, so jobs with different notes still share a spec and the dispatcher
 ignores them. They are stored as JSON text, which is compact and can be searched without parsing.
@@ -38,6 +38,12 @@ GROUP_BYTES_MIN = 512  # A group takes more memory than less text than this.
 class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
     description: str = ""
     metadata: dict[str, str] = {}
+    parent: int = 0  # From level 17 on: the job that has submitted this one.
+    ancestry: dict[str, str] = {}  # Fingerprints of its ancestors' metadata values, by name.
+
+    @property
+    def parent_terms(self) -> list[str]:
+        return _parent_terms([self.parent], self.ancestry.items()) if self.parent else []
 
     @property
     def text(self) -> bytes:
@@ -54,6 +60,10 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 _decode = msgspec.json.Decoder(Notes).decode
 _decode_all = msgspec.json.Decoder(list[Notes]).decode
 _WORD = re.compile(r"\w+")
+
+
+def _parent_terms(parents: Iterable[int], ancestry: Iterable[tuple[str, str]]) -> list[str]:
+    return [*(f"\n{each}" for each in parents), *(f"\n{mark}" for _, mark in ancestry)]
 
 
 def note_texts(notes: Iterable[Notes]) -> list[bytes]:
@@ -73,11 +83,14 @@ def split_search_words(text: str) -> list[str]:
 
 class Search(Struct, frozen=True, gc=False):
     """A query for notes that have all these metadata pairs and words. `parts` are substrings that
-    every matching text contains, for a quick pre-check."""
+    every matching text contains, for a quick pre-check. If `parents` is given, the notes must name
+    one of them."""
 
     metadata: tuple[tuple[str, str], ...] = ()
     words: tuple[str, ...] = ()
     parts: tuple[bytes, ...] = ()
+    parents: frozenset[int] = frozenset()
+    ancestry: tuple[tuple[str, str], ...] = ()
 
     @classmethod
     def of(cls, metadata: Iterable[tuple[str, str]], words: Iterable[str]) -> Search:
@@ -95,6 +108,10 @@ class Search(Struct, frozen=True, gc=False):
         for name, value in self.metadata:
             if notes.metadata.get(name) != value:
                 return False
+        if self.parents and notes.parent not in self.parents:
+            return False
+        if self.ancestry and not notes.ancestry.items() >= {*self.ancestry}:
+            return False
         return not self.words or {*self.words} <= {*split_search_words(notes.description)}
 
     def may_fit(self, texts: Iterable[bytes]) -> bool:
@@ -110,7 +127,9 @@ class Search(Struct, frozen=True, gc=False):
     @property
     def terms(self) -> list[str]:
         """The index terms that every matching note has."""
-        return [*(f"{name}\n{value}" for name, value in self.metadata), *self.words]
+        pairs = (f"{name}\n{value}" for name, value in self.metadata)
+        parents = self.parents if len(self.parents) == 1 else ()
+        return [*pairs, *self.words, *_parent_terms(parents, self.ancestry)]
 
 
 def index_terms(texts: Iterable[bytes]) -> set[str]:
@@ -118,6 +137,7 @@ def index_terms(texts: Iterable[bytes]) -> set[str]:
     notes = _decode_all(b"[%b]" % b",".join(texts))
     pairs = chain.from_iterable([each.metadata.items() for each in notes])
     words = [split_search_words(each.description) for each in notes if each.description]
+    words += [each.parent_terms for each in notes if each.parent]
     return {*map("\n".join, pairs), *chain.from_iterable(words)}
 
 

@@ -347,6 +347,8 @@ KEPT_SECTIONS = {
         "Each entry has a hash of the previous one, so none can be taken out.",
     ),
     **dict.fromkeys(("key_uses", "revoked_keys"), "Every cell authenticates every key."),
+    "scrub_requests": "It is only a count.",
+    "cleaned_stores": "A row has only the address of a store, which both sides use.",
     "erasures": "A row has only ids, and the histories of both sides may still hold those jobs.",
     "streamed_jobs": "A row has only numbers, and outlives the job that names its tenant.",
     "calendars": "They belong to no tenant, and schedules of both sides may use them.",

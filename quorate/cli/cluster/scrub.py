@@ -72,6 +72,7 @@ async def _status(client: Client, args: Namespace) -> ScrubStatus:
 
 def _run_in_one_cell(args: Namespace) -> int:
     status = with_client(args, lambda client: _status(client, args))
+    _warn_of_versions(status)
     if wants_json(args):
         print_json(to_dicts(status))
     else:
@@ -89,6 +90,8 @@ def _wait_for_all(cells: Sequence[str], args: Namespace) -> int:
     if missing := [cell for cell in cells if cell not in clean]:
         complain(f"The scrub is not confirmed in {', '.join(missing)}. Repeat the command.")
         return 1
+    for status in clean.values():
+        _warn_of_versions(status)
     if wants_json(args):
         # The other fields describe the cell of the contacted node, as in earlier releases.
         own = clean.get(contacted) or clean[cells[0]]
@@ -123,4 +126,20 @@ async def _clean_cells(cells: Sequence[str], args: Namespace) -> dict[str, Scrub
 
 def _print_status(args: Namespace, status: ScrubStatus) -> None:
     print(f"Clean up to erasure {status.clean_to} of {status.last_erasure}.")
-    print_rows(args, to_dicts(status.places()), ("id", "clean_to", "activity"))
+    if status.last_request:
+        print(
+            f"Scrubbed up to request {status.requests_clean_to} of {status.last_request}, which "
+            f"was made at {to_dicts(status)['last_request_at']}."
+        )
+    print_rows(args, to_dicts(status.places()), ("id", "clean_to", "activity", "clean_at"))
+    for store in status.stores:
+        print(f"Versioning of {store.address or 'a store'}: {store.versioning}")
+
+
+def _warn_of_versions(status: ScrubStatus) -> None:
+    for store in status.stores:
+        if store.versioning == "on":
+            complain(
+                f"warning: {store.address or 'a store'} has versioning, so deleted files stay "
+                "readable as old versions until a lifecycle rule expires them"
+            )

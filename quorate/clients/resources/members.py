@@ -160,19 +160,27 @@ class Members(Resource[MemberView]):
         return await self._request(ScrubStatus, "GET", "/v1/cluster/scrub", params=params)
 
     async def wait_scrubbed(self, timeout: Duration = 7200.0) -> ScrubStatus:
-        """Waits until the data of all erasures before this call has left all members and large
-        files. After `timeout`, raises ResultTimeout with the places that are not clean."""
+        """Waits until the data of all erasure requests before this call has left all members and
+        large files. After `timeout`, raises ResultTimeout with the places that are not clean."""
         deadline = sync_async_bridge.now() + to_seconds(timeout)
         status = await self.scrub_status()
         wanted = status.last_erasure
-        while status.clean_to < wanted:
+        request = status.last_request
+        while status.clean_to < wanted or status.requests_clean_to < request:
             if status.last_erasure < wanted:
                 raise Conflict(f"a failover or a restore has lost erasure {wanted}: erase again")
+            if status.last_request < request:
+                raise Conflict("a failover or a restore has lost an erasure request: erase again")
             if sync_async_bridge.now() >= deadline:
-                places = [each for each in status.places() if (each.clean_to or 0) < wanted]
+                places = [
+                    each
+                    for each in status.places()
+                    if (each.clean_to or 0) < wanted or (each.requests_clean_to or 0) < request
+                ]
                 reasons = "; ".join(f"{each.id}: {each.activity}" for each in places)
+                subject = f"erasure {wanted}" if status.clean_to < wanted else f"request {request}"
                 raise ResultTimeout(
-                    f"the wait timed out, and the scrub of erasure {wanted} continues ({reasons})"
+                    f"the wait timed out, and the scrub of {subject} continues ({reasons})"
                 )
             await sync_async_bridge.sleep(SCRUB_POLL_SECONDS)
             status = await self.scrub_status()

@@ -479,6 +479,7 @@ class Run:
         Raises:
             WorkflowFailed: The workflow ended without completing.
             ResultTimeout: The workflow has not finished within `timeout`.
+            NotFound: The result has been erased, or is no longer kept.
         """
         view = await self.wait(timeout)
         if view.status != "completed":
@@ -494,6 +495,8 @@ class Run:
         for step in view.steps:
             if step.job_id is not None and step.id in final_outputs and step.output is None:
                 await self._workflows._transport.require_shown(step.job_id)
+                if view.is_forgotten:  # This raises NotFound if the step's job is gone too.
+                    await self._workflows._transport.request("GET", f"/v1/jobs/{step.job_id}")
         final_outputs = await self._workflows.large_outputs.load(final_outputs)
         return next(iter(final_outputs.values())) if len(final_outputs) == 1 else final_outputs
 

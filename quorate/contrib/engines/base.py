@@ -33,6 +33,7 @@ from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
 from ...extend import StepRecords, mode_of
 from ...wire.compatibility import BEHAVE_AS, LOST_ENGINES
+from ...wire.parent_jobs import parent_environment
 from .external_run_tracking import ExternalRun, Outcome, StartRecord
 from .program_output_parser import INPUT_BYTES_MAX, ProgramOutput, encode_as_env_vars, place_of
 
@@ -379,6 +380,7 @@ async def _environment(
     }
     if public_id := context.find_public_id():
         environment["QUORATE_PUBLIC_ID"] = public_id
+    environment |= parent_environment(context)
     if context.logical_time is not None:
         environment |= context.logical_time.environment()
     if release := mode_of(context).release:

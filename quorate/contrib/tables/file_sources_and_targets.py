@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from glob import escape
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from ...errors import QuorateError
 from ...extend import sync_folder
 from ...wire.disk_sync import sync_file
 from ...wire.outgoing.fsspec_transfer import put_file
+from ...wire.outgoing.timed_file_system import open_file_system
 from ...wire.self_cleaning_temp_folders import LockedTempFolder
 from .column_types import ColumnKind
 from .csv_files import CSV, WantedKind, csv_query
@@ -66,16 +66,22 @@ def _parquet(store: SqlConnection, path: str) -> str:
     return f"(SELECT * FROM read_parquet({pattern}, union_by_name = true))"
 
 
-def _fsspec() -> Any:
+def _require_fsspec() -> None:
     if find_spec("fsspec") is None:
         raise QuorateError("Remote files need fsspec: pip install 'quorate[stores]'")
-    return import_module("fsspec")
+
+
+def _open_store(address: str) -> tuple[Any, str]:
+    _require_fsspec()
+    return open_file_system(address)
 
 
 def _download(address: str, folder: Path) -> str:
-    fsspec = _fsspec()
+    filesystem, source_path = _open_store(address)
     path = folder / Path(address.partition("?")[0]).name
-    with fsspec.open(address, "rb") as source, path.open("wb") as target:
+    if "*" in source_path:  # As in `fsspec.open`, a pattern stands for its first match.
+        source_path = min(filesystem.glob(source_path), default=source_path)
+    with filesystem.open(source_path, "rb") as source, path.open("wb") as target:
         shutil.copyfileobj(source, target)
     return str(path)
 
@@ -94,7 +100,7 @@ class TargetFile:
         self._address = address = address.removeprefix("file://")
         self._is_remote = "://" in address
         if self._is_remote:
-            _fsspec()  # Fail before the load, not after it.
+            _require_fsspec()  # Fail before the load, not after it.
             self._path = Path(address.partition("?")[0].rpartition("/")[2])
             self._temp_folder = LockedTempFolder("quorate-load-")
         else:
@@ -144,7 +150,7 @@ class TargetFile:
         if not self._is_remote:
             self._path.with_name(name).unlink(missing_ok=True)
             return
-        filesystem, target = _fsspec().url_to_fs(self._address)
+        filesystem, target = _open_store(self._address)
         with suppress(FileNotFoundError, PermissionError):  # The load may only be able to write.
             filesystem.rm_file(target.rpartition("/")[0] + "/" + name)
 
@@ -173,7 +179,7 @@ class TargetFile:
         part = self._folder / "part"
         count = store.do(f"COPY ({query}) TO {quote_literal(str(part))} ({', '.join(options)})")
         if self._is_remote:
-            filesystem, target = _fsspec().url_to_fs(self._address)
+            filesystem, target = _open_store(self._address)
             put_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
         else:
             with part.open("rb") as file:

@@ -10,58 +10,31 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.actors.payloads.referenced_file_scan import _scan
 from cluster.api import payload_store_cleanup, payload_store_name_prefixes
 from cluster.api.erasures import large_files
-from cluster.machine import invariants
 from cluster.machine.erasures.table import erasures
 from quorate import Context, NonRetryable, OutcomeUnknown, SyncClient
 from quorate.clients.large_outputs import LargeOutputStore
 from quorate.clients.transport import Transport
+from quorate.errors import QuorateError, ValidationError
 from quorate.wire.erasures import EraseAnswer
 from quorate.worker import erased_files
 from quorate.worker.erased_files import ErasedFileRemover
 
-ALICE = {"user": "alice"}
 MINUTE = 1 / 1440  # in days
-
-
-async def everything(cluster: ObservedCluster) -> str:
-    """Returns the leader's state and all jobs."""
-    invariants.check_invariants(cluster.leader.raft.state)
-    jobs = await cluster.app.client.transport.json("GET", "/v1/jobs", params={"limit": 500})
-    return f"{b''.join(cluster.leader.raft.dump())!r} {jobs}"
 
 
 def reasons(answer: EraseAnswer) -> list[str]:
     return [each.reason for each in answer.left]
 
 
-async def post(cluster: ObservedCluster, path: str, body: Any) -> Any:
-    return await cluster.app.client.transport.json("POST", f"/v1/{path}", body)
-
-
-async def start_with_echo(cluster: ObservedCluster) -> None:
-    @cluster.app.task(name="echo")
-    async def echo(text: str) -> str:
-        if text.startswith("fail"):
-            raise NonRetryable(text)
-        return text
-
-    await cluster.start_worker()
-
-
 async def scan_without_fork(raft: Any, decrypt: None, files: set[str]) -> set[str]:
     wanted = {each.encode() for each in files}
     return {each.decode() for each in _scan(raft.dump(), decrypt, wanted, os.getppid())}
-
-
-def two_steps(user: str, text: str) -> dict[str, Any]:
-    first = {"id": "a", "name": "echo", "payload": text, "metadata": {"user": user}}
-    second = {"id": "b", "name": "echo", "payload": {"$output": "a"}, "after": ["a"]}
-    return {"name": "w", "steps": [first, second]}
 
 
 @pytest.mark.parametrize("by_id", [False, True])
@@ -406,3 +379,30 @@ async def test_a_large_removed_run_is_erased_in_parts(
     for job_id, left in zip(job_ids, (["has_copy"], []), strict=True):
         answer = await cluster.app.client.jobs.erase([job_id])
         assert (answer.jobs, reasons(answer)) == ([job_id], left)
+
+
+@pytest.mark.parametrize("has_old_nodes", [False, True])
+async def test_a_file_that_the_store_still_lists_is_not_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_old_nodes: bool
+) -> None:
+    monkeypatch.setattr(erased_files, "run_in_thread", AsyncMock(side_effect=lambda work: work()))
+    store = LargeOutputStore(f"file://{tmp_path}")
+    gone, staying = (json.loads(store.put_payload(1, b"1"))["$stored"] for _ in range(2))
+    remove = store.remove
+    monkeypatch.setattr(store, "remove", lambda names: remove([gone.rpartition("/")[2]]) + 1)
+    reports = []
+
+    async def post(path: str, body: Any, kind: type) -> Any:
+        if path == "files":
+            return kind()
+        if has_old_nodes and body.versioning:
+            raise ValidationError("unknown field")
+        reports.append((body.deleted, body.versioning or None))
+        return kind([gone, staying])
+
+    remover = ErasedFileRemover(Mock(), store)
+    monkeypatch.setattr(remover, "_locks", AsyncMock())
+    monkeypatch.setattr(remover, "_post", post)
+    with pytest.raises(QuorateError, match="still has 1"):
+        await remover.remove_pending()
+    assert reports == [([], None), ([gone], None if has_old_nodes else "off")]

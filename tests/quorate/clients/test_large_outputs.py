@@ -545,9 +545,9 @@ async def test_a_worker_tries_its_store_when_it_starts(
 def test_a_removal_counts_the_files_that_are_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     files, outputs = Mock(), LargeOutputStore("memory://outputs")
     monkeypatch.setattr(outputs, "_with_file_system", lambda work: work(files, "root"))
+    files.call_s3.return_value = {"Deleted": [{"Key": "a"}, {"Key": "b"}]}
     assert outputs.remove(["a", "b"]) == 2
-    files.rm.assert_called_once_with(["root/a", "root/b"])
-    files.rm.side_effect = OSError
+    files.call_s3.return_value = {"Errors": [{"Key": "c", "Code": "AccessDenied"}]}
     files.rm_file.side_effect = [None, FileNotFoundError, PermissionError, PermissionError]
     assert outputs.remove(["a", "b", "c"]) == 2
     with pytest.raises(QuorateError, match="nothing can be removed"):

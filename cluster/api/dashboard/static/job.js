@@ -83,6 +83,7 @@ function Facts({ job }) {
     ["Metadata", job.metadata && Object.entries(job.metadata).map((each) => html`<a class="tag" href=${link("jobs", { filter: write({ metadata: [each.join("=")] }) })}>${each.join("=")}</a>`)],
     ["Requirements", job.placement && pairs({ ...job.placement.resources, ...job.placement.requires })],
     ["Submitted by", job.created_by],
+    ["Parent job", job.parent_job_id && html`<a href=${link("jobs", { job: job.parent_job_id })}>${job.parent_job_id}</a>`],
     ["Expires", job.expires_at && html`<${Time} at=${job.expires_at} />`],
     ["Unique key", job.unique_key],
     ["Workflow", workflow && html`<a href=${link("workflows", { workflow })}>${workflow}</a>`],

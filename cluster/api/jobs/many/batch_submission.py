@@ -42,6 +42,7 @@ from cluster.api.jobs.many.batch_body import (
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.api.jobs.shard_placement import Batch, Shards
 from cluster.api.jobs.submission_warnings import batch_warnings, payload_warnings
+from cluster.api.jobs.submitting_job import with_parents
 from cluster.api.jobs.write_route_helpers import (
     FROM_JOB,
     IDEMPOTENCY_KEY,
@@ -149,7 +150,8 @@ async def submit_batch(call: ApiRequest[None, BatchQuery]) -> web.Response:
         keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
         try:
             with _with_error_pointers(grouped, pointer):
-                result = await submit_admitted(services, grouped.groups, key, keys)
+                extras = with_parents(services, keys, grouped.accepted)
+                result = await submit_admitted(services, grouped.groups, key, extras)
         except ProblemError as problem:
             if problem.code != "queue_full":
                 raise
@@ -404,7 +406,8 @@ async def submit_atomic(
         result = await propose(services, SubmitJobs([], key.key, key.fingerprint, key.ttl_ms))
     else:
         keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
-        result = await submit_admitted(services, grouped.groups, key, keys)
+        extras = with_parents(services, keys, grouped.accepted)
+        result = await submit_admitted(services, grouped.groups, key, extras)
     if ids := submitted_ids(result):
         grouped.errors, grouped.accepted = {}, range(len(ids))
     else:

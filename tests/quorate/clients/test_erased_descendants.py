@@ -1,0 +1,264 @@
+"""Tests that every source of work can name its person, and that erasures follow submissions."""
+
+from __future__ import annotations
+
+import asyncio
+from argparse import ArgumentParser
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
+from msgspec import UNSET, Raw, json
+from observed_nodes import ObservedCluster, simulation
+
+from cluster.api.hooks.triggered_jobs import triggered_job_request
+from quorate import Batch, Context, NonRetryable
+from quorate.cli.triggered_job_options import add_triggered_job_flags, triggered_job_from_args
+from quorate.errors import NotFound, ValidationError
+from quorate.wire.erasures import EraseAnswer
+from quorate.wire.parent_jobs import PARENT_HEADER, RUNS_MAX
+
+
+def related(answer: EraseAnswer) -> list[tuple[str, str]]:
+    return [(each.kind, each.reason) for each in answer.related]
+
+
+async def start_family(cluster: ObservedCluster) -> dict[str, str]:
+    """Runs a job for each of two people. It submits a child, which submits a grandchild."""
+    app = cluster.app
+
+    @app.task()
+    async def child(user: str) -> None:
+        await app.submit("echo", f"grandchild of {user}")
+
+    @app.task()
+    async def parent(user: str) -> None:
+        await child.submit(user)
+        await post(
+            cluster,
+            "workflows",
+            {"name": "w", "steps": [{"id": "a", "name": "echo", "payload": user}]},
+        )
+        await child.submit("carol", metadata={"user": "carol"})
+
+    await start_with_echo(cluster)
+    users = ("alice", "bobby")
+    jobs = await asyncio.gather(*(parent.submit(each, metadata={"user": each}) for each in users))
+    await asyncio.sleep(5)
+    return {user: job.id for user, job in zip(users, jobs, strict=True)}
+
+
+@pytest.mark.parametrize("parent_goes_first", [False, True])
+@pytest.mark.parametrize("by_id", [False, True])
+@simulation(nodes=3)
+async def test_descendants_are_listed_and_erased_on_request(
+    cluster: ObservedCluster, by_id: bool, parent_goes_first: bool
+) -> None:
+    ids = await start_family(cluster)
+    jobs = cluster.app.client.jobs
+    before = await everything(cluster)
+    selection: dict[str, Any] = {"ids": [ids["alice"]]} if by_id else {"metadata": ALICE}
+    first = await jobs.erase(**selection, dry_run=not parent_goes_first)
+    assert (first.complete, first.jobs) == (True, [ids["alice"]])
+    descendants = [("job", "descendant")] * 3 + [("workflow", "descendant")]
+    assert sorted(related(first)) == sorted([*descendants, ("job", "shared")])
+    assert "grandchild of alice" in await everything(cluster)
+    answer = await jobs.erase(**selection, descendants=True)
+    assert [each.reason for each in answer.left] == ["shared"] * (by_id or not parent_goes_first)
+    after = await everything(cluster)
+    assert "alice" not in after
+    for other in ("bobby", "carol"):
+        assert after.count(other) == before.count(other) > 0
+
+
+@simulation()
+async def test_jobs_that_share_a_batch_name_their_own_parents(cluster: ObservedCluster) -> None:
+    app = cluster.app
+    count = 2 * RUNS_MAX
+    all_run = asyncio.Barrier(count)
+
+    @app.task()
+    async def parent(ctx: Context) -> None:
+        await all_run.wait()
+        with suppress(ValidationError):  # Some requests are repeated without their invalid jobs.
+            tags = [" "] * (int(ctx.job_id) == 7)
+            await app.submit("later", ctx.job_id, queue="unserved", tags=tags)
+
+    await cluster.start_worker(slots=count)
+    for job in await asyncio.gather(*(parent.submit() for _ in range(count))):
+        await job.result()
+    children = (await app.client.jobs.list(queue="unserved", limit=500)).items
+    assert len(children) == count - 1
+    assert all(each.parent_job_id == each.payload for each in children)
+    patched = await app.client.transport.json(
+        "PATCH", f"/v1/jobs/{children[0].id}", {"metadata": ALICE}
+    )
+    assert patched["parent_job_id"] == children[0].payload
+
+
+@simulation()
+async def test_a_duplicate_and_another_clusters_job_record_no_parent(
+    cluster: ObservedCluster,
+) -> None:
+    app = cluster.app
+
+    @app.task()
+    async def parent() -> str:
+        return (await app.submit("later", queue="unserved", key="k")).id
+
+    await cluster.start_worker()
+    existing = await app.submit("later", queue="unserved", key="k")
+    job = await parent.submit()
+    assert await job.result() == existing.id
+    assert (await app.client.jobs.get(existing.id)).parent_job_id is UNSET
+    for value in (f"{'f' * 16} {job.id}", "nonsense", "1 *"):
+        answer = await app.client.transport.request(
+            "POST", "/v1/jobs", b'{"name":"t"}', headers={PARENT_HEADER: value}
+        )
+        assert b"parent_job_id" not in answer.body
+
+
+@simulation()
+async def test_rules_and_templates_take_metadata_from_a_field(cluster: ObservedCluster) -> None:
+    app = cluster.app
+    flow = app.workflow("welcome")
+
+    @flow.task()
+    async def greet(event: str, body: Any) -> None: ...
+
+    @app.on("signup", metadata_from={"user": "/customer/id"})
+    @app.task()
+    async def note(event: str, body: Any) -> None: ...
+
+    app.on("signup", metadata_from={"user": "/customer/id"})(flow)
+    await start_with_echo(cluster)
+    for customer in ({"id": 42, "mail": "alice"}, {"id": "43", "mail": "bobby"}, {}):
+        await app.client.events.send("signup", {"customer": customer}, ttl=0)
+    job = {"name": "echo", "payload": "alice", "metadata": {"user": {"$param": "user"}}}
+    for kind, value in (("string", "42"), ("integer", 42)):
+        template = {"parameters": {"user": {"type": kind}}, "job": job}
+        await app.client.transport.json("PUT", f"/v1/templates/{kind}", template)
+        await post(cluster, f"templates/{kind}/submit", {"parameters": {"user": value}})
+    await asyncio.sleep(5)
+    answer = await app.client.jobs.erase(metadata={"user": "42"})
+    assert (answer.complete, len(answer.jobs), len(answer.workflows)) == (True, 5, 1)
+    left = await everything(cluster)
+    assert "bobby" in left
+    assert "alice" not in str((await app.client.jobs.list(limit=500)).items)
+
+
+@simulation()
+async def test_matching_schedules_are_listed(cluster: ObservedCluster) -> None:
+    yearly = {"schedule": "0 0 1 1 *"}
+    for user in ("alice", "bobby"):
+        job = {"name": "t", "metadata": {"user": user}}
+        await post(cluster, "schedules", {"id": f"job-{user}", **job, **yearly})
+        flow = two_steps(user, user)
+        await post(cluster, "schedules", {"id": f"flow-{user}", "workflow": flow, **yearly})
+    answer = await cluster.app.client.jobs.erase(metadata=ALICE)
+    assert answer.complete
+    assert {(each.kind, each.id) for each in answer.related} == {
+        ("schedule", "job-alice"),
+        ("schedule", "flow-alice"),
+    }
+
+
+@simulation()
+async def test_a_rerun_with_another_graph_keeps_the_metadata(cluster: ObservedCluster) -> None:
+    flow = cluster.app.workflow("w")
+
+    @flow.task()
+    async def first(text: str) -> str:
+        return text
+
+    await start_with_echo(cluster)
+    run = await flow.submit("text", metadata=ALICE)
+    await run.result()
+    added = {"id": "added", "name": "echo", "payload": "x", "metadata": {"own": "1"}}
+    await run.rerun("first", graph=[*flow.definition({"text": "new"}), added])
+    await run.wait()
+    jobs = (await cluster.app.client.jobs.list()).items
+    assert sorted(len(each.metadata or ()) for each in jobs) == [1, 1, 2]
+    assert all(each.metadata["user"] == "alice" for each in jobs)
+
+
+@simulation()
+async def test_the_result_of_an_erased_workflow_is_an_error(cluster: ObservedCluster) -> None:
+    flow = cluster.app.workflow("w")
+
+    @flow.task()
+    async def check() -> bool:
+        return True
+
+    await cluster.start_worker()
+    assert await (await flow.submit(key="k", metadata=ALICE)).result() is True
+    assert (await cluster.app.client.jobs.erase(metadata=ALICE)).complete
+    with pytest.raises(NotFound):
+        await (await flow.submit(key="k")).result()
+
+
+@simulation()
+async def test_the_error_of_an_earlier_attempt_is_found(cluster: ObservedCluster) -> None:
+    @cluster.app.task()
+    async def flaky(ctx: Context) -> None:
+        await asyncio.sleep(1)
+        if ctx.attempt == 1:
+            raise NonRetryable("alice is unknown")
+
+    await start_with_echo(cluster)
+    jobs = cluster.app.client.jobs
+    job = await flaky.submit(metadata=ALICE)
+    skipped = await post(cluster, "jobs", {"name": "echo", "depends_on": [job.id]})
+    await asyncio.sleep(30)
+    await post(cluster, f"jobs/{job.id}/retry", {})
+    await asyncio.sleep(30)
+    assert (await jobs.get(job.id)).status == "completed"
+    assert "alice" in (await jobs.get(skipped["id"])).error_message
+    answer = await jobs.erase(metadata=ALICE)
+    assert {each.id: each.reason for each in answer.left}[skipped["id"]] == "has_copy"
+
+
+@simulation()
+async def test_the_follow_up_of_a_scheduled_workflow_is_erased(cluster: ObservedCluster) -> None:
+    await start_with_echo(cluster)
+    schedule = {
+        "id": "s",
+        "schedule": "0 0 1 1 *",
+        "workflow": two_steps("alice", "fail for alice"),
+        "on_failure": {"name": "echo"},
+    }
+    await post(cluster, "schedules", schedule)
+    await post(cluster, "schedules/s/trigger", {})
+    await asyncio.sleep(60)
+    jobs = cluster.app.client.jobs
+    assert any(
+        "alice" in str(each.payload) and not each.metadata for each in (await jobs.list()).items
+    )
+    assert (await jobs.erase(metadata=ALICE)).complete
+    assert "alice" not in str((await jobs.list()).items)
+
+
+@simulation()
+async def test_a_batch_function_is_nobodys_parent(cluster: ObservedCluster) -> None:
+    app = cluster.app
+
+    @app.task(batch=Batch(size=2))
+    async def greet(users: list[str]) -> None:
+        await app.submit("later", users, queue="unserved")
+
+    await cluster.start_worker()
+    for job in await asyncio.gather(greet.submit("alice"), greet.submit("bobby")):
+        await job.result()
+    (child,) = (await app.client.jobs.list(queue="unserved")).items
+    assert child.parent_job_id is UNSET
+
+
+def test_a_hook_takes_metadata_from_its_body() -> None:
+    parser = ArgumentParser()
+    parser.add_argument("task")
+    add_triggered_job_flags(parser, "hook")
+    job = triggered_job_from_args(parser.parse_args(["t", "--metadata-from", "user=customer"]))
+    definition = json.encode({"name": job.name, "metadata_from": job.metadata_from})
+    request = triggered_job_request(definition, "paid", Raw(b'{"customer": 42}'), "hook:h")
+    assert request.metadata == {"user": "42"}
