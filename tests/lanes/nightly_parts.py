@@ -126,6 +126,12 @@ def all_parts() -> list[Part]:
         *in_shards(2, Part("celery-programs", [same_as_redis])),
         Part("rq-tasks", ["tests/same_as_rq"], installs=["rq"]),
         *in_shards(2, Part("rivals", ["tests/rivals"], installs=["rivals"])),
+        Part(
+            "stores",
+            ["tests/stores"],
+            environment={"PYTHONPATH": f"{ROOT}:{ROOT}/build/stores/site-packages"},
+            installs=["stores"],
+        ),
         Part("e2e", ["tests/e2e"]),
         *in_shards(3, Part("full-node", [full_node])),
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
