@@ -107,10 +107,11 @@ lock:  ## update requirements.lock after a change of pyproject.toml; UPGRADE=yes
 	@build/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
 		$(if $(UPGRADE),--upgrade) pyproject.toml $(addprefix --group ,ci dist profile rq rivals) --output-file requirements.lock
 
-api: setup  ## add new names, commands, flags, settings and routes to the snapshots of the public API
+api: setup  ## add new names, commands, flags, settings and routes to the snapshots of the public API, and update the Python reference
 	@$(INSTALL) --group sdk
 	@$(BIN)/python tests/quorate/public_api/test_released_names.py
 	@$(BIN)/python tests/quorate/public_api/test_released_interfaces.py
+	@$(BIN)/python docs/tools/python_reference.py
 
 clean:  ## remove .venv and everything generated
 	rm -rf $(VENV) .demo .up .peers .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist

@@ -53,27 +53,6 @@ plugins:
   - search:
       separator: '[\s\-_,:!=\[\]()"`/.]+'
       pipeline: []  # Keep stop words, so that "why" and "at least once" can be found.
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            docstring_options: {warnings: false}
-            docstring_section_style: list
-            filters: ["!^_"]
-            inherited_members: true
-            # Wrapping a signature starts a formatter process, so the tests set a huge length.
-            line_length: !ENV [DOCS_LINE_LENGTH, 70]
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_attribute_values: false
-            show_bases: false
-            show_if_no_docstring: true
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
 
 # A page that is missing here is appended to the section that has other pages of its folder.
 nav:
@@ -179,6 +158,7 @@ nav:
           - run/regions.md
           - run/failover.md
   - Reference:
+      - reference/public-api.md
       - Python API:
           - reference/python/tasks.md
           - reference/python/context.md

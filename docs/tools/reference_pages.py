@@ -1,4 +1,4 @@
-"""Generates the reference from the code while the site is built.
+"""Generates the reference of commands, settings, frames, errors and metrics for the site.
 
 A page asks for a part with a line such as `<!-- reference: settings -->`. The generated text is not
 checked in, so it cannot become outdated.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import inspect
-import pkgutil
 import re
 import sys
 import tempfile
@@ -22,7 +21,6 @@ import msgspec
 import msgspec.inspect as types
 from prometheus_client import CollectorRegistry
 
-import quorate
 from cluster.api.errors import KINDS
 from cluster.projections.metrics import GAUGE_ALIASES, GAUGE_HELP
 from cluster.settings.file_env_and_flags import env_var_of, flag_of
@@ -34,7 +32,7 @@ from quorate.testing import free_port
 from quorate.wire.frames import from_node, from_worker
 
 NOTICE = "The rest of this page is generated from the code when `make docs` builds the site.\n"
-MARKER = re.compile(r"^<!-- reference: (\w+)(.*?) -->$", re.MULTILINE | re.DOTALL)
+MARKER = re.compile(r"^<!-- reference: (\w+) -->$", re.MULTILINE)
 
 
 def prose(text: str | None) -> str:
@@ -293,112 +291,15 @@ METRIC_GROUPS = (
 )
 
 
-# The Python API
-
-# The members that `Context` defines for tasks and extensions. Its other members serve the worker.
-CONTEXT_MEMBERS = {
-    "attempt", "cancelled", "checkpoint", "data_interval", "deadline", "failures", "fence",
-    "hurry_checkpoint", "job_id", "last_checkpoint", "log", "logger", "max_retries", "name",
-    "nominal_at", "origin", "progress", "queue", "run_date", "schedule_id", "send",
-    "shutdown_requested", "step", "stop_at", "stop_reason", "traceparent", "used", "wait_cancelled",
-    "worker_id", "public_id", "is_cut_short",
-}  # fmt: skip
-
-
-def internal_members(found: object) -> list[str]:
-    """The members that the reference leaves out although they have no leading underscore."""
-    if not (isinstance(found, type) and issubclass(found, quorate.Context)):
-        return []
-    others = vars(quorate.Context).keys() - CONTEXT_MEMBERS
-    return sorted(name for name in others if not name.startswith("_"))
-
-
-def directive(name: str, heading: str = "", more: str = "") -> str:
-    """A request to mkdocstrings. The heading has the public name, wherever the code is."""
-    found = pkgutil.resolve_name(name)
-    heading = heading or name.removeprefix("quorate.")
-    if internal := internal_members(found):
-        more += f", filters: ['!^_', '!^({'|'.join(internal)})$']"
-    return (
-        f"::: {found.__module__}.{found.__qualname__}\n"
-        f"    options: {{heading: '{heading}', toc_label: '{heading}'{more}}}"
-    )
-
-
-def python(*names: str) -> Iterator[str]:
-    """`quorate.Name` is one object, and `quorate.module.*` is everything in its `__all__`."""
-    for name in names:
-        if not name.endswith(".*"):
-            yield directive(name)
-            continue
-        module = pkgutil.resolve_name(name[:-2])
-        yield from (directive(name[:-1] + each) for each in module.__all__)
-
-
-def class_name(value: object) -> str:
-    return f"{type(value).__module__}.{type(value).__qualname__}"
-
-
-def resources() -> Iterator[str]:
-    client = quorate.Client()
-    for name in sorted({*dir(client), *inspect.get_annotations(quorate.Client)}):
-        if name.startswith("_"):
-            continue
-        try:
-            found = class_name(getattr(client, name))
-        except RuntimeError:  # This attribute needs an event loop, which resources do not.
-            continue
-        if ".resources." in found:
-            yield directive(found, f"client.{name}")
-
-
-def builders() -> Iterator[str]:
-    app = quorate.Scheduler()
-    yield directive(class_name(app.workflow("example")), "app.workflow(...)")
-    yield directive(class_name(app.hooks), "app.hooks")
-
-
-def exceptions() -> Iterator[str]:
-    for name in quorate.__all__:
-        found = getattr(quorate, name)
-        if isinstance(found, type) and issubclass(found, BaseException):
-            yield directive(f"quorate.{name}", more=", show_bases: true, inherited_members: false")
-
-
-def as_plain_markdown(text: str) -> str:
-    """Replaces the requests to mkdocstrings with signatures and docstrings, for llms.txt."""
-
-    def describe(title: str, found: Any) -> str:
-        try:
-            signature = str(inspect.signature(found)).replace("'", "")
-        except (TypeError, ValueError):
-            signature = ""
-        return f"{title}{signature}`\n\n{inspect.getdoc(found) or ''}".rstrip()
-
-    def replace(match: re.Match[str]) -> str:
-        found = pkgutil.resolve_name(match[1])
-        members = [
-            describe(f"### `{name}", member)
-            for name, member in inspect.getmembers(found if isinstance(found, type) else object)
-            if not name.startswith("_")
-            and name not in internal_members(found)
-            and (inspect.isfunction(member) or isinstance(member, property))
-        ]
-        return "\n\n".join([describe(f"## `{match[2]}", found), *members])
-
-    return re.sub(r"^::: (\S+)\n +options: \{heading: '(.*?)'.*", replace, text, flags=re.MULTILINE)
-
-
-PARTS: dict[str, Callable[..., Iterator[str]]] = {
-    part.__name__: part
-    for part in (cli, settings, frames, errors, metrics, python, resources, builders, exceptions)
+PARTS: dict[str, Callable[[], Iterator[str]]] = {
+    part.__name__: part for part in (cli, settings, frames, errors, metrics)
 }
 
 
 def expand(page: str) -> str:
     page = page.replace(NOTICE, "")
-    return MARKER.sub(lambda match: "\n\n".join(PARTS[match[1]](*match[2].split())), page)
+    return MARKER.sub(lambda match: "\n\n".join(PARTS[match[1]]()), page)
 
 
 if __name__ == "__main__":
-    print(as_plain_markdown(expand(Path(sys.argv[1]).read_text(encoding="utf-8"))))
+    print(expand(Path(sys.argv[1]).read_text(encoding="utf-8")))

@@ -196,7 +196,7 @@ def on_post_build(config: Any) -> None:
         index += ["", f"## {title}", ""]
         for page in pages:
             path = page.file.src_uri
-            text = reference_pages.as_plain_markdown(markdown_of[path])
+            text = markdown_of[path]
             (site / path).write_text(text, encoding="utf-8")
             index.append(f"- [{page.title}]({path}): {summary(text)}")
             everything.append(text)

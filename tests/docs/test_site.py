@@ -70,13 +70,12 @@ def test_every_list_item_is_rendered_in_its_kind_of_list(monkeypatch: pytest.Mon
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("colours", first(1, ["false", "true"]))
 def test_the_site_builds(tmp_path: Path, colours: str) -> None:
-    for package in ("material", "mkdocstrings"):
-        pytest.importorskip(package, reason="install the dependency group `docs`")
+    pytest.importorskip("material", reason="install the dependency group `docs`")
     environment = {name: value for name, value in os.environ.items() if "QUORATE_" not in name}
     built = subprocess.run(
         [sys.executable, "-m", "mkdocs", "build", "--site-dir", tmp_path],
         cwd=ROOT,
-        env={**environment, "DOCS_LINE_LENGTH": "100000", "DOCS_HIGHLIGHT": colours},
+        env={**environment, "DOCS_HIGHLIGHT": colours},
         capture_output=True,
         text=True,
         check=False,
@@ -86,16 +85,14 @@ def test_the_site_builds(tmp_path: Path, colours: str) -> None:
     def read(pattern: str) -> str:
         return "".join(path.read_text(encoding="utf-8") for path in tmp_path.glob(pattern))
 
-    public = [name for name in quorate.__all__ if not name.startswith("_")]
     in_folders = [page.relative_to(ROOT / "docs") for page in ROOT.glob("docs/*/**/*.md")]
     for pages, form, names in (
-        ("reference/python/*.md", "## `{}", public),
         ("reference/cli.md", "## quorate {}\n", COMMANDS),
         ("reference/settings.md", "## `{}`", Settings.__struct_fields__),
         ("reference/errors.md", "| `{}` |", KINDS),
         ("reference/frames.md", "### `{}`", ("register", "done", "jobs", "ack")),
         ("reference/metrics.md", "| `{}` |", ("queue_depth", "quorate_worker_attempts_total")),
-        ("reference/python/*/index.html", '.{}"', ("Scheduler.task", "Context.run", "Jobs.list")),
+        ("reference/python/*/index.html", 'id="{}"', ("schedulertask", "clientjobslist")),
         ("llms.txt", "]({})", ["index.md", *in_folders]),
         ("search/search_index.json", "{}", ("Glossary", "payload_max_bytes")),
     ):
@@ -103,12 +100,6 @@ def test_the_site_builds(tmp_path: Path, colours: str) -> None:
         assert [name for name in names if form.format(name) not in text] == [], pages
 
     assert "stopWordFilter" not in read("search/search_index.json")  # It would drop `why`.
-
-    guides = read("use/*.md") + read("reference/extensions.md")
-    used = set(re.findall(r"\bctx\.([a-z]\w*)", guides)) & set(dir(quorate.Context))
-    listed = set(re.findall(r'id="[\w.]+\.Context\.(\w+)"', read("reference/python/*/index.html")))
-    assert used - listed == {"function", "step_store"}  # The manual says not to call these.
-    assert "request_stop" not in listed
 
     html = read("**/*.html")
     assert re.findall(r'<(?:script|link|img)\b[^>]*(?:src|href)="(?:https?:)?//[^"]*', html) == []

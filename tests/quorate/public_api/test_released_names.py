@@ -1,15 +1,14 @@
 """Guards the public API with a snapshot, `released_names.txt`.
 
-The public API consists of the names in the Python reference and in `__all__` of the `DOCUMENTED`
-modules. The snapshot has these names, and those that earlier releases offered. Every line must
-keep working, with all of its arguments. `make api` adds lines, and never removes one."""
+The public API consists of the names in the Python reference and in `__all__` of its
+`PUBLIC_MODULES`. The snapshot has these names, and those that earlier releases offered. Every line
+must keep working, with all of its arguments. `make api` adds lines, and never removes one."""
 
 from __future__ import annotations
 
 import dis
 import inspect
 import pkgutil
-import re
 import runpy
 import sys
 from collections.abc import Iterator
@@ -21,11 +20,6 @@ from typing import Any, get_type_hints, is_typeddict
 import pytest
 
 ROOT = Path(__file__).parents[3]
-DOCUMENTED = (
-    "quorate", "quorate.celery", "quorate.celery.exceptions", "quorate.cli", "quorate.executors",
-    "quorate.extend", "quorate.node", "quorate.outbox", "quorate.sensors", "quorate.tables",
-    "quorate.testing", "quorate.wire.outgoing", "quorate.django",
-)  # fmt: skip
 NEEDS_A_PROJECT = "quorate.django"  # Its names can be loaded only after Django is configured.
 RELEASED = Path(__file__).with_name("released_names.txt")
 MODULES = sorted({line.split()[0] for line in RELEASED.read_text().splitlines()})
@@ -83,10 +77,10 @@ def unrecorded_lines() -> list[str]:
     is described once, under the name by which the snapshot knows it."""
     recorded = RELEASED.read_text().splitlines()
     known = {(module, path.partition(".")[0]) for module, path, *_ in map(str.split, recorded)}
-    exported = [(module, name) for module in DOCUMENTED for name in import_module(module).__all__]
-    reference = runpy.run_path(str(ROOT / "docs/tools/reference_pages.py"))
-    pages = [page.read_text(encoding="utf-8") for page in ROOT.glob("docs/reference/python/*.md")]
-    public = exported + re.findall(r"(?m)^::: (\S+)\.(\w+)$", reference["expand"]("".join(pages)))
+    reference = runpy.run_path(str(ROOT / "docs/tools/python_reference.py"))
+    modules = reference["PUBLIC_MODULES"]
+    exported = [(module, name) for module in modules for name in import_module(module).__all__]
+    public = exported + [(each.__module__, each.__name__) for each in reference["documented"]()]
 
     def load(place: tuple[str, str]) -> Any:
         return None if place[0] == NEEDS_A_PROJECT else pkgutil.resolve_name(":".join(place))
