@@ -1,4 +1,4 @@
-"""Tests that the README gives the current figures of the comparison, rounded."""
+"""Tests that the README's ratios follow from the tables of the comparison."""
 
 import re
 from pathlib import Path
@@ -6,24 +6,56 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-FIGURE = r"\| ([\d,.]+) "
+RATIO = re.compile(r"([\d.]+) × (\w+)")
+
+
+def readme_cells(workload: str) -> list[str]:
+    """Returns the cells for one node and for three nodes."""
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    (row,) = re.findall(rf"(?m)^\| {workload}.*", readme)
+    return row.split("|")[3:5]
+
+
+def table(section: str) -> str:
+    comparison = (ROOT / "docs/judge/comparison.md").read_text(encoding="utf-8")
+    return comparison.split(f"<!-- generated: {section} -->")[1].split("<!-- end -->")[0]
+
+
+def figure(section: str, row: str, column: int = 1) -> float:
+    """Returns a figure from the first row that starts with `row`. Replicated systems come first."""
+    cells = next(line for line in table(section).splitlines() if line.startswith(f"| {row}"))
+    cell = cells.split("|")[column + 1]
+    assert "unstable" not in cell
+    return float(cell.split()[0].replace(",", ""))
 
 
 @pytest.mark.parametrize(
-    ("row", "section"),
+    ("workload", "cell", "row"),
     [
-        ("One job per call", "matched"),
-        ("From submission to start", "latency"),
-        ("Batches of 1,000 jobs", "batches"),
-        ("Durable functions", "durable"),
+        ("One job per call", 0, "jobs/s of one node, to Redis"),
+        ("One job per call", 1, "jobs/s of three nodes, to RabbitMQ"),
+        ("The same, with unique keys", 1, "jobs/s of three nodes with options, to RabbitMQ"),
     ],
 )
-def test_a_quoted_figure_is_that_of_the_comparison(row: str, section: str) -> None:
-    comparison = (ROOT / "docs/judge/comparison.md").read_text(encoding="utf-8")
-    table = comparison.split(f"<!-- generated: {section} -->")[1]
-    (line,) = re.findall(rf"(?m)^\| \[?{row}.*", (ROOT / "README.md").read_text(encoding="utf-8"))
-    for nodes, quoted in zip(("one node", "three nodes"), re.findall(FIGURE, line), strict=True):
-        measured = re.findall(rf"\*\*Quorate, {nodes}\*\* {FIGURE}", table)[0]
-        assert float(quoted.replace(",", "")) == pytest.approx(
-            float(measured.replace(",", "")), rel=0.05
-        )
+def test_a_published_ratio_is_quoted(workload: str, cell: int, row: str) -> None:
+    ((quoted, _),) = RATIO.findall(readme_cells(workload)[cell])
+    assert float(quoted) == figure("matched", row)
+
+
+@pytest.mark.parametrize(
+    ("workload", "section", "column"),
+    [
+        ("From submission to start", "latency", 1),
+        ("The same, 99th percentile", "latency", 2),
+        ("Batches of 1,000 jobs", "batches", 1),
+        ("Durable functions", "durable", 1),
+    ],
+)
+def test_a_ratio_divides_two_figures_of_one_table(workload: str, section: str, column: int) -> None:
+    for nodes, cell in zip(("one node", "three nodes"), readme_cells(workload), strict=True):
+        own = figure(section, f"**Quorate, {nodes}**", column)
+        quoted = {peer: float(ratio) for ratio, peer in RATIO.findall(cell)}
+        assert quoted
+        assert quoted == {
+            peer: float(f"{own / figure(section, peer, column):.2g}") for peer in quoted
+        }
