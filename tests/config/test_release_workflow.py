@@ -1,0 +1,56 @@
+"""The release workflow publishes only what the owner has enabled, under the right version."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+RELEASE = {
+    "pyproject.toml": '[project]\nversion = "1.2.3"\n',
+    "quorate/__init__.py": '__version__ = "1.2.3"\n',
+    "config/helm/quorate/Chart.yaml": 'version: 1.2.3\nappVersion: "1.2.3"\n',
+    "CHANGELOG.md": "# Changelog\n\n## 1.2.3 (2030-01-02)\n",
+}
+
+
+def test_every_job_that_can_write_waits_for_the_checks_and_the_owner() -> None:
+    yaml = pytest.importorskip("yaml")
+    workflow = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text(encoding="utf-8"))
+    assert workflow["permissions"] == {"contents": "read"}
+    writers = {name: job for name, job in workflow["jobs"].items() if "permissions" in job}
+    first = writers.pop("pypi")
+    assert first["if"] == "github.event_name == 'push' && vars.PUBLISH_RELEASES == 'true'"
+    assert first["needs"] == ["test", "build"]
+    assert writers
+    for name, job in writers.items():
+        assert "pypi" in job["needs"], name
+        assert "if" not in job, name  # A condition such as `always()` would run it anyway.
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("file", "old", "new"),
+    [
+        ("", "", ""),
+        ("pyproject.toml", "1.2.3", "1.2.4"),
+        ("quorate/__init__.py", "1.2.3", "1.2.2"),
+        ("config/helm/quorate/Chart.yaml", "version: 1.2.3", "version: 1.2.30"),
+        ("config/helm/quorate/Chart.yaml", '"1.2.3"', '"1.2.2"'),
+        ("CHANGELOG.md", "## 1.2.3", "## Unreleased\n\n## 1.2.3"),
+        ("CHANGELOG.md", " (2030-01-02)", ""),
+    ],
+)
+def test_a_tag_must_match_every_version(tmp_path: Path, file: str, old: str, new: str) -> None:
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    for name, text in RELEASE.items():
+        path = tmp_path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text.replace(old, new) if name == file else text, encoding="utf-8")
+    command = [tmp_path / ".ci/release", "tag", "v1.2.3"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == (1 if file else 0), done.stderr
+    assert file in done.stderr
