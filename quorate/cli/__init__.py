@@ -23,7 +23,9 @@ __all__ = ["main"]
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command line and returns its exit code."""
-    if [*(sys.argv[1:] if argv is None else argv)][:1] == ["node"] and hasattr(signal, "SIGHUP"):
+    words = sys.argv[1:] if argv is None else [*argv]
+    defers_hangup = words[:1] == ["node"] and hasattr(signal, "SIGHUP")
+    if defers_hangup:
         # A request to reload must not end a node that is starting. The mask outlasts exec.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     try:
@@ -33,3 +35,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return run(argv)
     except KeyboardInterrupt:
         return 130
+    finally:
+        if defers_hangup:  # No node has replaced this program.
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])

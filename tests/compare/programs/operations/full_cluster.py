@@ -1,6 +1,7 @@
 """An operator enlarges the volumes of three full nodes, one after the other."""
 
 import asyncio
+import secrets
 import sys
 from contextlib import AsyncExitStack, suppress
 
@@ -34,7 +35,7 @@ async def leader_of(client: Client) -> str:
 
 async def is_refused(client: Client) -> bool:
     try:
-        await client.submit("report", delay=86_400)
+        await client.submit("report", {"text": secrets.token_hex(100_000)}, delay=86_400)
     except QuorateError as error:
         return error.code == "disk_full"
     return False
@@ -60,7 +61,7 @@ async def enlarged_followers(stage: Stage, enlarged: int) -> None:
             set_flag(f"{name} is full")
         async with asyncio.timeout(60):
             while not await is_refused(client):  # noqa: ASYNC110
-                await asyncio.sleep(1)
+                await asyncio.sleep(0.3)
         await asyncio.sleep(8)  # All nodes fail their checks.
         for name in followers[:enlarged]:
             set_flag(f"{name} is full", False)
