@@ -1,4 +1,5 @@
-"""A real browser for tests of the page: Debian's Chromium, driven by Playwright.
+"""A real browser for tests of the page: Debian's Chromium, driven by Playwright. With
+TEST_BROWSER=firefox, it is Debian's Firefox.
 
 With SCREENSHOTS=docs/img in the environment the tests renew the pictures of the manual. The picture
 of the grid comes from a nightly test."""
@@ -6,8 +7,10 @@ of the grid comes from a nightly test."""
 from __future__ import annotations
 
 import asyncio
+import atexit
 import os
 import shutil
+import tempfile
 from base64 import b64decode
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -18,11 +21,16 @@ import pytest
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 CHROMIUM = next(filter(None, map(shutil.which, NAMES)), None)
+FIREFOX = shutil.which("firefox-esr") or shutil.which("firefox")
+IS_FIREFOX = os.environ.get("TEST_BROWSER") == "firefox"
 SETTLES_MS = 2_000  # time for the page to compute rates before a screenshot
 FOLDER = os.environ.get("SCREENSHOTS")
 PATIENCE_MS = 60_000  # After a slow response, the page waits up to 25 s before it polls again.
 # Disables name lookups, so that a page can reach nothing but 127.0.0.1.
 ALONE = "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
+FIREFOX_DOWNLOADS = tempfile.TemporaryDirectory()
+atexit.register(FIREFOX_DOWNLOADS.cleanup)
+FIREFOX_ALONE = {"network.dns.disabled": True}
 UNUSED = (
     # These features start two more renderers for each window.
     *("WebUIOmniboxPopup", "WebUIOmniboxAimPopup", "SpareRendererForSitePerProcess"),
@@ -38,7 +46,10 @@ playwright = pytest.importorskip(
 )
 playwright.expect.set_options(timeout=PATIENCE_MS)
 expect = playwright.expect  # Unlike `assert`, it waits until the page shows the expected state.
-needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium: apt install chromium")
+needs_chromium = pytest.mark.skipif(
+    (FIREFOX if IS_FIREFOX else CHROMIUM) is None,
+    reason="needs the browser: .ci/install chromium firefox",
+)
 IN_SHARED_BROWSER = (
     pytest.mark.real,
     needs_chromium,
@@ -46,6 +57,15 @@ IN_SHARED_BROWSER = (
     pytest.mark.usefixtures("shared_browser"),
 )
 _browsers: dict[asyncio.AbstractEventLoop, Any] = {}
+
+
+async def overwrite(field: Any, text: str) -> None:
+    """In Firefox, Playwright's `fill` would append to the value of a number field."""
+    if IS_FIREFOX and await field.get_attribute("type") == "number":
+        await field.press("ControlOrMeta+a")
+        await field.press_sequentially(text)
+    else:
+        await field.fill(text)
 
 
 class Browsing:
@@ -101,7 +121,21 @@ class Browsing:
     async def fill(self, texts: dict[str, str]) -> None:
         """Fills in the fields of the open dialog, by name."""
         for name, text in texts.items():
-            await self.page.locator(f"dialog [name={name}]").fill(text)
+            await overwrite(self.page.locator(f"dialog [name={name}]"), text)
+
+    async def download(self, name: str) -> str:
+        """Clicks a button, and returns the text of the file that the browser saves."""
+        if not IS_FIREFOX:
+            async with self.page.expect_download() as saved:
+                await self.click(name)
+            return Path(await (await saved.value).path()).read_text()
+        folder = Path(FIREFOX_DOWNLOADS.name)  # Firefox does not report the download of a blob.
+        await self.click(name)
+        await self.until(lambda: [each.stat().st_size > 0 for each in folder.iterdir()] == [True])
+        (file,) = folder.iterdir()
+        text = file.read_text()
+        file.unlink()
+        return text
 
     async def sees(self, text: str) -> None:
         await self.page.get_by_text(text).first.wait_for()
@@ -155,7 +189,15 @@ async def chromium() -> AsyncIterator[Any]:
         return
     flags = ["--no-sandbox", "--disable-gpu", ALONE, f"--disable-features={','.join(UNUSED)}"]
     async with playwright.async_playwright() as driver:
-        _browsers[loop] = await driver.chromium.launch(executable_path=CHROMIUM, args=flags)
+        if IS_FIREFOX:  # This channel drives an unpatched Firefox, over WebDriver BiDi.
+            _browsers[loop] = await driver.firefox.launch(
+                channel="moz-firefox",
+                executable_path=FIREFOX,
+                firefox_user_prefs=FIREFOX_ALONE,
+                downloads_path=FIREFOX_DOWNLOADS.name,
+            )
+        else:
+            _browsers[loop] = await driver.chromium.launch(executable_path=CHROMIUM, args=flags)
         try:
             yield _browsers[loop]
         finally:

@@ -60,6 +60,4 @@ async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.Mo
             pass  # each request paces the loop
         await at.open("#report")
         await at.sees("send")
-        async with at.page.expect_download() as saved:
-            await at.click("CSV")
-        assert "send" in Path(await (await saved.value).path()).read_text()
+        assert "send" in await at.download("CSV")

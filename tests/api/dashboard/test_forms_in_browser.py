@@ -15,6 +15,16 @@ from quorate.wire.alerts import WATCHED
 pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 LARGE = 2**62 + 1  # JavaScript would round this number.
+LOSE_NEXT_SUBMISSIONS_RESPONSE = """() => {
+  const send = window.fetch;
+  window.fetch = async (path, options) => {
+    const response = await send(path, options);
+    if (options.method !== "POST" || !path.endsWith("/v1/jobs")) return response;
+    window.fetch = send;
+    window.hasLostResponse = true;
+    throw new TypeError("the response is lost");
+  };
+}"""
 
 
 @pytest.mark.counts_work
@@ -31,14 +41,11 @@ async def test_a_job_is_submitted_once_although_the_first_response_is_lost() -> 
         await at.sees("Priority: ")
         await expect(at.page.locator("[name=priority]")).to_be_focused()
 
-        async def lose_response(route: Any) -> None:
-            await route.fetch()
-            await route.abort()
-
-        await at.page.route("**/v1/jobs", lose_response, times=1)
+        await at.page.evaluate(LOSE_NEXT_SUBMISSIONS_RESPONSE)
         await at.fill({"priority": "9", "options": '{"tags": ["manual"]}'})
         await at.click("Submit")
         await at.page.get_by_role("heading", name="resize").wait_for()
+        assert await at.page.evaluate("window.hasLostResponse")
         (job,) = (await client.jobs.list(tag="manual")).items
         assert (job.payload, job.priority) == ({"photo": LARGE}, 9)
 

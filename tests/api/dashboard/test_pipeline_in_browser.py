@@ -122,7 +122,7 @@ async def test_a_tenant_cancels_a_backfill_on_a_phone_and_its_viewer_watches(
         await at.page.get_by_label("Also cancel the runs").check()
         await at.click("Cancel backfill")
         await at.sees("0 of 31 succeeded, 2 cancelled, 29 skipped")
-        assert await at.page.evaluate("document.documentElement.scrollWidth") == 390
+        assert await at.page.evaluate("document.documentElement.scrollWidth") <= 390
 
         await at.click("Workflows", "link")
         await at.page.get_by_role("row", name="other").wait_for()

@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime
 from typing import Annotated, Any, Literal
 
 import pytest
-from browser import IN_SHARED_BROWSER, browsing
+from browser import IN_SHARED_BROWSER, browsing, overwrite
 from msgspec import Meta, Struct
 
 from cluster.actors.alerts import question_notifier as asking
@@ -113,7 +113,7 @@ async def test_the_form_has_inputs_for_dates_and_lists_and_assumes_no_answer() -
                 await field("lines").get_by_role("button", name="Add").click()
                 await field(f"lines/{number}/item").fill(item)
             await field("lines").get_by_role("button", name="Remove").nth(1).click()
-            await field("lines/2/count").fill("3")
+            await overwrite(field("lines/2/count"), "3")
             await at.click("Answer")
             assert (
                 await at.page.locator("dialog select:invalid").get_attribute("name") == "/approved"

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from browser import IN_SHARED_BROWSER, browsing, expect
+from browser import IN_SHARED_BROWSER, browsing, expect, overwrite
 
 from quorate import Client
 from quorate.testing import local_node
@@ -49,7 +49,7 @@ async def test_a_template_is_filled_in_and_rolled_back() -> None:
         await at.page.locator("[name=urgent]").check()
         await at.click("Submit")
         await at.sees("this must be at most 50")
-        await at.page.locator("[name=pages]").fill("9")
+        await overwrite(at.page.locator("[name=pages]"), "9")
         await expect(at.page.locator("pre").first).not_to_contain_text(re.compile(r'"pages": ?90'))
         line = shlex.split(await at.page.locator("pre").first.inner_text())
         assert msgspec.json.decode(line[-1])["parameters"] == {
@@ -59,6 +59,7 @@ async def test_a_template_is_filled_in_and_rolled_back() -> None:
         await at.sees("Created")
         (job,) = (await client.jobs.list(name="reprot")).items
         assert job.payload == WANTED
+        await at.settles()  # The page refreshes after a submission.
         await at.click("Compare")
         await at.sees("job / name")
         await at.click("Activate…")
