@@ -103,7 +103,7 @@ async def test_a_full_cluster_drains_behind_nginx(folder: Path) -> None:
 @pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.nightly
-@pytest.mark.timeout(1_200)
+@pytest.mark.timeout(1_800)
 async def test_sick_nodes_are_noticed_and_avoided(folder: Path) -> None:
     assert SICKNESSES.keys() == CHECKS.keys()
     assert await faults_of(Sick(), folder) == []

@@ -103,6 +103,9 @@ def all_parts() -> list[Part]:
         Part("full-cluster", [rig, "-k", "a_full_cluster"], runs_alone=True),
         Part("sick-nodes", [rig, "-k", "sick_nodes"], runs_alone=True),
         Part("year", [rig, "-k", "for_a_year"], runs_alone=True),
+        Part("systemd", ["tests/deployment/test_systemd.py"], installs=["containers"]),
+        Part("compose", ["tests/deployment/test_compose.py"], installs=["containers"]),
+        Part("panels", ["tests/deployment/test_panels.py"]),
         *in_shards(2, Part("live-regions", ["tests/chaos/test_live_regions.py"])),
         *in_shards(2, Part("live-splits", ["tests/chaos/test_live_splits.py"])),
         Part("embedded", ["tests/chaos/test_production_embedded.py"]),
@@ -141,12 +144,22 @@ def all_parts() -> list[Part]:
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
     seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]
+    browser_tests = [
+        str(file.relative_to(ROOT)) for file in sorted(ROOT.glob("tests/**/test_*_in_browser.py"))
+    ]
     return [
         *of_marked_tests,
         Part("rest", ["tests", *_ignoring(sorted(named))]),
         Part("seeds", seeds, "not nightly", {"SEEDS": os.environ.get("SEEDS", "200")}),
         *in_shards(
             3, Part("sizes", files_with_larger_searches(), "not nightly", {"FULL_SIZE": "1"})
+        ),
+        Part(
+            "firefox",
+            browser_tests,
+            "not nightly",
+            {"TEST_BROWSER": "firefox", "PYTHONPATH": str(ROOT / "build/firefox/site-packages")},
+            installs=["firefox"],
         ),
         # The worker patches asyncio, which differs in every version. Other runs have 3.11 and 3.15.
         *(
