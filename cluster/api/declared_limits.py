@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import blake2b
 
 from cluster.actors.services_for_api import Services
@@ -24,14 +25,16 @@ from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import (
     NO_RATE,
+    OF_TENANT,
     SCOPE_SEPARATOR,
     Limit,
     LimitSubject,
     Rate,
     rate_of,
     rate_text,
+    scope_name,
 )
-from cluster.machine.task_declarations import OF_TENANT, LimitScope
+from cluster.machine.task_declarations import LimitScope
 from quorate.wire.limits import DeclaredLimit, DeclaredLimitView
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.parsing.rates import count_and_period
@@ -76,28 +79,31 @@ def _rate_of(limit: DeclaredLimit) -> Rate:
     return rate_of(*count_and_period(limit.rate), limit.burst or 0)
 
 
+def outline_limits(application: str, tasks: Mapping[str, TaskOptions]) -> tuple[Limit, ...]:
+    """Returns the limits of a version. Each of its tasks repeats those of the keys."""
+    tenant = prefix_owner(application)
+    found: dict[LimitSubject, Limit] = {}
+    for task, options in tasks.items():
+        for limit in options.limits or ():
+            if (subject := operator_subject(tenant, task, limit)) not in found:
+                found[subject] = _stored(tenant, task, limit)
+    return tuple(found.values())
+
+
 def limit_scopes(tenant: str, task: str, variants: DeclaredVariants) -> tuple[LimitScope, ...]:
-    """Returns what the state machine needs to know of the variants, which may be encrypted."""
-    if not any(each.options.limits for each in variants):
+    """Returns the limits of programs without a name, because their variants may be encrypted."""
+    unnamed = [each for each in variants if not (each.application or each.canary_of)]
+    if not any(each.options.limits for each in unnamed):
         return ()
-    return tuple(_scope_of(tenant, task, each) for each in variants)
+    return tuple(_scope_of(tenant, task, each) for each in unnamed)
 
 
 def _scope_of(tenant: str, task: str, variant: DeclaredVariant) -> LimitScope:
-    """Programs without a name are told apart by the queue that they declare for the task."""
-    if application := variant.application or variant.canary_of:
-        tenant = prefix_owner(application)
-        name = application.removeprefix(prefix_for_tenant(tenant))
-    else:
-        queue = variant.options.queue or DEFAULT_QUEUE
-        name = UNNAMED + blake2b(queue.encode(), digest_size=6).hexdigest()
-    return LimitScope(
-        name=OF_TENANT + name if tenant else name,
-        queues=variant.queues,
-        limits=tuple(_stored(tenant, task, each) for each in variant.options.limits or ()),
-        with_private_queues_of=variant.application if variant.in_private_queues else "",
-        is_canary=bool(variant.canary_of),
-    )
+    """Such programs are told apart by the queue that they declare for the task."""
+    queue = variant.options.queue or DEFAULT_QUEUE
+    name = UNNAMED + blake2b(queue.encode(), digest_size=6).hexdigest()
+    limits = tuple(_stored(tenant, task, each) for each in variant.options.limits or ())
+    return LimitScope(scope_name(tenant, name), variant.queues, limits)
 
 
 def operator_subject(tenant: str, task: str, limit: DeclaredLimit) -> LimitSubject:

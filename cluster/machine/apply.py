@@ -195,8 +195,8 @@ def _apply_command(state: State, command: object, effects: Effects) -> Any:
         result = Rejected.INTERNAL
     if state.runs_ended or state.schedules_freed:
         _settle_schedules(state, effects)
-    if state.tables.task_declarations.have_limits_changed:
-        state.tables.declared_limits.follow_declarations(effects)
+    if state.tables.declared_limits.changed.is_set:
+        state.tables.declared_limits.follow_changes(effects)
     return result
 
 
@@ -209,8 +209,8 @@ def _run_reducer_steps(state: State, steps: Yielding[Result], effects: Effects) 
         result = Rejected.INTERNAL
     if state.runs_ended or state.schedules_freed:
         _settle_schedules(state, effects)
-    if state.tables.task_declarations.have_limits_changed:
-        state.tables.declared_limits.follow_declarations(effects)
+    if state.tables.declared_limits.changed.is_set:
+        state.tables.declared_limits.follow_changes(effects)
     return result
 
 

@@ -358,6 +358,8 @@ class Tables:
         self.lowered_limits.limits = self.limits
         self.task_declarations = self[task_declarations.Declarations]
         self.declared_limits = DeclaredLimits(self)
+        for source in (self.task_declarations, self[Applications], self[Versions], self.workers):
+            source.changed = self.declared_limits.changed
         self.counts_lanes = False  # whether `count_lane` has anything to count
 
     def __getitem__(self, table_class: type[T]) -> T:

@@ -2,7 +2,7 @@
 
 The API fills them into a request before it proposes the jobs, so the log holds each job's final
 options: see `cluster.api.jobs.declared_task_defaults`. The state machine reads only the paths of
-limit keys (`jobs/keys/argument_keys.py`) and the limits (`limits/declared_limits.py`).
+limit keys (`jobs/keys/argument_keys.py`) and the limits (`limits/limit_sources.py`).
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import qualified_task_name
+from cluster.machine.base.change_flag import ChangeFlag
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_17
 from cluster.machine.base.named_resources import (
@@ -28,28 +29,22 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 DEFINITION_BYTES_MAX = 16 << 10  # before encryption
-OF_TENANT = "."  # begins the name of a scope whose application belongs to a tenant
 
 
 class LimitScope(Struct, array_like=True, frozen=True, gc=False):
-    """The limits that one application declares for a task in some queues. `name` tells applications
-    apart. Each limit has the name under which an operator would limit its task or key."""
+    """The limits that one program declares for a task in some queues. `name` tells programs apart.
+    Each limit has the name under which an operator would limit its task or key."""
 
     name: str
     queues: tuple[str, ...]
     limits: tuple[Limit, ...] = ()
-    with_private_queues_of: str = ""  # an application, whose private queues join `queues`
-    is_canary: bool = False
-
-    @property
-    def is_of_tenant(self) -> bool:
-        return self.name.startswith(OF_TENANT)
 
 
 class Declaration(Struct, array_like=True, frozen=True, gc=False):
     """The declared options of one task of one tenant. `name` comes from `row_name`. `definition` is
     JSON that the API writes. It is encrypted for tenants with a key, because follow-up jobs
-    have payloads. If it declares any limit, `scopes` has an entry for each of its variants."""
+    have payloads. If a program without a name declares a limit, `scopes` has an entry for each
+    variant of such programs."""
 
     name: ResourceName
     definition: Annotated[bytes, Meta(max_length=4 * DEFINITION_BYTES_MAX)]
@@ -90,7 +85,7 @@ class Declarations(NamedTable[Declaration]):
         self.tasks = PaginatedDict[str, str]()
         self.writes = 0
         self.with_limits: dict[str, Declaration] = {}
-        self.have_limits_changed = False  # until `DeclaredLimits` has followed
+        self.changed = ChangeFlag()
 
     def put(self, row: Any) -> None:
         super().put(row)
@@ -105,17 +100,10 @@ class Declarations(NamedTable[Declaration]):
         self._index_limits(Declaration(name, b""))
 
     def _index_limits(self, row: Declaration) -> None:
-        """A tenant's row without limits still hides those of an application for all tenants."""
-        shared = row_name("", row.name.partition(":")[2])
-        if row.scopes or row.name in self.with_limits or shared in self.with_limits:
-            self.have_limits_changed = True
+        self.changed.is_set = True
         self.with_limits.pop(row.name, None)
         if row.scopes:
             self.with_limits[row.name] = row
-
-    def note_private_queues(self) -> None:
-        """Note that the private queues of an application may have changed."""
-        self.have_limits_changed |= bool(self.with_limits)
 
 
 def declarations(state: State) -> Declarations:

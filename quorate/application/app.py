@@ -44,7 +44,7 @@ from ..wire.schedules import ScheduleView
 from . import declaration_sync
 from .arguments.function_signatures import as_function
 from .computed_limit_keys import is_computed
-from .declared_limits import LIMIT_OPTIONS, add_key_limit, declared_limit
+from .declared_limits import LIMIT_OPTIONS, add_key_limit, declared_limit, task_limit
 from .event_rules import DeclaredRule, ReactionOptions, task_started_by
 from .lifecycle_hooks import Hooks
 from .option_validation import (
@@ -367,7 +367,7 @@ class Scheduler:
             )
             check_task(task.name, options)
             if limit:
-                task._limit = declared_limit(f"task {task.name}", **limit)
+                task._limit = task_limit(task, limit)
             if self._shard_by is not None:
                 from .shard_key import check_shard_key
 

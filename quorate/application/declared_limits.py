@@ -11,6 +11,7 @@ from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
 
 if TYPE_CHECKING:
     from .app import Scheduler
+    from .tasks import Task
 
 LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_seconds")
 
@@ -23,6 +24,17 @@ def declared_limit(title: str, **fields: Any) -> DeclaredLimit:
         raise TaskDefinitionError(f"{title}: the limit is invalid: {error}") from None
     if fault := limit.fault():
         raise TaskDefinitionError(f"{title}: {fault}")
+    return limit
+
+
+def task_limit(task: Task[Any], fields: dict[str, Any]) -> DeclaredLimit:
+    """Raises TaskDefinitionError if the task cannot have this limit."""
+    limit = declared_limit(f"task {task.name}", **fields)
+    if task.batch is not None and 0 < (limit.concurrency or 0) < task.batch.size:
+        raise TaskDefinitionError(
+            f"task {task.name}: concurrency counts jobs, not calls, so no batch could become full: "
+            f"give {task.batch.size} for each call that may run at once"
+        )
     return limit
 
 
@@ -43,7 +55,7 @@ def add_key_limit(app: Scheduler, limit: DeclaredLimit) -> None:
 
 def refusal_text(error: QuorateError) -> str:
     """Returns a cluster's refusal of a declaration. Nodes up to 0.6.0 do not know `limits`."""
-    if error.code == "validation" and "limits" in str(error) and "unknown" in str(error).lower():
+    if error.code == "validation" and "no field `limits`" in str(error):
         return (
             "limits in code need feature level 17. Upgrade all nodes, and run `quorate cluster "
             "upgrade`."

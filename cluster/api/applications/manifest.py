@@ -22,7 +22,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.applications.limit_changes import without_limits
 from cluster.api.applications.shard_declarations import shard_warnings
 from cluster.api.applications.stored_manifests import stored_manifest
-from cluster.api.declared_limits import check_declared_limits
+from cluster.api.declared_limits import check_declared_limits, outline_limits
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, escape_pointer_segment
 from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE, without_defaults
@@ -173,7 +173,8 @@ async def outline_of(
             graphs[name][plan.id] = step_code(plans, plan, bytes, is_fixed=plan.id in fixed)
             await slicer.step()
     queues = tuple(map(with_tenant, manifest.queues))
-    return Outline(queues, tasks, schedules, graphs, continuing), warnings
+    limits = outline_limits(version.application, declared.tasks)
+    return Outline(queues, tasks, schedules, graphs, continuing, limits), warnings
 
 
 def _has_contract(task: wire.DeclaredTaskRequest) -> bool:

@@ -125,7 +125,6 @@ def _add_private_queues(
     kept = [queue for queue in row.private if queue not in dropped]
     row = replace(row, served=served, private=_merged(kept, private), version=row.version + 1)
     state.tables.applications.put(row)
-    state.tables[Declarations].note_private_queues()
 
 
 def _versions_to_drop(state: State, row: Application) -> list[Version]:
@@ -298,8 +297,6 @@ def switch_version(state: State, command: SwitchVersion, effects: Effects) -> Yi
             version=row.version + 1, private=command.private, pools=command.pools,
         )
     )  # fmt: skip
-    if command.private != row.private:
-        state.tables[Declarations].note_private_queues()
     for count, change in enumerate(changes, 1):
         REDUCERS[type(change)](state, change, effects)
         if count % CHANGES_PER_YIELD == 0:

@@ -30,7 +30,7 @@ from cluster.machine.schedules.commands import (
     PutPipelineSchedule,
     ResumeSchedule,
 )
-from cluster.machine.task_declarations import Declarations, DeleteDeclaration, PutDeclaration
+from cluster.machine.task_declarations import DeleteDeclaration, PutDeclaration
 from cluster.machine.templates import StoreTemplate
 
 if TYPE_CHECKING:
@@ -145,7 +145,6 @@ def forget_application(state: State, name: str) -> None:
         tables.versions.drop(version.name)
     tables[WorkerVersions].forget(name)
     tables.applications.drop(name)
-    tables[Declarations].note_private_queues()
 
 
 def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
@@ -184,7 +183,7 @@ RESOURCE_TYPE = ResourceType(
             "Version.crashes",
         ),
         LEVEL_16: (PromoteRelease,),
-        LEVEL_17: ("Outline.continuing", "Application.staffed", OwnCalls),
+        LEVEL_17: ("Outline.continuing", "Outline.limits", "Application.staffed", OwnCalls),
     },
     counts_as="definitions",
     tables=(Applications, Versions, WorkerVersions, ChosenGraphs, OwnCalls),

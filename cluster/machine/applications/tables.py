@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.change_flag import ChangeFlag
 from cluster.machine.base.named_resources import NamedTable, ResourceName
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.limits.table import Limit
 from quorate.wire.compatibility import Mode
 
 if TYPE_CHECKING:
@@ -61,13 +63,15 @@ class StepCode(Struct, array_like=True, frozen=True, gc=False):
 class Outline(Struct, array_like=True, frozen=True, gc=False):
     """The part of a manifest with which stored work is compared. It holds names and digests, so it
     is not encrypted. `schedules` has a digest of what each schedule's job is called with.
-    `continuing` names the workflows that are declared with `continue_runs`."""
+    `continuing` names the workflows that are declared with `continue_runs`. `limits` has the
+    declared limits, under the names by which an operator would limit their tasks and keys."""
 
     queues: tuple[str, ...] = ()
     tasks: dict[str, TaskCode] = {}
     schedules: dict[str, str] = {}
     graphs: dict[str, dict[str, StepCode]] = {}
     continuing: tuple[str, ...] = ()
+    limits: tuple[Limit, ...] = ()
 
 
 class Version(Struct, array_like=True, frozen=True, gc=False):
@@ -185,6 +189,7 @@ class Applications(NamedTable[Application]):
         self.owners: dict[tuple[str, str], tuple[str, Owned]] = {}  # by kind and stored name
         self.writes = 0
         self.private_writes = 0
+        self.changed = ChangeFlag()
         # A cache of `lane_owner`, which is valid while `Versions.writes` equals the basis.
         self.lane_owners: dict[tuple[str, str], LaneOwner] = {}
         self.lane_owners_basis = 0
@@ -202,6 +207,7 @@ class Applications(NamedTable[Application]):
 
     def _disown(self, name: str) -> None:
         self.writes += 1
+        self.changed.is_set = True
         self.lane_owners.clear()
         for each in (self.find(name) or Application(name)).owned:
             del self.owners[each.kind, each.stored_as]
@@ -241,16 +247,22 @@ class Versions(NamedTable[Version]):
         super().__init__()
         self.bytes = TenantUsage()
         self.writes = 0  # A local counter, as in `Applications`.
+        self.changed = ChangeFlag()
+        self.with_limits = 0  # the number of versions that declare a limit
 
     def put(self, row: Version) -> None:
         old = self.find(row.name)
         self.bytes.add(prefix_owner(row.name), row.size - (0 if old is None else old.size))
         self.writes += 1
+        self.changed.is_set = True
+        self.with_limits += bool(row.outline.limits) - bool(old and old.outline.limits)
         super().put(row)
 
     def drop(self, name: str) -> None:
         self.bytes.add(prefix_owner(name), -self._rows[name].size)
         self.writes += 1
+        self.changed.is_set = True
+        self.with_limits -= bool(self._rows[name].outline.limits)
         super().drop(name)
 
     def count_crash(self, name: str, lost_attempts: int) -> None:

@@ -1,10 +1,10 @@
 """Finds the limits that an application's code declares for a job, and counts the jobs under them.
 
-The limits are stored with the task defaults, so both apply in the same queues and change in the
-same command. A declared limit has a *scoped* subject, whose name ends with its application. It
-therefore has its own counter, rate limiter and circuit breaker, and no other job counts against it.
+`limit_sources` says whose limits apply. A declared limit has a *scoped* subject, whose name ends
+with its application. It therefore has its own counter, rate limiter and circuit breaker, and no
+other job counts against it.
 
-Everything here is derived from the declarations and the running jobs, and is not stored.
+Everything here is derived from other tables, and is not stored.
 """
 
 from __future__ import annotations
@@ -13,18 +13,17 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from msgspec.structs import replace
-
+from cluster.machine.base.change_flag import ChangeFlag
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.limits.table import Limit, LimitSubject, is_scoped, scoped_name
-from cluster.machine.task_declarations import Declaration, Declarations, LimitScope, row_name
+from cluster.machine.limits.limit_sources import LimitSources, sources_of
+from cluster.machine.limits.table import OF_TENANT, LimitSubject, is_scoped, scoped_name
+from cluster.machine.task_declarations import LimitScope
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
     from cluster.machine.tables import Job, Tables
 
-ANY_QUEUE = "*"
 LANES_CACHED = 10_000
 
 Lane = tuple[str, str]
@@ -45,7 +44,9 @@ class DeclaredLimits:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._declarations = tables[Declarations]
+        self._sources: LimitSources | None = None  # None if nobody declares a limit
+        self._basis: object = None  # what `_sources` was built from
+        self.changed = ChangeFlag()
         self._lanes: dict[Lane, LaneLimits] = {}
         self.running = Counter[LimitSubject]()
 
@@ -53,30 +54,9 @@ class DeclaredLimits:
         if (found := self._lanes.get(lane)) is None:
             if len(self._lanes) >= LANES_CACHED:
                 self._lanes.clear()
-            scope = self._scope_of(*lane)
+            scope = None if self._sources is None else self._sources.for_lane(*lane)
             found = self._lanes[lane] = NO_LIMITS if scope is None else _lane_limits(lane, scope)
         return found
-
-    def _scope_of(self, queue: str, task: str) -> LimitScope | None:
-        """Choose a declaration as `declared_task_defaults` does: the tenant's comes first."""
-        find = self._declarations.find
-        shared = find(row_name("", task))
-        if found := self._scope_in(shared, queue):
-            return found
-        tenant = prefix_owner(queue)
-        if tenant and (own := find(row_name(tenant, task))) is not None:
-            name = queue.removeprefix(f"{tenant}.")
-            found = self._scope_in(own, name) or self._scope_in(own, ANY_QUEUE)
-            if found or not own.scopes:
-                return found
-        return self._scope_in(shared, ANY_QUEUE)
-
-    def _scope_in(self, row: Declaration | None, queue: str) -> LimitScope | None:
-        for scope in () if row is None else row.scopes:
-            application = self._tables.applications.find(scope.with_private_queues_of)
-            if queue in scope.queues or (application is not None and queue in application.private):
-                return scope
-        return None
 
     def with_scoped(self, lane: Lane, asks: SubjectCosts) -> SubjectCosts:
         """Return a job's keys, followed by the scoped subjects of those with a declared limit."""
@@ -123,14 +103,23 @@ class DeclaredLimits:
         if not self.running[subject]:
             del self.running[subject]
 
-    def rebuild(self) -> None:
-        """Index the declarations, and count the running jobs again."""
+    def rebuild(self) -> bool:
+        """Index the limits, and count the running jobs again. Returns False if nothing that they
+        depend on has changed."""
         tables = self._tables
-        self._declarations.have_limits_changed = False
+        self.changed.is_set = False
+        has_limits = tables.versions.with_limits or tables.task_declarations.with_limits
+        sources = sources_of(tables) if has_limits else []
+        basis = (sources, tables.task_declarations.writes) if has_limits else None
+        if basis == self._basis:
+            return False
+        self._basis = basis
+        self._sources = LimitSources(tables, sources) if has_limits else None
         self._lanes.clear()
-        tables.limits.set_in_code(_newest_limits(self._declarations.with_limits.values()))
+        tables.limits.set_in_code({} if self._sources is None else self._sources.limits)
         tables.choose_counters()
         self.running = self._recounted()
+        return True
 
     def _recounted(self) -> Counter[LimitSubject]:
         running = Counter[LimitSubject]()
@@ -141,13 +130,12 @@ class DeclaredLimits:
                 running[subject] += 1
         return running
 
-    def follow_declarations(self, effects: Effects) -> None:
-        """Make changed declarations take effect. Runs after the command that has changed them."""
-        limits = self._tables.limits
-        effects.limits_changed += limits.in_code.values()
-        self.rebuild()
-        self.drop_obsolete_state()
-        effects.limits_changed += limits.in_code.values()
+    def follow_changes(self, effects: Effects) -> None:
+        """Make changed limits take effect. Runs after the command that may have changed them."""
+        before = self._tables.limits.in_code
+        if self.rebuild():
+            self.drop_obsolete_state()
+            effects.limits_changed += (*before.values(), *self._tables.limits.in_code.values())
 
     def drop_obsolete_state(self) -> None:
         """Drop the breakers and lowered values of limits that were removed or overridden."""
@@ -175,25 +163,7 @@ def _lane_limits(lane: Lane, scope: LimitScope) -> LaneLimits:
             task = LimitSubject("task", scoped_name(limit.name, scope.name))
             continue
         keys[limit.name] = scoped_name(limit.name, scope.name)
-        if tenant and not scope.is_of_tenant:
+        if tenant and not scope.name.startswith(OF_TENANT):
             name = f"{tenant}.{limit.name}"
             keys[name] = scoped_name(name, scope.name)
     return LaneLimits(task, keys)
-
-
-def _newest_limits(rows: Iterable[Declaration]) -> dict[LimitSubject, Limit]:
-    """Each task repeats its application's key limits. If a canary or another pool differs, the
-    newest declaration that is not a canary's decides, for all values of that key together."""
-    ranked = sorted(
-        ((not scope.is_canary, row.changed_ms, row.name, position), scope)
-        for row in rows
-        for position, scope in enumerate(row.scopes)
-    )
-    by_name: dict[tuple[str, str], list[Limit]] = {}
-    for _, scope in ranked:
-        own: dict[tuple[str, str], list[Limit]] = {}
-        for limit in scope.limits:
-            own.setdefault((limit.kind, scoped_name(limit.name, scope.name)), []).append(limit)
-        by_name |= own
-    scoped = (replace(each, name=name) for (_, name), found in by_name.items() for each in found)
-    return {limit.subject: limit for limit in scoped}

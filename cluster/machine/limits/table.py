@@ -48,6 +48,7 @@ SHOWN_IF_SET = (
     "is_adaptive", "unlimited",
 )  # fmt: skip
 SCOPE_SEPARATOR = "\x1e"  # before the application in the name of a declared limit
+OF_TENANT = "."  # begins the name of a scope whose application belongs to a tenant
 
 # No stored limit has the kind "breaker": see `circuit_breakers`.
 SubjectKind = Literal["queue", "task", "key", "tenant", "breaker"]
@@ -56,6 +57,10 @@ Value = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
 Ns = Annotated[int, Meta(ge=0, le=DEBT_MAX_NS)]
 # The parts of a declared limit that an operator can override separately.
 LimitField = Literal["concurrency", "rate", "breaker"]
+
+
+def scope_name(tenant: str, application: str) -> str:
+    return OF_TENANT + application if tenant else application
 
 
 def scoped_name(name: str, scope: str) -> str:

@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersion, WorkerVersions
+from cluster.machine.base.change_flag import ChangeFlag
 from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10, LEVEL_14, LEVEL_15
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -236,6 +237,7 @@ class Workers(dict[int, WorkerRow]):
         self.labels = WorkerLabelIndex(self)
         self.rates: dict[int, WorkerPrice] = {}  # prices of the workers that have one
         self._task_names = SharedTaskNames()
+        self.changed = ChangeFlag()
 
     def add(self, row: WorkerRow) -> None:
         row.spec = self._task_names.share(row.spec)
@@ -243,6 +245,7 @@ class Workers(dict[int, WorkerRow]):
         self._update_rate(row)
         self.totals.add(row)
         self.labels.add(row)
+        self.changed.is_set = True
         if not row.draining:
             self.active.add(row.id, row.spec)
 
@@ -256,6 +259,7 @@ class Workers(dict[int, WorkerRow]):
         self._update_rate(row)
         self.totals.add(row)
         self.labels.add(row)
+        self.changed.is_set = True
         if not row.draining:
             self.active.add(row.id, row.spec)
 
@@ -274,6 +278,7 @@ class Workers(dict[int, WorkerRow]):
         self.active.discard(row.id)
         self.totals.remove(row)
         self.labels.remove(row)
+        self.changed.is_set = True
 
     def rows(self) -> Iterator[WorkerEntry]:
         return map(_entry_of, self.values())

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quorate import Argument, Client, Context, Scheduler, Worker
+from quorate import Argument, Batch, Client, Context, Scheduler, Worker
 from quorate.application.manifest import manifest_of
 from quorate.errors import Conflict, TaskDefinitionError, ValidationError, WorkerRefused
 from quorate.testing import eager, local_node
@@ -238,6 +238,65 @@ async def test_a_new_task_of_a_canary_has_its_limit(site: Site) -> None:
     assert await peak_of(site, service) == 2
 
 
+@pytest.mark.parametrize("change", [{"queue": "post"}, {"task": "mail", "queue": "mail"}])
+@pytest.mark.parametrize("is_deployed", [True, False])
+async def test_a_backlog_keeps_its_limit_while_an_earlier_release_drains_it(
+    site: Site, change: dict[str, str], is_deployed: bool
+) -> None:
+    service = Service()
+    old = calling(site.app(), service, concurrency=2, queue="mail")
+    new = calling(site.app(), service, concurrency=2, **change)
+    if is_deployed:
+        await admit(site.client, old, "1")
+    worker = await site.start(old, release="1", queues=["mail"])
+    if is_deployed:
+        await site.client.apps.promote("shop", "1", timeout=0)
+    jobs = await submit(site.client, 40, queue="mail")
+    if is_deployed:
+        await admit(site.client, new, "2")
+    await site.start(new, release="2", queues=[change["queue"]])
+    if is_deployed:
+        await site.client.apps.promote("shop", "2", timeout=0)
+    await asyncio.sleep(5)
+    assert await site.release() == "2"
+    await site.stop(worker)
+    await asyncio.sleep(5)
+    await site.start(old, release="1", queues=["mail"])
+    await finish(jobs)
+    assert service.peak["shop"] == 2
+
+
+async def test_a_canary_limits_a_new_value_for_its_new_task(site: Site) -> None:
+    service = Service()
+    old = calling(site.app(), service, "old", task="first", keys={"api": "one"})
+    old.limit("api", "one", concurrency=1)
+    new = calling(site.app(), service, "old", task="first", keys={"api": "one"})
+    calling(new, service, keys={"api": "two"})
+    new.limit("api", "one", concurrency=5)
+    new.limit("api", "two", concurrency=2)
+    await roll_out(site, "1", old)
+    await admit(site.client, new, "2")
+    await site.start(new, release="2")
+    assert await peak_of(site, service) == 2
+    assert await peak_of(site, service, "old", task="first") == 1
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("is_deployed", [True, False])
+async def test_a_key_limit_covers_the_other_pools(
+    site: Site, order: int, is_deployed: bool
+) -> None:
+    service = Service()
+    limiting = calling(site.app(), service, task="export", keys={"api": "x"})
+    limiting.limit("api", concurrency=2)
+    pools = [limiting, calling(site.app(), service, keys={"api": "x"})][::order]
+    if is_deployed:
+        await roll_out(site, "1", *pools)
+    for pool in () if is_deployed else pools:
+        await site.start(pool, release="1")
+    assert await peak_of(site, service) == 2
+
+
 async def test_the_queue_of_each_machine_counts_too(site: Site) -> None:
     service = Service()
     queues = [f"host-{n}" for n in range(4)]
@@ -409,6 +468,13 @@ def test_an_invalid_limit_fails_at_its_declaration(options: dict[str, Any], mess
         calling(app, Service(), **options)
     with pytest.raises(TaskDefinitionError, match=message):
         app.limit("api", **options)
+
+
+def test_a_limit_that_lets_no_batch_become_full_is_refused() -> None:
+    with pytest.raises(TaskDefinitionError, match="counts jobs, not calls"):
+
+        @Scheduler(name="shop").task(batch=Batch(size=10), concurrency=2)
+        def index(documents: list[int]) -> None: ...
 
 
 def test_a_key_limit_needs_a_name_and_one_declaration() -> None:
