@@ -29,3 +29,17 @@ def warning_of_other_clients() -> Iterator[None]:
         yield
     finally:
         ON_DEFAULT_NODES.remove(warn)
+
+
+@contextmanager
+def allowing_other_clients() -> Iterator[None]:
+    """Suppresses that warning, for a check that reads the real cluster beside the test kit."""
+
+    def ignore() -> None:
+        pass
+
+    ON_DEFAULT_NODES.insert(0, ignore)
+    try:
+        yield
+    finally:
+        ON_DEFAULT_NODES.remove(ignore)

@@ -240,11 +240,12 @@ async def replay_these(
 ) -> list[Replay]:
     """Replays these jobs as `replay_jobs` does."""
     from . import submitted
+    from .other_clients import allowing_other_clients
 
     replays, seconds = list[Replay | None](), to_seconds(timeout)
     if not jobs:
         return []
-    with submitted(app):
+    with submitted(app), allowing_other_clients():
         for start in range(0, len(jobs), JOBS_AT_ONCE):
             group = jobs[start : start + JOBS_AT_ONCE]
             replays += await asyncio.gather(*(_check(app, client, job, seconds) for job in group))

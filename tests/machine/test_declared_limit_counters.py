@@ -14,14 +14,38 @@ from scripted_run import WORK, WORKER_ID, Run
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.tenant_task_names import qualified_task_name
+from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
+from cluster.machine.applications.tables import Outline, TaskCode, Version
 from cluster.machine.jobs.assignment_limit_checks import job_limit_checks
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.limits.table import Limit
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from quorate.wire.applications import VERSION_LABEL
 
 
 def reloaded(state: State) -> State:
     return snapshot.load([dump(state)])
+
+
+def release_commands(rng: random.Random, state: State) -> list[c.Command]:
+    """Starts a worker of a version with limits, removes such a worker, or switches to a version."""
+    number = rng.randrange(3)
+    name = f"shop@{number}"
+    task = NAMES[number % 2]
+    limits = (Limit("task", task, concurrency=2 + number), Limit("key", "customer", concurrency=2))
+    outline = Outline(QUEUES, {task: TaskCode(QUEUES[0], (), "")}, limits=limits)
+    row = state.tables.applications.find("shop")
+    others = sorted(state.tables.workers.keys() - {WORKER_ID})
+    if others and rng.random() < 0.3:
+        return [c.RemoveWorker(rng.choice(others))]
+    if row is not None and rng.random() < 0.3:
+        return [SwitchVersion("shop", row.version, name)]
+    return [
+        StoreVersion(Version(name, "", b"{}", outline, (rng.choice(QUEUES),), ())),
+        c.RegisterWorker(WorkerSpec(name, 1, QUEUES, NAMES, {VERSION_LABEL: name})),
+    ]
 
 
 def random_commands(rng: random.Random, state: State) -> list[c.Command]:
@@ -42,6 +66,7 @@ def random_commands(rng: random.Random, state: State) -> list[c.Command]:
         [c.CancelJobs([job_id])],
         [CorrectCost(WORKER_ID, job_id, attempt, "customer", 5)],
         [declared_limits(Move(0, *(rng.randint(0, NUMBER_MAX) for _ in range(4))))],
+        release_commands(rng, state),
     ]
     return rng.choice(choices)
 

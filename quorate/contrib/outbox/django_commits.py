@@ -22,7 +22,7 @@ from django.db.backends.signals import connection_created
 from ...errors import QuorateError
 from . import transaction_status
 from .held_jobs import COMMIT_FAILED, ROLLED_BACK_BY_DATABASE, HeldJobs, Loss, submit_committed
-from .read_only_transactions import is_read
+from .read_only_transactions import django_connections, is_read
 
 ROLLED_BACK_BY_DJANGO = Loss(
     "Django rolled the atomic block back after a database error or a caught exception",
@@ -67,7 +67,7 @@ def hold_for_caller(held: HeldJobs, alias: str | None) -> bool | Future[bool]:
 
 
 def _hold(held: HeldJobs, alias: str | None, *, follows_tests: bool = True) -> bool:
-    known = connections.all(initialized_only=True) if alias is None else [connections[alias]]
+    known = django_connections() if alias is None else [connections[alias]]
     for connection in known:
         _refuse_manual_commits(connection)
     if not follows_tests:
@@ -112,6 +112,8 @@ def _refuse_manual_commits(connection: Any) -> None:
 
 def _has_own_transaction(connection: Any) -> bool:
     """Whether a transaction is open that Django's `TestCase` has not opened."""
+    if not hasattr(connection, "atomic_blocks"):
+        raise QuorateError("after_commit needs Django 4.1 or later: use transaction.on_commit")
     blocks = connection.atomic_blocks if connection.in_atomic_block else []
     return any(not getattr(block, "_from_testcase", False) for block in blocks)
 
@@ -122,9 +124,7 @@ def open_transactions() -> list[str]:
     Transactions that Django's `TestCase` opened are ignored. If there are no other transactions,
     the result has one of the test's databases, preferably the default database.
     """
-    in_transaction = [
-        each for each in connections.all(initialized_only=True) if each.in_atomic_block
-    ]
+    in_transaction = [each for each in django_connections() if each.in_atomic_block]
     app_aliases = [each.alias for each in in_transaction if _has_own_transaction(each)]
     test_aliases = sorted(
         (each.alias for each in in_transaction), key=lambda name: name != DEFAULT_DB_ALIAS

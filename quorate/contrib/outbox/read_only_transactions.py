@@ -73,6 +73,14 @@ def _on_statement(connection: Any, cursor: object, statement: str, *_: object) -
         reading_connections.discard(connection)
 
 
+def django_connections() -> list[Any]:
+    """Returns this thread's connections. Django before 4.1 also returns the unused ones."""
+    from django import VERSION
+    from django.db import connections
+
+    return [*(connections.all() if VERSION < (4, 1) else connections.all(initialized_only=True))]
+
+
 @cache
 def _record_in_django() -> None:
     from django.db import connections
@@ -80,7 +88,7 @@ def _record_in_django() -> None:
 
     connection_created.connect(_on_django_connection)
     if "settings" in vars(connections):  # Reading them earlier would freeze incomplete settings.
-        for connection in connections.all(initialized_only=True):
+        for connection in django_connections():
             _on_django_connection(connection)
 
 

@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
-from quorate import Client, Scheduler, SyncClient
+from quorate import Client, Context, Scheduler, SyncClient, Worker
 from quorate.errors import WorkerRefused
 from quorate.testing import eager, local_node, simulated
+from quorate.testing.replay_check import replay_these
 
 app = Scheduler("http://127.0.0.1:1", name="shop")
 client = app.client_sync  # A module may store it before a test begins.
@@ -72,3 +73,23 @@ async def test_a_simulation_takes_calendars(name: str | None) -> None:
     async with simulated(with_calendar(name), calendars={"holidays": ["2026-01-02"]}) as world:
         await world.run("3d")
     assert [job.finished_at.day for job in world.jobs] == [1, 3]
+
+
+async def test_a_replay_check_of_the_real_cluster_does_not_warn(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with local_node() as url:
+        monkeypatch.setenv("QUORATE_NODES", url)
+        deployed = Scheduler(name="shop")
+
+        @deployed.task()
+        async def trial(ctx: Context) -> None:
+            await ctx.sleep("period", "14d")
+
+        async with Worker(deployed), Client() as reader:
+            await trial.submit()
+            await asyncio.sleep(1)
+            jobs = [job async for job in reader.jobs.iterate()]
+            assert len(await replay_these(deployed, reader, jobs, 10)) == 1
+        await deployed.close()
+    assert "not to the test kit" not in caplog.text
