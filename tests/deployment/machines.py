@@ -93,6 +93,7 @@ def private_podman(folder: Path) -> Iterator[dict[str, str]]:
     (folder / "storage.conf").write_text(
         f'[storage]\ndriver = "{driver}"\n'
         f'runroot = "{folder}/run"\ngraphroot = "{folder}/storage"\n'
+        '[storage.options.overlay]\nskip_mount_home = "true"\n'  # It would stay mounted.
     )
     environment = {
         "PATH": os.environ["PATH"],
@@ -104,7 +105,6 @@ def private_podman(folder: Path) -> Iterator[dict[str, str]]:
         yield environment
     finally:
         run("podman", "rm", "--all", "--force", "--time=0", env=environment)
-        subprocess.run(["umount", "--quiet", folder / "storage/overlay"], check=False)
 
 
 class Shell:
