@@ -55,6 +55,21 @@ def override_notes(state: State, tenant: str, tasks: Tasks) -> Iterator[str]:
                 )
 
 
+def removed_key_notes(state: State, tenant: str, old: Tasks, new: Tasks) -> Iterator[str]:
+    """Stored jobs keep their keys, so a renamed key's new limit does not cover them."""
+    after = _limits_of(tenant, new)
+    job_keys = state.tables.job_keys
+    for title, (subject, _) in sorted(_limits_of(tenant, old).items()):
+        if subject.kind != "key" or title in after:
+            continue
+        if job_keys.usage_of(subject) if subject.value else job_keys.has_values(subject.name):
+            yield (
+                f"stored jobs have the {title}, and lose its limit when the last worker of the "
+                "earlier release has left. If you have renamed the key, keep its app.limit until "
+                "those jobs have ended"
+            )
+
+
 def _limits_of(tenant: str, tasks: Tasks) -> Titled:
     found: Titled = {}
     for task, declared in tasks.items():

@@ -28,7 +28,7 @@ from cluster.api.applications.deploying import shared_task_warnings
 from cluster.api.applications.future_calls import (
     FutureCalls,
 )
-from cluster.api.applications.limit_changes import limit_changes, override_notes
+from cluster.api.applications.limit_changes import limit_changes, override_notes, removed_key_notes
 from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
 from cluster.api.applications.plan_warnings import (
     alert_warnings,
@@ -147,6 +147,7 @@ async def plan_deploy(
         *switch.warnings,
         *override_notes(state, prefix_owner(row.name), tasks),
         *shared_task_warnings(state, row.name, outline),
+        *removed_key_notes(state, prefix_owner(row.name), current_tasks, tasks),
         *_skipped_step_notes(current, outline, survey.skipped_steps),
         *record.notes,
         *_when_it_takes_effect(services, row, version, current),

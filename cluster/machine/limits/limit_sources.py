@@ -2,8 +2,9 @@
 
 A named application's limits are in the outlines of its versions. They apply in the queues of every
 version that is current or has a worker, so a backlog keeps them while an earlier release drains it.
-The current release decides their values. Another release adds limits only with a task that the
-current one lacks. A program without a name has its limits in its task declarations.
+The current release decides their values, and the others add the tasks and keys that it lacks,
+because jobs keep the names with which they were submitted.
+A program without a name has its limits in its task declarations.
 """
 
 from __future__ import annotations
@@ -34,20 +35,29 @@ class Source(NamedTuple):
     outline: Outline
     served: tuple[str, ...]
     is_current: bool
+    has_workers: bool
 
 
 def sources_of(tables: Tables) -> list[Source]:
     """Return the sources by application: the current version, its pools, and then the newest."""
-    live = filter(None, map(tables.versions.find, tables.workers.labels.values(VERSION_LABEL)))
+    staffed = tables.workers.labels.values(VERSION_LABEL)
+    live = filter(None, map(tables.versions.find, staffed))
     by_application: dict[str, list[Version]] = {}
     for version in sorted(live, key=lambda each: -each.rank):
         by_application.setdefault(version.application, []).append(version)
     sources = []
     for name, row in sorted(tables.applications.by_name.items()):
         current = (row.current, *row.pools)
-        others = [each for each in by_application.get(name, ()) if each.name not in current]
-        for version in (*filter(None, map(tables.versions.find, current)), *others):
-            sources.append(Source(name, version.outline, version.served, version.name in current))
+        others = [
+            each
+            for each in by_application.get(name, ())
+            if each.name not in current
+            if not row.releases or row.state_of(each.release_name)  # It has been admitted.
+        ]
+        sources += [
+            Source(name, each.outline, each.served, each.name in current, each.name in staffed)
+            for each in (*filter(None, map(tables.versions.find, current)), *others)
+        ]
     return sources
 
 
@@ -66,7 +76,7 @@ class LimitSources:
             for scope in row.scopes:
                 self._add(scope.name, scope.limits)
         for application, limits in self._by_application.items():
-            self._add(_scope_of(application), (limit for limit, _ in limits))
+            self._add(_scope_of(application), limits)
 
     def _add(self, scope: str, limits: Iterable[Limit]) -> None:
         for limit in limits:
@@ -74,47 +84,56 @@ class LimitSources:
             self.limits[scoped.subject] = scoped
 
     def for_lane(self, queue: str, task: str) -> LimitScope | None:
-        """As with task defaults, a task's own queue counts before another one that is served, a
-        named application before a program without a name, and `*` last."""
-        with_task = [each for each in self._sources if task in each.outline.tasks]
-        if serving := [each for each in with_task if queue in each.served]:
-            return self._of_application(serving, queue, task)
-        shared = self._declarations.find(row_name("", task))
-        if found := _scope_in(shared, queue):
-            return found
-        tenant = prefix_owner(queue)
-        if tenant and (own := self._declarations.find(row_name(tenant, task))) is not None:
-            found = _scope_in(own, queue.removeprefix(f"{tenant}.")) or _scope_in(own, ANY_QUEUE)
-            if found or not own.scopes:
+        """Choose among the programs that have a task of this name, and serve the queue. An
+        application with workers comes first, and one without any last."""
+        serving = [
+            each
+            for each in self._sources
+            if task in each.outline.tasks and (queue in each.served or ANY_QUEUE in each.served)
+        ]
+        source = min(serving, key=lambda each: _rank(each, queue, task), default=None)
+        if source is None or not source.has_workers:
+            if found := self._unnamed_scope(queue, task):
                 return found
-        if serving := [each for each in with_task if ANY_QUEUE in each.served]:
-            return self._of_application(serving, queue, task)
-        return _scope_in(shared, ANY_QUEUE)
+            if source is None:
+                return None
+        limits = self._by_application[source.application]
+        own = tuple(each for each in limits if each.kind == "key" or _task_of(each) == task)
+        return LimitScope(_scope_of(source.application), (queue,), own)
 
-    def _of_application(self, serving: list[Source], queue: str, task: str) -> LimitScope:
-        source = min(
-            serving, key=lambda each: (each.outline.tasks[task].queue != queue, not each.is_current)
+    def _unnamed_scope(self, queue: str, task: str) -> LimitScope | None:
+        tenant = prefix_owner(queue)
+        shared = self._declarations.find(row_name("", task))
+        own = self._declarations.find(row_name(tenant, task)) if tenant else None
+        return (
+            _scope_in(shared, queue)
+            or _scope_in(own, queue.removeprefix(f"{tenant}."))
+            or _scope_in(own, ANY_QUEUE)
+            or _scope_in(shared, ANY_QUEUE)
         )
-        limits = tuple(
-            limit
-            for limit, is_current in self._by_application[source.application]
-            if limit.kind == "key" or _task_of(limit) == task
-            if is_current or not source.is_current
-        )
-        return LimitScope(_scope_of(source.application), (queue,), limits)
 
 
-def _merged(sources: Iterable[Source]) -> list[tuple[Limit, bool]]:
-    """Return the limits of one application, each with whether its current release declares it. The
-    first version that has a task decides on its limit, also if it has none."""
-    found: dict[LimitSubject, tuple[Limit, bool]] = {}
+def _rank(source: Source, queue: str, task: str) -> tuple[bool, ...]:
+    """As with task defaults, a task's own queue counts before another one, and `*` last."""
+    is_own_queue = source.outline.tasks[task].queue == queue
+    return (
+        not source.has_workers,
+        queue not in source.served,
+        not is_own_queue,
+        not source.is_current,
+    )
+
+
+def _merged(sources: Iterable[Source]) -> list[Limit]:
+    """Return the limits of one application. The first version that has a task decides on its limit,
+    also if it has none."""
+    found: dict[LimitSubject, Limit] = {}
     known: set[str] = set()
     for source in sources:
-        new_tasks = source.outline.tasks.keys() - known
-        known |= new_tasks
-        for limit in source.outline.limits if new_tasks or source.is_current else ():
-            if limit.kind == "key" or _task_of(limit) in new_tasks:
-                found.setdefault(limit.subject, (limit, source.is_current))
+        for limit in source.outline.limits:
+            if limit.kind == "key" or _task_of(limit) not in known:
+                found.setdefault(limit.subject, limit)
+        known.update(source.outline.tasks)
     return [*found.values()]
 
 

@@ -219,12 +219,14 @@ async def test_a_changed_limit_applies_to_running_and_waiting_jobs(site: Site, o
         return app
 
     await roll_out(site, "1", release(1))
-    await submit(site.client, 60)
+    await submit(site.client, 90)
     for number, limit in enumerate((4, 2, None), 2):
         await admit(site.client, app := release(limit), str(number))
         await site.start(app, release=str(number))
         before = service.running["shop"]
         await site.client.apps.promote("shop", str(number), timeout=0)
+        for worker in () if limit or on == "task" else site.workers[:-1]:
+            await site.stop(worker)  # A removed key limit lasts while its release has workers.
         await asyncio.sleep(1.5 if limit else 0.1)
         assert service.running["shop"] == limit if limit else service.running["shop"] > 10
         assert before == {4: 1, 2: 4, None: 2}[limit]  # A canary changes no limit.
@@ -297,6 +299,62 @@ async def test_a_key_limit_covers_the_other_pools(
     assert await peak_of(site, service) == 2
 
 
+@pytest.mark.parametrize("keys", [{"api": "two"}, {"provider": "one"}])
+async def test_both_keys_are_limited_while_a_release_changes_a_tasks_key(
+    site: Site, keys: dict[str, str]
+) -> None:
+    service = Service()
+    old = calling(site.app(), service, keys={"api": "one"})
+    old.limit("api", "one", concurrency=1)
+    new = calling(site.app(), service, keys=keys)
+    new.limit(*next(iter(keys.items())), concurrency=2)
+    await roll_out(site, "1", old)
+    await admit(site.client, new, "2")
+    await site.start(new, release="2")
+    assert await peak_of(site, service, keys=keys) == 2
+    service.peak.clear()
+    jobs = await submit(site.client, 8)
+    plan = await site.client.apps._plan("shop", VersionRequest(manifest_of(new, "2")))
+    assert any("stored jobs have the key api one, and lose" in each for each in plan.notes)
+    await site.client.apps.promote("shop", "2", timeout=0)
+    await finish(jobs)
+    assert service.peak["shop"] == 1
+
+
+async def test_a_release_that_was_never_admitted_adds_no_limit(site: Site) -> None:
+    service = Service()
+    await roll_out(site, "1", calling(site.app(), service, keys={"api": "x"}))
+    stray = calling(site.app(), service, keys={"api": "x"})
+    stray.limit("api", concurrency=1)
+    await site.start(stray, release="stray")
+    assert await peak_of(site, service) == 8
+
+
+@pytest.mark.parametrize(("before", "after"), [(None, 2), (1, 4), (5, 1)])
+async def test_an_application_without_workers_yields_to_its_successor(
+    site: Site, before: int | None, after: int
+) -> None:
+    service = Service()
+    await site.stop(await site.start(calling(site.app("a"), service, concurrency=before)))
+    await site.start(calling(site.app("b"), service, concurrency=after))
+    assert await peak_of(site, service) == after
+
+
+@pytest.mark.parametrize("shared_name", ["shop", None])
+@pytest.mark.parametrize("own_name", ["own", None])
+async def test_a_tenants_declaration_in_another_queue_lifts_no_shared_limit(
+    site: Site, shared_name: str | None, own_name: str | None
+) -> None:
+    service = Service()
+    shared = site.app(shared_name, (await site.client.access.init()).key)
+    key = (await shared.client.access.create("red", "admin", tenant="red")).key
+    await site.start(calling(shared, service, concurrency=2), queues=["*"])
+    own = calling(site.app(own_name, key), service, queue="own", max_retries=1)
+    await site.stop(await site.start(own, queues=["own"]))
+    site.client = own.client
+    assert await peak_of(site, service, queue="default") == 2
+
+
 async def test_the_queue_of_each_machine_counts_too(site: Site) -> None:
     service = Service()
     queues = [f"host-{n}" for n in range(4)]
@@ -362,6 +420,7 @@ async def test_a_declared_breaker_holds_only_its_applications_jobs(
         await site.client.limits.set("customer", breaker="unlimited")
     elif end == "deploy":
         await site.start(calling(site.app(), service, **options), queues=["shop"], release="2")
+        await site.stop(site.workers[0])
     await job.result(timeout=70 if end == "probe" else 10)
 
 

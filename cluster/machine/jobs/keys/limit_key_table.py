@@ -248,6 +248,9 @@ class JobKeys:
         values = self._values.get(subject.name) if subject.kind == "key" else None
         return values.get(subject.value) if values is not None else None
 
+    def has_values(self, name: str) -> bool:
+        return name in self._values
+
     def values_in_use(self, name: str) -> list[str]:
         return [*self._values.get(name, ())]
 
