@@ -210,13 +210,14 @@ class Waiting:
     is_undone: bool = False  # The database has rolled back the changes before the jobs.
     # If the jobs follow only reads in autocommit mode: the transactions that have begun since.
     later_transactions: list[Connection] | None = None
+    has_later_changes: bool = False  # The session has been given changes since the jobs.
 
     def needs_no_commit(self, *, has_failed: bool) -> bool:
         if self.later_transactions is None:
             return self.is_stored
         if any(connection not in reading_connections for connection in self.later_transactions):
             return False
-        return self.is_stored or not has_failed
+        return self.is_stored or not (has_failed and self.has_later_changes)
 
 
 class SessionWatcher:
@@ -231,6 +232,7 @@ class SessionWatcher:
         self._committing: SessionTransaction | None = None
         _listen(session, "after_begin", self._on_begin)
         _listen(session, "after_flush_postexec", self._on_flush)
+        _listen(session, "transient_to_pending", self._on_change)
         for connection in _connections_of(session):
             self._watch(connection)
 
@@ -246,6 +248,7 @@ class SessionWatcher:
         transaction: Any = _innermost(session)
         if "close" not in vars(transaction):
             transaction.commit = partial(self._commit, transaction)
+            transaction.rollback = partial(self._rollback, transaction)
             transaction.close = partial(self._close, transaction)
         return transaction
 
@@ -287,6 +290,15 @@ class SessionWatcher:
             for each in self.waiting:
                 each.is_stored = True
 
+    def _on_change(self, *_: object) -> None:
+        for each in self.waiting:
+            each.has_later_changes = True
+
+    def _rollback(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
+        if transaction.session.dirty or transaction.session.deleted:
+            self._on_change()
+        type(transaction).rollback(transaction, *args, **options)
+
     def _commit(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
         self._committing = transaction
         try:
@@ -297,7 +309,7 @@ class SessionWatcher:
                 self._end(transaction, is_committed=True)
 
     def _close(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
-        del transaction.commit, transaction.close
+        del transaction.commit, transaction.rollback, transaction.close
         is_committed = _has_committed(transaction)
         if is_committed:
             for connection, _, commits, _ in set(transaction._connections.values()):

@@ -684,7 +684,9 @@ def test_eager_jobs_of_a_flask_factory_see_the_committed_rows_of_each_site(tmp_p
         ("write commit", [1]),
         ("write rollback", []),
         ("write close", []),
-        ("rollback", []),
+        ("add rollback", []),
+        ("rollback", [1]),  # The job may follow a row that was committed earlier.
+        ("read rollback", [1]),
         ("close", [1]),
         ("read close", [1]),
     ],
@@ -700,6 +702,7 @@ def test_a_read_with_autocommit_may_precede_a_write_to_another_database(
     session = Session(replica, binds={Order: engine}) if routing == "binds" else Routing()
     actions = {
         "read": lambda: session.get(Order, 1),
+        "add": lambda: session.add(Order(id=1)),
         "write": lambda: (session.add(Order(id=1)), session.flush()),
     }
     with session:
