@@ -9,13 +9,14 @@ import asyncio
 import re
 import shutil
 from pathlib import Path
+from typing import BinaryIO
 
 import aiohttp
 
 from ..errors import QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile
 from ..wire.outgoing.fsspec_transfer import put_file
-from ..wire.outgoing.timed_file_system import deadline_seconds, open_file_system
+from ..wire.outgoing.timed_file_system import StoreTimeoutError, deadline_seconds, open_file_system
 from ..wire.parsing.url_credential_masking import USERINFO_PATTERN
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
@@ -68,19 +69,32 @@ def _is_http(address: str) -> bool:
 
 
 async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
-    """Uploads a file with a Content-Length, because object stores refuse chunked bodies."""
+    """Gives up when the upload has made no progress for a whole deadline."""
     seconds = ANSWER_SECONDS + deadline_seconds(path.stat().st_size)
-    timeout = aiohttp.ClientTimeout(total=seconds, sock_read=ANSWER_SECONDS)
     with path.open("rb") as file:
-        # The middlewares would add the cluster's API key and certificates.
-        async with session.put(
-            url, data=file, timeout=timeout, skip_auto_headers=["Content-Type"], middlewares=()
-        ) as response:
-            if response.status >= 400:
-                message = (
-                    f"{url} refused the file: {response.status} {(await response.text())[:500]}"
-                )
-                raise QuorateError(strip_credentials(message))
+        sending = asyncio.create_task(_send(session, file, url))
+        position = 0
+        try:
+            while not (await asyncio.wait([sending], timeout=seconds))[0]:
+                if file.closed or file.tell() == position:
+                    raise StoreTimeoutError(seconds)
+                position = file.tell()
+            sending.result()
+        finally:
+            sending.cancel()
+            await asyncio.wait([sending])
+
+
+async def _send(session: aiohttp.ClientSession, file: BinaryIO, url: str) -> None:
+    """Uploads a file with a Content-Length, because object stores refuse chunked bodies."""
+    timeout = aiohttp.ClientTimeout(sock_read=ANSWER_SECONDS)
+    # The middlewares would add the cluster's API key and certificates.
+    async with session.put(
+        url, data=file, timeout=timeout, skip_auto_headers=["Content-Type"], middlewares=()
+    ) as response:
+        if response.status >= 400:
+            message = f"{url} refused the file: {response.status} {(await response.text())[:500]}"
+            raise QuorateError(strip_credentials(message))
 
 
 def _upload_with_fsspec(path: Path, address: str) -> None:

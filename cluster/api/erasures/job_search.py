@@ -83,15 +83,19 @@ async def _ids_in_state(services: Services, wanted: JobFilter) -> AsyncIterator[
 
 
 def with_tags(services: Services, tags: Collection[str]) -> AsyncIterator[JobView]:
+    return search(services, *tagged(tags))
+
+
+def tagged(tags: Collection[str]) -> tuple[JobFilter | None, Iterable[HistoryQuery]]:
     in_state = JobFilter(tags=frozenset(tags)) if tags else None
-    return search(services, in_state, (HistoryQuery(tag=tag) for tag in tags))
+    return in_state, (HistoryQuery(tag=tag) for tag in tags)
 
 
 def possible_children(
-    services: Services, run_times: Mapping[int, Span], end_times: Collection[int]
-) -> AsyncIterator[JobView]:
-    """Yields the jobs that were created at one of `end_times`, as callbacks are, and those whose
-    keys begin with an id in `run_times`."""
+    run_times: Mapping[int, Span], end_times: Collection[int]
+) -> tuple[JobFilter | None, Iterable[HistoryQuery]]:
+    """Returns the search for the jobs that were created at one of `end_times`, as callbacks are,
+    and for those whose keys begin with an id in `run_times`."""
     origins = Origins(frozenset(run_times), frozenset(end_times))
     spans = _merged([*run_times.values(), *((each, each) for each in end_times)])
 
@@ -99,7 +103,7 @@ def possible_children(
         return KeysAndDates(created=(first_ms, last_ms + 1), origins=origins)
 
     in_state = JobFilter(keys_and_dates=between(spans[0][0], spans[-1][1])) if spans else None
-    return search(services, in_state, (HistoryQuery(keys_and_dates=between(*s)) for s in spans))
+    return in_state, (HistoryQuery(keys_and_dates=between(*s)) for s in spans)
 
 
 def skipped_at(services: Services, times: Iterable[Span]) -> AsyncIterator[JobView]:

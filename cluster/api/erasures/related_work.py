@@ -10,27 +10,33 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.erasures import job_search
-from cluster.api.erasures.selection import Selection, TooMuchWorkError, notes_of_steps, workflow_of
-from cluster.api.jobs.submitting_job import fingerprints
+from cluster.api.erasures.selection import Selection, TooMuchWorkError, is_visible
+from cluster.api.erasures.state_index import Term
+from cluster.api.jobs.submitting_job import (
+    ORIGIN,
+    fingerprints,
+    notes_of_steps,
+    origin_mark,
+    workflow_of,
+)
 from cluster.history.record_types import HistoryQuery
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.jobs.description_and_metadata import Search, decode_notes
 from cluster.machine.views import JobFilter, JobView
-from cluster.machine.workflows.table import Workflow
 from quorate.wire.erasures import NotErased
 
 DESCENDANT = "a job of the selected work has submitted it; --descendants erases it too"
+DISTANT = "it descends from the named work through a job that stays or is no longer kept"
 SCHEDULE = "it has the metadata, and keeps its payload; `quorate schedules delete` removes it"
 
 
 class DescendantSearch:
-    """Follows the recorded parents. `gone` are the ids of named jobs that are no longer kept. A
-    filter finds the descendants of such jobs by the fingerprints of their metadata."""
+    """Follows the recorded parents. A filter finds the descendants of jobs that are no longer kept
+    by the fingerprints of their metadata. `named` are the ids that the request names."""
 
-    def __init__(self, services: Services, gone: Collection[int], *, only_workflows: bool) -> None:
+    def __init__(self, services: Services, named: Collection[int], *, only_workflows: bool) -> None:
         self._services = services
-        self._gone = gone
+        self._named = named
         self._only_workflows = only_workflows
         self._slicer = TimeSlicer(services.clock)
 
@@ -47,55 +53,73 @@ class DescendantSearch:
     async def add_to(self, selection: Selection) -> None:
         if self._services.raft.feature_level < LEVEL_17:
             return
-        searched = set[int]()
-        parents = set(self._gone)
-        await self._add_generations(selection, parents, searched)
+        if not self._only_workflows:
+            selection.have_run += (each for each in self._named if each not in selection.work)
+        await self._add_generations(selection)
         if selection.metadata:
             marks = fingerprints(self._services, selection.tenant, selection.metadata)
-            search = Search(ancestry=tuple(marks.items()), parts=(b'"ancestry":',))
-            await self._add(selection, search, [search], only_workflows=self._only_workflows)
-            await self._add_generations(selection, set(), searched)
+            terms, search = _with_ancestry(marks)
+            await self._add(selection, terms, search, [search], only_workflows=self._only_workflows)
+            await self._add_generations(selection)
+        for work_id in self._named:
+            await self._list_distant(selection, work_id)
 
-    async def _add_generations(
-        self, selection: Selection, parents: set[int], searched: set[int]
-    ) -> None:
-        while True:
-            parents |= {each.id for each in selection.work.values() if each.run_time} - searched
-            if not parents:
-                return
-            searched |= parents
-            await self._add(selection, _children_of(parents), (_children_of([p]) for p in parents))
-            parents = set()
+    async def _add_generations(self, selection: Selection) -> None:
+        while parents := selection.have_run:
+            selection.have_run = []
+            terms: list[Term] = [("parent", each) for each in parents]
+            in_history = (_children_of([each]) for each in parents)
+            await self._add(selection, terms, _children_of(parents), in_history)
 
     async def _add(
         self,
         selection: Selection,
+        terms: list[Term],
         in_state: Search,
         in_history: Iterable[Search],
         *,
         only_workflows: bool = False,
     ) -> None:
-        for flow in [*self._services.raft.state.tables.workflows.by_id.values()]:
-            await self._add_workflow(selection, flow, in_state)
-        async for view in self._jobs(in_state, in_history):
+        for flow in await selection.index.workflows(terms):
+            if notes := next(
+                (text for text, _ in notes_of_steps(flow) if in_state.fits(text)), b""
+            ):
+                selection.add_submitted_workflow(flow, decode_notes(notes))
+            await self._slicer.step()
+        async for view in _jobs(selection, terms, in_state, in_history):
             if workflow_of(view) or not only_workflows:
                 await selection.add_submitted_job(view)
         await selection.add_children()
 
-    async def _add_workflow(self, selection: Selection, flow: Workflow, search: Search) -> None:
-        if notes := next((text for text, _ in notes_of_steps(flow) if search.fits(text)), None):
-            selection.add_submitted_workflow(flow, decode_notes(notes))
-        await self._slicer.step()
+    async def _list_distant(self, selection: Selection, origin_id: int) -> None:
+        """Lists the descendants to which no line of selected jobs leads. A job in between may have
+        worked for another person."""
+        terms, search = _with_ancestry({ORIGIN: origin_mark(origin_id)})
+        for flow in await selection.index.workflows(terms):
+            if flow.id not in selection.left and is_visible(flow):
+                notes = [text for text, _ in notes_of_steps(flow)]
+                selection.leave(flow.id, "workflow", "shared", DISTANT, notes)
+            await self._slicer.step()
+        async for view in _jobs(selection, terms, search, [search]):
+            if view.id not in selection.left and workflow_of(view) not in selection.left:
+                selection.leave(view.id, "job", "shared", DISTANT, [view.notes])
 
-    async def _jobs(self, in_state: Search, in_history: Iterable[Search]) -> AsyncIterator[JobView]:
-        queries = (HistoryQuery(notes=each) for each in in_history)
-        for source in (
-            job_search.search(self._services, JobFilter(notes=in_state), queries),
-            job_search.in_undo_data(self._services, (), in_state),
-        ):
-            async for view in source:
-                if in_state.fits(view.notes):
-                    yield view
+
+async def _jobs(
+    selection: Selection, terms: list[Term], in_state: Search, in_history: Iterable[Search]
+) -> AsyncIterator[JobView]:
+    queries = (HistoryQuery(notes=each) for each in in_history)
+    async for view in selection.index.jobs(terms, JobFilter(notes=in_state), queries):
+        if in_state.fits(view.notes):
+            yield view
+    for view in await selection.index.undoable_jobs(terms):
+        if in_state.fits(view.notes):
+            yield view
+
+
+def _with_ancestry(marks: dict[str, str]) -> tuple[list[Term], Search]:
+    search = Search(ancestry=tuple(marks.items()), parts=(b'"ancestry":',))
+    return [("mark", each) for each in marks.values()], search
 
 
 def _children_of(parents: Iterable[int]) -> Search:

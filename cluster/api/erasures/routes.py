@@ -138,8 +138,8 @@ async def _search_and_erase(
         await selection.add_jobs(filter(None, named.values()))
     await selection.add_children()
     missing = {text: each for text, each in named.items() if each not in selection.work}
-    gone = {each for each in missing.values() if each and kind == "job"}
-    search = related_work.DescendantSearch(services, gone, only_workflows=kind == "workflow")
+    named_ids = {*filter(None, named.values())}
+    search = related_work.DescendantSearch(services, named_ids, only_workflows=kind == "workflow")
     if request.descendants:
         await search.add_to(selection)
     erased, left = await decide(services, selection)

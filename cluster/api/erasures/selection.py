@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
@@ -15,17 +15,25 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.erasures import job_search
 from cluster.api.erasures.job_search import Span
 from cluster.api.erasures.large_files import files_in
+from cluster.api.erasures.state_index import StateIndex, Term, workflow_key_parent
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.step_journal_queries import find_step_journal
-from cluster.api.jobs.submitting_job import fingerprints
+from cluster.api.jobs.submitting_job import (
+    QueueNotes,
+    agreed_metadata,
+    fingerprints,
+    has_shared_key,
+    key_parent,
+    metadata_pairs,
+    notes_of_steps,
+    workflow_of,
+)
 from cluster.history.record_types import HistoryQuery
 from cluster.history.step_journals import OmittedValue
 from cluster.machine.durable.call_origins import JOB_ID
-from cluster.machine.durable.questions import questions
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL
 from cluster.machine.erasures.table import erasures
 from cluster.machine.jobs.description_and_metadata import Notes, Search, decode_notes
-from cluster.machine.jobs.key_and_date_filter import leading_id
 from cluster.machine.views import JobFilter, JobView
 from cluster.machine.workflows.table import Workflow
 from quorate.wire.broker import TASK_ID
@@ -34,9 +42,9 @@ from quorate.wire.parsing import encoded_attributes as attributes
 
 WARNING = "that may erase another person's work"
 MAY_STAY = "it can stay if it belongs to another person"
+SHARED_KEY = "it has a key that others can use too"
+BELOW_SHARED_KEY = "it descends from work with a key that others can use too"
 SHOWN_PAIRS_MAX = 5
-
-QueueNotes = tuple[bytes, str]  # The encoded notes of a job or step, and its queue.
 
 
 @dataclass(slots=True)
@@ -80,6 +88,8 @@ class Selection:
         self.possible_parents: dict[int, int] = {}  # by child; only for a filter
         self.matching_tenants: set[str] = set()
         self.tenant = tenant or NO_TENANT
+        self.index = StateIndex(services)
+        self.have_run: list[int] = []  # the selected jobs that may have submitted work
         self._wanted = Search.of(metadata.items(), ())
         self._services = services
         self._tables = services.raft.state.tables
@@ -92,6 +102,7 @@ class Selection:
         other.work = {work_id: copy.copy(work) for work_id, work in self.work.items()}
         other.left = dict(self.left)
         other.possible_parents = dict(self.possible_parents)
+        other.have_run = [*self.have_run]
         other._newest = {}
         return other
 
@@ -128,7 +139,7 @@ class Selection:
                 steps[workflow_of(view)].add((view.notes, view.spec.queue))
         # The jobs that an earlier erasure has left can all belong to one other person.
         for workflow_id in await self.never_erased(steps.keys() & self.work.keys()):
-            self.work[workflow_id].metadata = self._agreed_metadata(steps[workflow_id])
+            self.work[workflow_id].metadata = agreed_metadata(self._services, steps[workflow_id])
             await self._slicer.step()
 
     async def never_erased(self, workflow_ids: Iterable[int]) -> set[int]:
@@ -178,7 +189,7 @@ class Selection:
                 tags.append(attributes.workflow_tag(each.id))
             elif each.run_time is not None:
                 tags += attributes.creator_tags(attributes.caller_as_creator(each.id))
-        async for view in job_search.with_tags(self._services, tags):
+        async for view in self.index.jobs((("tag", tag) for tag in tags), *job_search.tagged(tags)):
             if (flow := parents.get(workflow_of(view))) is not None:
                 # Anybody can imitate the tag, so it does not lead into another tenant.
                 is_kept = flow.id in self._tables.workflows.by_id
@@ -187,7 +198,7 @@ class Selection:
                     # Each end of a run, also of a rerun, may have started a schedule's callback.
                     flow.end_times.update(_end_times(view))
             elif (caller_id := _caller_of(view)) in parents:
-                if view.unique_key and _key_parent(view) != caller_id:
+                if view.unique_key and key_parent(view) != caller_id:
                     detail = f"job {caller_id} has called it with a key that others can use too"
                     self.leave(view.id, "job", "shared", detail, [view.notes])
                 else:
@@ -196,8 +207,11 @@ class Selection:
     async def _add_callbacks_and_note_keyed_jobs(self, parents: Mapping[int, Work]) -> None:
         run_times = {each.id: each.run_time for each in parents.values() if each.run_time}
         end_times = {at_ms for each in parents.values() for at_ms in each.end_times}
-        async for view in job_search.possible_children(self._services, run_times, end_times):
-            parent = parents.get(_key_parent(view))
+        terms: list[Term] = [("key", each) for each in run_times]
+        terms += (("created", each) for each in end_times)
+        search = job_search.possible_children(run_times, end_times)
+        async for view in self.index.jobs(terms, *search):
+            parent = parents.get(key_parent(view))
             if parent is not None and self._may_have_made(parent, view.spec.queue, view.created_ms):
                 self._note_key_match(view.id, "job", parent.id, [(view.notes, view.spec.queue)])
             payload = decrypt_payload(self._services, view.payload)
@@ -207,19 +221,18 @@ class Selection:
                     await self._add_child(view, parent.id)
 
     async def _note_keyed_workflows(self, parents: Mapping[int, Work]) -> None:
-        for flow in [each for each in self._tables.workflows.by_id.values() if each.key]:
-            key = flow.key.rpartition(attributes.SCOPE_SEPARATOR)[2].removeprefix(f"{flow.owner}.")
-            parent = parents.get(leading_id(key))
+        for flow in await self.index.workflows(("key", each) for each in parents):
+            parent = parents.get(workflow_key_parent(flow))
             queue = flow.plans[0].spec.queue
-            if parent and self._may_have_made(parent, queue, flow.created_ms) and _is_visible(flow):
+            if parent and self._may_have_made(parent, queue, flow.created_ms) and is_visible(flow):
                 self._note_key_match(flow.id, "workflow", parent.id, notes_of_steps(flow))
             await self._slicer.step()
 
     async def _add_notifications(self, parents: Mapping[int, Work]) -> None:
-        ended = questions(self._services.raft.state).ended.values()
-        for question in [each for each in ended if each.message and each.job_id in parents]:
-            if (view := await job_search.job_or_none(self._services, question.message)) is not None:
-                await self._add_child(view, question.job_id)
+        for job_id in parents:
+            for message_id in self.index.notifications.get(job_id, ()):
+                if (view := await job_search.job_or_none(self._services, message_id)) is not None:
+                    await self._add_child(view, job_id)
 
     async def _add_child(self, view: JobView, parent_id: int) -> None:
         if view.id <= parent_id:
@@ -261,14 +274,6 @@ class Selection:
         own = decode_notes(notes).metadata
         return any(own.get(name, value) != value for name, value in self.metadata.items())
 
-    def _agreed_metadata(self, steps: Collection[QueueNotes]) -> dict[str, str]:
-        """Returns the metadata of one tenant's steps, without names that have several values."""
-        if len({self._owner(queue) for _, queue in steps}) > 1:
-            return {}
-        pairs = _metadata_pairs(notes for notes, _ in steps)
-        counts = Counter(name for name, _ in pairs)
-        return {name: value for name, value in pairs if counts[name] == 1}
-
     # -- descendants -----------------------------------------------------------------------------
 
     async def add_submitted_job(self, view: JobView) -> None:
@@ -278,9 +283,9 @@ class Selection:
         if view.id in self.work or flow_id in self._tables.workflows.by_id:
             return  # The workflow decides for its jobs.
         inherited = self._inherited(notes, view.spec.queue)
-        if self._may_be_shared(view.notes, view.spec.queue, inherited):
-            if self._is_listed(notes):
-                self.leave(view.id, "job", "shared", MAY_STAY, [view.notes])
+        steps = [(view.notes, view.spec.queue)]
+        if doubt := self._doubt(notes, has_shared_key(view, notes), steps, inherited):
+            self.leave(view.id, "job", "shared", doubt, [view.notes])
             return
         await self._add_job(view)
         self._adopt(view.id, notes.parent, inherited)
@@ -289,20 +294,25 @@ class Selection:
             self._adopt(flow_id, notes.parent, inherited)
 
     def add_submitted_workflow(self, flow: Workflow, notes: Notes) -> None:
-        if flow.id in self.work or not _is_visible(flow):
+        if flow.id in self.work or not is_visible(flow):
             return
         steps = notes_of_steps(flow)
         inherited = self._inherited(notes, flow.plans[0].spec.queue)
-        if any(self._may_be_shared(text, queue, inherited) for text, queue in steps):
-            if self._is_listed(notes):
-                self.leave(flow.id, "workflow", "shared", MAY_STAY, [text for text, _ in steps])
+        if doubt := self._doubt(notes, notes.in_shared_run, steps, inherited):
+            self.leave(flow.id, "workflow", "shared", doubt, [text for text, _ in steps])
             return
         self._add_workflow(flow)
         self._adopt(flow.id, notes.parent, inherited)
 
-    def _is_listed(self, notes: Notes) -> bool:
-        """A repeated filter is complete although another person's descendant stays."""
-        return not self.metadata or notes.parent in self.work
+    def _doubt(
+        self, notes: Notes, is_keyed: bool, own: list[QueueNotes], inherited: Mapping[str, str]
+    ) -> str:
+        """Returns why a descendant may be another person's work, or an empty string."""
+        if is_keyed:
+            return SHARED_KEY
+        if notes.parent not in self.work and self.metadata.keys() & notes.shared_names:
+            return BELOW_SHARED_KEY
+        return MAY_STAY if any(self._may_be_shared(*each, inherited) for each in own) else ""
 
     def _inherited(self, notes: Notes, queue: str) -> Mapping[str, str]:
         """Returns the metadata that a descendant may have without counting as shared."""
@@ -330,7 +340,7 @@ class Selection:
         """Lists related work with its metadata, so that the operator sees whose work it is."""
         if work_id in self.work:
             return
-        if pairs := _metadata_pairs(notes) - self.metadata.items():
+        if pairs := metadata_pairs(notes) - self.metadata.items():
             ordered = sorted(pairs, key=lambda pair: (pair[0] not in self.metadata, pair))
             shown = ", ".join(map("=".join, ordered[:SHOWN_PAIRS_MAX]))
             detail += f"; it has the metadata {shown}{', ...' * (len(pairs) > SHOWN_PAIRS_MAX)}"
@@ -346,7 +356,7 @@ class Selection:
         self.left.pop(work.id, None)
 
     def _add_workflow(self, flow: Workflow) -> None:
-        if not _is_visible(flow):
+        if not is_visible(flow):
             return
         if any(self._is_of_another(notes, queue) for notes, queue in notes_of_steps(flow)):
             own = [notes for notes, _ in notes_of_steps(flow)]
@@ -355,7 +365,7 @@ class Selection:
         texts = [text for plan in flow.plans for text in (*plan.texts, plan.items)]
         files = files_in(self._services, texts)
         work = Work(flow.id, "workflow", flow.plans[0].spec.queue, files=files)
-        work.metadata = self._agreed_metadata(notes_of_steps(flow))
+        work.metadata = agreed_metadata(self._services, notes_of_steps(flow))
         work.end_times = {flow.ended_ms} - {0}
         self._add(work)
 
@@ -387,6 +397,7 @@ class Selection:
             # Not every earlier attempt is recorded.
             first_ms = (view.attempt == 1 and view.started_ms) or view.created_ms
             work.run_time = first_ms, view.finished_ms or self._services.raft.now_ms
+            self.have_run.append(view.id)
             await self._read_steps(view, work)
 
     async def _read_steps(self, view: JobView, work: Work) -> None:
@@ -414,26 +425,9 @@ def _failure_times(view: JobView) -> tuple[Span, ...]:
     return ()
 
 
-def _is_visible(flow: Workflow) -> bool:
+def is_visible(flow: Workflow) -> bool:
     return all(PRINCIPAL.get().sees(plan.spec.queue) for plan in flow.plans)
-
-
-def notes_of_steps(flow: Workflow) -> list[QueueNotes]:
-    """Returns the notes of the steps, each with its queue."""
-    return [(plan.needs.notes, plan.spec.queue) for plan in flow.plans if plan.needs is not None]
-
-
-def _metadata_pairs(notes: Iterable[bytes]) -> set[tuple[str, str]]:
-    return {pair for each in notes for pair in decode_notes(each).metadata.items()}
-
-
-def workflow_of(view: JobView) -> int:
-    return next((step[0] for tag in view.spec.tags[::-1] if (step := attributes.step_in(tag))), 0)
 
 
 def _caller_of(view: JobView) -> int:
     return max(map(attributes.caller_in, view.spec.tags), default=0)
-
-
-def _key_parent(view: JobView) -> int:
-    return leading_id(attributes.given_key(view.spec.queue, view.unique_key))

@@ -2,28 +2,74 @@
 
 The notes also get fingerprints of the ancestors' metadata, so that an erasure by metadata finds a
 job whose parent has been erased or has expired. The metadata itself would outlive that erasure.
+The id of the first ancestor is stored with the fingerprints, for an erasure by id.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice, repeat
 
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.sending_job import NAMED_PARENTS
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import KeysAndNotes
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.jobs.description_and_metadata import NO_NOTES, Notes, decode_notes
+from cluster.machine.jobs.key_and_date_filter import leading_id
 from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.views import JobView
 from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.table import Workflow
 from quorate.wire import parent_jobs
+from quorate.wire.parsing import encoded_attributes as attributes
 from quorate.wire.parsing.job_fields import METADATA_MAX
 from quorate.wire.parsing.trace_ids import trace_seed_of
+
+ORIGIN = ""  # The name of the first ancestor in `Notes.ancestry`. No metadata has this name.
+
+QueueNotes = tuple[bytes, str]  # The encoded notes of a job or step, and its queue.
+
+
+def origin_mark(work_id: int) -> str:
+    return f"#{work_id}"
+
+
+def workflow_of(view: JobView) -> int:
+    return next((step[0] for tag in view.spec.tags[::-1] if (step := attributes.step_in(tag))), 0)
+
+
+def key_parent(view: JobView) -> int:
+    return leading_id(attributes.given_key(view.spec.queue, view.unique_key))
+
+
+def has_shared_key(view: JobView, notes: Notes) -> bool:
+    """Returns whether others than its parent can have submitted the job or its workflow too."""
+    return notes.in_shared_run or (bool(view.unique_key) and key_parent(view) != notes.parent)
+
+
+def notes_of_steps(flow: Workflow) -> list[QueueNotes]:
+    """Returns the notes of the steps, each with its queue."""
+    return [(plan.needs.notes, plan.spec.queue) for plan in flow.plans if plan.needs is not None]
+
+
+def metadata_pairs(notes: Iterable[bytes]) -> set[tuple[str, str]]:
+    return {pair for each in {*notes} for pair in decode_notes(each).metadata.items()}
+
+
+def agreed_metadata(services: Services, steps: Collection[QueueNotes]) -> dict[str, str]:
+    """Returns the metadata of one tenant's steps, without names that have several values."""
+    if len({*map(services.data_keys.owner_of, {queue for _, queue in steps})}) > 1:
+        return {}
+    pairs = metadata_pairs(notes for notes, _ in steps)
+    counts = Counter(name for name, _ in pairs)
+    return {name: value for name, value in sorted(pairs) if counts[name] == 1}
 
 
 def fingerprints(services: Services, tenant: str, metadata: Mapping[str, str]) -> dict[str, str]:
@@ -43,18 +89,32 @@ def _named_parents(services: Services) -> list[int]:
 
 def _notes_of_child(services: Services, parent_id: int) -> Notes:
     # A background task can outlive the job that has started it, and then works for others.
-    if (parent := views.job(services.raft.state, parent_id)) is None:
+    parent = views.job(services.raft.state, parent_id)
+    if parent is None or not PRINCIPAL.get().sees(parent.spec.queue):
         return NO_NOTES
     notes = decode_notes(parent.notes)
-    marks = fingerprints(services, services.data_keys.owner_of(parent.spec.queue), notes.metadata)
-    older = ((name, mark) for name, mark in notes.ancestry.items() if name not in marks)
-    marks.update([*islice(older, max(0, METADATA_MAX - len(marks)))])
-    return Notes(parent=parent_id, ancestry=marks)
+    tenant = services.data_keys.owner_of(parent.spec.queue)
+    metadata = notes.metadata
+    origin = parent_id
+    flow = services.raft.state.tables.workflows.by_id.get(workflow_of(parent))
+    # Anybody can imitate a workflow's tag, so the tag does not lead into another tenant.
+    if flow is not None and services.data_keys.owner_of(flow.plans[0].spec.queue) == tenant:
+        metadata = agreed_metadata(services, notes_of_steps(flow)) | metadata
+        origin = flow.id
+    marks = fingerprints(services, tenant, metadata)
+    older = (name for name in notes.ancestry if name not in marks and name != ORIGIN)
+    inherited = [*islice(older, max(0, METADATA_MAX - len(marks)))]
+    marks |= {name: notes.ancestry[name] for name in inherited}
+    marks[ORIGIN] = notes.ancestry.get(ORIGIN) or origin_mark(origin)
+    if not has_shared_key(parent, notes):
+        inherited = [name for name in inherited if name in notes.shared_names]
+    return Notes(parent=parent_id, ancestry=marks, shared_names=tuple(inherited))
 
 
 def with_parent_of(text: bytes, source: Notes) -> bytes:
     """Returns encoded notes with the parent of `source`, or without one if `source` has none."""
-    return replace(decode_notes(text), parent=source.parent, ancestry=source.ancestry).text
+    own = decode_notes(text)
+    return replace(source, description=own.description, metadata=own.metadata).text
 
 
 def with_parents(
@@ -85,10 +145,13 @@ def with_parent(services: Services, text: bytes) -> bytes:
     return with_parent_of(text, _notes_of_child(services, parents[0])) if parents else text
 
 
-def steps_with_parent(services: Services, plans: tuple[StepPlan, ...]) -> tuple[StepPlan, ...]:
+def steps_with_parent(
+    services: Services, plans: tuple[StepPlan, ...], key: str
+) -> tuple[StepPlan, ...]:
     if not (text := with_parent(services, b"")):
         return plans
     source = decode_notes(text)
+    source = replace(source, in_shared_run=bool(key) and leading_id(key) != source.parent)
     return tuple(
         with_notes(plan, with_parent_of(notes_of_step(plan), source)) if plan.has_job else plan
         for plan in plans

@@ -129,7 +129,9 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     plans = storable_plans(services.raft.feature_level, with_requested_waits(services, plans))
     require_supported_features(services, request, plans)
     warnings = await TimeSlicer(services.clock).run(definition_warnings(services, plans))
-    plans = steps_with_parent(services, tuple(ahead_of_backlog(services, [*plans])))
+    plans = steps_with_parent(
+        services, tuple(ahead_of_backlog(services, [*plans])), request.key or ""
+    )
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):
         job.has_own_keys = True

@@ -40,6 +40,9 @@ class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
     metadata: dict[str, str] = {}
     parent: int = 0  # From level 17 on: the job that has submitted this one.
     ancestry: dict[str, str] = {}  # Fingerprints of its ancestors' metadata values, by name.
+    # The names in `ancestry` that were inherited through work with a key that others can use.
+    shared_names: tuple[str, ...] = ()
+    in_shared_run: bool = False  # It is a step of a submitted workflow with such a key.
 
     @property
     def parent_terms(self) -> list[str]:

@@ -3,6 +3,9 @@
 The libraries' own timeouts have gaps: s3fs waits forever for `100 Continue`, and paramiko for any
 response. A call of an asyncio library is cancelled at its deadline. Any other call runs in a
 thread, and closing its connection ends that thread.
+
+A call cannot know how many calls and processes share its link. So a late call continues for as
+long as the store shows that it is responding.
 """
 
 from __future__ import annotations
@@ -15,7 +18,9 @@ import math
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from contextlib import nullcontext, suppress
 from functools import partial
 from operator import attrgetter
@@ -29,6 +34,7 @@ TIMEOUT_SECONDS = 30.0
 TIMEOUT_SECONDS_MAX = 1e7  # Locks refuse much longer timeouts.
 BYTES_PER_TIMEOUT = 16 << 20  # A transfer gets one more timeout for this many bytes.
 LISTING_BYTES = 9 * BYTES_PER_TIMEOUT  # A listing of unknown length counts as this size.
+DEADLINES_MAX = 60  # A single call can hang although the store responds to other calls.
 
 
 class StoreTimeoutError(TimeoutError):
@@ -66,12 +72,21 @@ def open_file_system(address: str, **options: Any) -> tuple[Any, str]:
     connect = partial(fsspec.url_to_fs, address, skip_instance_cache=True, **options)
     if address.startswith(("file://", "memory://")):
         return cast(tuple[Any, str], connect())
-    file_system, root = _in_thread(connect, deadline_seconds())
+    file_system, root = _result(_in_thread(connect), deadline_seconds())
     if isinstance(file_system, LocalFileSystem):
         return file_system, root
-    if hasattr(file_system, "call_s3"):
-        file_system.close_session = _close_s3_session
-    return TimedFileSystem(file_system), root
+    return TimedFileSystem(file_system, partial(_probe, connect)), root
+
+
+def _probe(connect: Callable[[], tuple[Any, str]]) -> bool:
+    """Returns whether the store responds. The probe has its own connection, because transfers may
+    occupy the library's whole pool."""
+    try:
+        file_system, root = _result(_in_thread(connect), deadline_seconds())
+        TimedFileSystem(file_system, lambda: False).info(f"{root.rstrip('/')}/probe")
+    except Exception as error:  # Each storage library has its own exceptions.
+        return isinstance(error, FileNotFoundError | PermissionError)
+    return True
 
 
 def _close_s3_session(loop: asyncio.AbstractEventLoop, session: Any) -> None:
@@ -104,37 +119,80 @@ def _require_no_gevent(address: str) -> None:
             )
 
 
-def _in_thread(work: Callable[[], T], seconds: float) -> T:
-    results: list[T] = []
-    errors: list[BaseException] = []
+def _in_thread(work: Callable[[], T]) -> Future[T]:
+    future = Future[T]()
+    future.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
-            results.append(work())
+            future.set_result(work())
         except BaseException as error:  # The caller raises it.
-            errors.append(error)
+            future.set_exception(error)
 
     context = contextvars.copy_context()
-    thread = threading.Thread(target=context.run, args=(run,), name="quorate-store", daemon=True)
-    thread.start()
-    thread.join(seconds)
-    if errors:
-        raise errors.pop()
-    if not results:
-        raise StoreTimeoutError(seconds)
-    return results[0]
+    threading.Thread(target=context.run, args=(run,), name="quorate-store", daemon=True).start()
+    return future
+
+
+def _result(future: Future[T], seconds: float, responds: Callable[[], bool] = lambda: False) -> T:
+    """Waits for `seconds`, and then for as long as the store responds."""
+    start = time.monotonic()
+    try:
+        wait([future], seconds)
+        while not future.done() and time.monotonic() - start < seconds * DEADLINES_MAX:
+            if not responds():
+                break
+            wait([future], deadline_seconds())
+        return future.result(0)
+    except TimeoutError as error:
+        raise StoreTimeoutError(time.monotonic() - start) from error
+    finally:
+        future.cancel()
 
 
 class TimedFileSystem:
     """Has the attributes of a file system. Its methods raise StoreTimeoutError."""
 
-    def __init__(self, inner: Any) -> None:
+    def __init__(self, inner: Any, probe: Callable[[], bool]) -> None:
         self._inner = inner
         self._is_sftp = "sftp" in inner.protocol
         # Threads that share a paramiko connection take each other's responses.
         self._turn = threading.Lock() if self._is_sftp else nullcontext()
         self._pid = os.getpid()
         self._closed_after = 0.0  # the deadline that has closed the connection
+        self._probe = probe
+        self._probe_turn = threading.Lock()
+        self._responded_at = -math.inf
+        self._probe_failed_at = -math.inf
+        if self._is_sftp:
+            self._watch(inner.ftp.get_channel())
+        if hasattr(inner, "call_s3"):
+            inner.close_session = _close_s3_session
+
+    def _watch(self, channel: Any) -> None:
+        """An SFTP server responds to every block of a transfer, so it needs no probe."""
+        receive = channel.recv
+
+        def recv(size: int) -> Any:
+            data = receive(size)
+            self._responded_at = time.monotonic()
+            return data
+
+        channel.recv = recv
+
+    def _responds(self) -> bool:
+        """Calls that are late at the same time share one probe."""
+        asked_at = time.monotonic()
+        with self._probe_turn:
+            if asked_at - self._responded_at < deadline_seconds():
+                return True
+            if self._is_sftp or self._probe_failed_at >= asked_at:
+                return False
+            if not self._probe():
+                self._probe_failed_at = time.monotonic()
+                return False
+            self._responded_at = time.monotonic()
+            return True
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._inner, name)
@@ -144,18 +202,19 @@ class TimedFileSystem:
         self, function: Callable[..., T], /, *args: Any, transfer_bytes: int = 0, **options: Any
     ) -> T:
         seconds = deadline_seconds(transfer_bytes)
-        if inspect.iscoroutinefunction(getattr(function, "__wrapped__", None)):
-            try:
-                return function(*args, timeout=seconds, **options)
-            except TimeoutError as error:
-                raise StoreTimeoutError(seconds) from error
+        if inspect.iscoroutinefunction(wrapped := getattr(function, "__wrapped__", None)):
+            owner = [function.__self__] if inspect.ismethod(function) else []
+            loop = self._inner.loop
+            future = asyncio.run_coroutine_threadsafe(wrapped(*owner, *args, **options), loop)
+            return cast(T, _result(future, seconds, self._responds))
         if self._is_sftp and self._pid != os.getpid():
             raise ConnectionError("the connection belongs to the parent process")
         with self._turn:
             if self._closed_after:
                 raise StoreTimeoutError(self._closed_after)
             try:
-                return _in_thread(partial(function, *args, **options), seconds)
+                work = partial(function, *args, **options)
+                return _result(_in_thread(work), seconds, self._responds)
             except StoreTimeoutError:
                 if self._is_sftp:
                     self._closed_after = seconds

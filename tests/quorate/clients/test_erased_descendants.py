@@ -12,12 +12,18 @@ from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
 from msgspec import UNSET, Raw, json
 from observed_nodes import ObservedCluster, simulation
 
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.sending_job import NAMED_PARENTS
+from cluster.api.erasures import job_search
 from cluster.api.hooks.triggered_jobs import triggered_job_request
+from cluster.api.jobs.submitting_job import with_parent
+from cluster.machine.jobs.description_and_metadata import decode_notes
 from quorate import Batch, Context, NonRetryable
 from quorate.cli.triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 from quorate.errors import NotFound, ValidationError
 from quorate.wire.erasures import EraseAnswer
 from quorate.wire.parent_jobs import PARENT_HEADER, RUNS_MAX
+from quorate.wire.parsing.trace_ids import trace_seed_of
 
 
 def related(answer: EraseAnswer) -> list[tuple[str, str]]:
@@ -62,14 +68,117 @@ async def test_descendants_are_listed_and_erased_on_request(
     first = await jobs.erase(**selection, dry_run=not parent_goes_first)
     assert (first.complete, first.jobs) == (True, [ids["alice"]])
     descendants = [("job", "descendant")] * 3 + [("workflow", "descendant")]
-    assert sorted(related(first)) == sorted([*descendants, ("job", "shared")])
+    shared = [("job", "shared")] * (1 + by_id)  # By id, the child of Carol's job is listed too.
+    assert sorted(related(first)) == sorted([*descendants, *shared])
     assert "grandchild of alice" in await everything(cluster)
     answer = await jobs.erase(**selection, descendants=True)
-    assert [each.reason for each in answer.left] == ["shared"] * (by_id or not parent_goes_first)
+    assert [each.reason for each in answer.left] == ["shared"] * len(shared)
     after = await everything(cluster)
     assert "alice" not in after
     for other in ("bobby", "carol"):
         assert after.count(other) == before.count(other) > 0
+
+
+@pytest.mark.parametrize("by_id", [False, True])
+@pytest.mark.parametrize("is_workflow", [False, True])
+@simulation()
+async def test_work_with_a_shared_key_stays_with_its_descendants(
+    cluster: ObservedCluster, is_workflow: bool, by_id: bool
+) -> None:
+    app = cluster.app
+
+    @app.task(name="flush")
+    async def flush() -> None:
+        await app.submit("echo", "mail for bobby")
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await app.submit("echo", "receipt for alice", key=f"{ctx.job_id}/receipt")
+        if is_workflow:
+            steps = [{"id": "a", "name": "flush"}]
+            await post(cluster, "workflows", {"name": "w", "key": "flush", "steps": steps})
+        else:
+            await flush.submit(key="flush")
+
+    await start_with_echo(cluster)
+    job = await order.submit(metadata=ALICE)
+    await asyncio.sleep(5)
+    selection: dict[str, Any] = {"ids": [job.id]} if by_id else {"metadata": ALICE}
+    for erased in (2, 0):
+        answer = await app.client.jobs.erase(**selection, descendants=True)
+        assert len(answer.jobs) == erased
+        assert [each.reason for each in answer.left] == ["shared"] * 2
+    assert "mail for bobby" in await everything(cluster)
+    erase = app.client.workflows.erase if is_workflow else app.client.jobs.erase
+    assert (await erase([answer.left[0].id], descendants=True)).complete
+    assert "mail for bobby" not in await everything(cluster)
+
+
+@simulation()
+async def test_the_descendants_of_an_unmarked_step_are_found_without_the_step(
+    cluster: ObservedCluster,
+) -> None:
+    app = cluster.app
+
+    @app.task(name="notify")
+    async def notify(text: str) -> None:
+        await app.submit("echo", f"fail for {text}")
+
+    await start_with_echo(cluster)
+    request = two_steps("alice", "alice")
+    request["steps"][1]["name"] = "notify"
+    flow = await post(cluster, "workflows", request)
+    await asyncio.sleep(5)
+    assert (await app.client.jobs.erase(metadata=ALICE)).complete
+    by_id = await app.client.workflows.erase([flow["id"]], descendants=True)
+    assert [each.reason for each in by_id.left] == ["shared"]
+    assert (await app.client.jobs.erase(metadata=ALICE, descendants=True)).complete
+    assert "alice" not in await everything(cluster)
+
+
+@simulation()
+async def test_a_key_cannot_name_a_parent_that_it_does_not_see(cluster: ObservedCluster) -> None:
+    job = await cluster.app.submit("later", queue="red")
+    tag = trace_seed_of(cluster.leader.raft.consensus.cluster_id)
+    named = NAMED_PARENTS.set(f"{tag} {job.id}")
+    for queue, parent in (("red", int(job.id)), ("blue", 0)):
+        token = PRINCIPAL.set(PRINCIPAL.get()._replace(queues=frozenset([queue])))
+        assert decode_notes(with_parent(cluster.leader.services, b"")).parent == parent
+        PRINCIPAL.reset(token)
+    NAMED_PARENTS.reset(named)
+
+
+@simulation()
+async def test_more_generations_need_no_more_scans(
+    cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = cluster.app
+
+    @app.task(name="poll")
+    async def poll(ctx: Context, left: int) -> None:
+        if not left:
+            await app.submit("echo", "fail at the end")
+        elif left % 2:
+            await poll.submit(left - 1)
+        else:
+            steps = [{"id": "a", "name": "poll", "payload": left - 1}]
+            await post(cluster, "workflows", {"name": "w", "steps": steps})
+
+    def counted(*arguments: Any) -> Any:
+        scans[-1] += 1
+        return scan(*arguments)
+
+    await start_with_echo(cluster)
+    scans: list[int] = []
+    scan = job_search._ids_in_state
+    monkeypatch.setattr(job_search, "_ids_in_state", counted)
+    for count in (20, 40):
+        await poll.submit(count, metadata={"user": str(count)})
+        await asyncio.sleep(30)
+        scans.append(0)
+        answer = await app.client.jobs.erase(metadata={"user": str(count)}, descendants=True)
+        assert (len(answer.jobs), len(answer.workflows)) == (count + 2, count // 2)
+    assert scans[0] == scans[1]
 
 
 @simulation()

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, ClassVar
 
 import fsspec
 import pytest
+from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster.backup.__main__ import _without_secrets
+from quorate.clients import upload_file_to_url
 from quorate.clients.large_outputs import LargeOutputStore
 from quorate.errors import Unavailable
-from quorate.wire.outgoing.timed_file_system import TIMEOUT_VARIABLE, deadline_seconds
+from quorate.wire.outgoing.timed_file_system import (
+    TIMEOUT_VARIABLE,
+    StoreTimeoutError,
+    deadline_seconds,
+    open_file_system,
+)
 
 
 class Freezing(MemoryFileSystem):  # type: ignore[misc]
@@ -25,6 +34,23 @@ class Freezing(MemoryFileSystem):  # type: ignore[misc]
     def pipe_file(self, path: str, value: bytes, **options: Any) -> None:
         self.is_awake.wait()
         super().pipe_file(path, value, **options)
+
+    def info(self, path: str, **options: Any) -> Any:
+        self.is_awake.wait()
+        return super().info(path, **options)
+
+
+class Busy(AsyncFileSystem):  # type: ignore[misc]
+    """Responds to small requests at once, and takes as many seconds to read a file as it says."""
+
+    protocol = "busy"
+
+    async def _cat_file(self, path: str) -> bytes:
+        await asyncio.sleep(float(path))
+        return b"1"
+
+    async def _info(self, path: str) -> None:
+        raise FileNotFoundError(path)
 
 
 @pytest.fixture
@@ -46,6 +72,38 @@ def test_calls_end_while_the_store_is_frozen_and_work_afterwards(
     monkeypatch.delenv(TIMEOUT_VARIABLE)
     Freezing.is_awake.set()
     assert store.fill(store.put(1, 1, b"2")) == b"2"
+
+
+@pytest.mark.real
+def test_a_late_call_continues_while_the_store_responds(monkeypatch: pytest.MonkeyPatch) -> None:
+    fsspec.register_implementation("busy", Busy, clobber=True)
+    files, _ = open_file_system("busy://outputs")
+    monkeypatch.setenv(TIMEOUT_VARIABLE, "0.5")
+    with ThreadPoolExecutor(4) as threads:
+        assert [*threads.map(files.cat_file, ["1.5"] * 4)] == [b"1"] * 4
+    monkeypatch.setenv(TIMEOUT_VARIABLE, "0.01")
+    with pytest.raises(StoreTimeoutError):
+        files.cat_file("inf")
+
+
+@pytest.mark.real
+async def test_an_http_upload_ends_only_without_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def send_and_freeze(session: Any, file: Any, url: str) -> None:
+        while byte := file.read(1):
+            sent.append(byte)
+            await asyncio.sleep(0.01)
+        await asyncio.Event().wait()
+
+    sent: list[bytes] = []
+    (tmp_path / "backup").write_bytes(bytes(50))
+    monkeypatch.setattr(upload_file_to_url, "_send", send_and_freeze)
+    monkeypatch.setattr(upload_file_to_url, "ANSWER_SECONDS", 0)
+    monkeypatch.setenv(TIMEOUT_VARIABLE, "0.2")
+    with pytest.raises(Unavailable, match=TIMEOUT_VARIABLE):
+        await upload_file_to_url.upload(None, tmp_path / "backup", "http://127.0.0.1:1/backup")
+    assert len(sent) == 50
 
 
 def test_the_deadline_grows_with_the_size_and_the_setting(monkeypatch: pytest.MonkeyPatch) -> None:
