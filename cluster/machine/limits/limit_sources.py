@@ -54,10 +54,12 @@ def sources_of(tables: Tables) -> list[Source]:
             if each.name not in current
             if not row.releases or row.state_of(each.release_name)  # It has been admitted.
         ]
-        sources += [
-            Source(name, each.outline, each.served, each.name in current, each.name in staffed)
-            for each in (*filter(None, map(tables.versions.find, current)), *others)
-        ]
+        own = []
+        for version in (*filter(None, map(tables.versions.find, current)), *others):
+            is_current = version.name in current or row.state_of(version.release_name) == "current"
+            has_workers = version.name in staffed
+            own.append(Source(name, version.outline, version.served, is_current, has_workers))
+        sources += sorted(own, key=lambda each: not each.is_current)
     return sources
 
 
@@ -126,13 +128,20 @@ def _rank(source: Source, queue: str, task: str) -> tuple[bool, ...]:
 
 def _merged(sources: Iterable[Source]) -> list[Limit]:
     """Return the limits of one application. The first version that has a task decides on its limit,
-    also if it has none."""
+    also if it has none. No other release makes an exception to the current one's key limit."""
     found: dict[LimitSubject, Limit] = {}
     known: set[str] = set()
+    current_keys: set[str] = set()
     for source in sources:
         for limit in source.outline.limits:
-            if limit.kind == "key" or _task_of(limit) not in known:
+            if limit.kind == "task":
+                applies = _task_of(limit) not in known
+            else:
+                applies = source.is_current or limit.name not in current_keys
+            if applies:
                 found.setdefault(limit.subject, limit)
+            if source.is_current and limit.kind == "key" and not limit.value:
+                current_keys.add(limit.name)
         known.update(source.outline.tasks)
     return [*found.values()]
 

@@ -321,6 +321,25 @@ async def test_both_keys_are_limited_while_a_release_changes_a_tasks_key(
     assert service.peak["shop"] == 1
 
 
+async def test_an_exception_for_one_value_applies_only_while_its_release_is_current(
+    site: Site,
+) -> None:
+    service = Service()
+    plain = calling(site.app(), service, keys=BY_CUSTOMER)
+    generous = calling(site.app(), service, keys=BY_CUSTOMER)
+    for app in (plain, generous):
+        app.limit("customer", concurrency=1)
+    generous.limit("customer", "c1", concurrency=6)
+    await roll_out(site, "1", plain)
+    await admit(site.client, generous, "2")
+    await site.start(generous, release="2")
+    assert await peak_of(site, service) == 1
+    await site.client.apps.promote("shop", "2", timeout=0)
+    assert await peak_of(site, service) == 6
+    await site.client.apps.promote("shop", "1", timeout=0)
+    assert await peak_of(site, service) == 1
+
+
 async def test_a_release_that_was_never_admitted_adds_no_limit(site: Site) -> None:
     service = Service()
     await roll_out(site, "1", calling(site.app(), service, keys={"api": "x"}))
