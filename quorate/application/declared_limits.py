@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..errors import QuorateError, TaskDefinitionError
+from ..wire import decoders
 from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_s
 def declared_limit(title: str, **fields: Any) -> DeclaredLimit:
     """Raises TaskDefinitionError if the fields are no valid limit."""
     try:
-        limit = msgspec.convert(fields, DeclaredLimit)
+        limit = decoders.convert(fields, DeclaredLimit)
     except msgspec.ValidationError as error:
         raise TaskDefinitionError(f"{title}: the limit is invalid: {error}") from None
     if fault := limit.fault():

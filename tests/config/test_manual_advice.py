@@ -76,6 +76,8 @@ def test_the_instructions_of_the_manifest_give_the_advised_settings() -> None:
 
 def test_the_worker_unit_has_the_advised_flags() -> None:
     (flags,) = re.findall(r"^quorate worker \S+ --key-file \S+ (.*)", DEPLOY, re.MULTILINE)
+    (grace,) = re.findall(r"The unit's grace period is (\d+) seconds", DEPLOY)
+    flags = re.sub(r"(?<=--grace-seconds )\d+", grace, flags)
     assert re.search(f"(?m)^ExecStart=.*{flags}", shipped("systemd/quorate-worker.service"))
 
 

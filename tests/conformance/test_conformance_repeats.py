@@ -57,12 +57,13 @@ POSTS = [route for route in routes("POST") if route not in EXEMPT]
 
 
 def _state(site: Site) -> dict[str, Any]:
-    """Returns the state without the time, the idempotency keys and the audit log of requests."""
+    """Returns the state without the time, the idempotency keys and the audit log of requests. It
+    also omits the requests for a scrub, because one follows every erasure request."""
     state = site.node.raft.state
     sections = {
         name: rows
         for name, rows in site.sections().items()
-        if name not in ("header", "requests") and not name.startswith("audit")
+        if name not in ("header", "requests", "scrub_requests") and not name.startswith("audit")
     }
     return sections | {"next job id": state.next_job_id}
 

@@ -75,6 +75,7 @@ def built(kind: type[Any], numbers: st.SearchStrategy[int]) -> st.SearchStrategy
         bytes: st.binary(max_size=20),
         str: st.text(max_size=20),
         str | None: st.none() | st.text(max_size=20),
+        tuple[str, ...]: st.lists(st.text(max_size=5), max_size=3).map(tuple),
         dict[str, str]: st.dictionaries(st.text(max_size=5), st.text(max_size=5), max_size=3),
     }
     if kind in (FailoverVoteRequest, FailoverNotice):

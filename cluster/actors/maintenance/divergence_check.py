@@ -23,6 +23,7 @@ import msgspec
 from cluster.consensus import Role, TransferError
 from cluster.consensus.read_only_views import member_health_of
 from cluster.utils.node_warning import NodeWarning
+from quorate.wire import decoders
 from quorate.wire.disk_sync import sync_file
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class DivergenceCheck:
         """Adopt the verdict from before a restart. Call this after loading the own snapshot."""
         self._file = data_folder / VERDICT_FILE
         try:
-            verdict = msgspec.json.decode(self._file.read_bytes(), type=Verdict)
+            verdict = decoders.decode(self._file.read_bytes(), type=Verdict)
         except FileNotFoundError:
             return
         except (OSError, msgspec.DecodeError):  # A crash or a full disk has cut the file short.
