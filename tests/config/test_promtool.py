@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shutil
 import subprocess
@@ -83,3 +84,28 @@ def test_every_alert_was_seen_firing() -> None:
         if case.get("exp_alerts")
     }
     assert seen == {rule["alert"] for rule in alerts()}
+
+
+def test_the_first_panel_counts_no_job_again_when_a_follower_catches_up(tmp_path: Path) -> None:
+    panel, *_ = json.loads((ROOT / "config/grafana/quorate.json").read_text())["panels"]
+    query = " + ".join(f"(sum({each['expr']}) or vector(0))" for each in panel["targets"])
+    query = query.replace("$job", "quorate").replace("$__rate_interval", "4m")
+    ended = 'quorate_jobs_ended_total{job="quorate",instance="leader",outcome="failed"}'
+    values = {
+        ended: "_x5 240x20",
+        'quorate_raft_term{job="quorate",instance="leader"}': "1x25",
+        'jobs_failed_total{job="quorate",instance="leader"}': "0x4 240x20",
+        'jobs_failed_total{job="quorate",instance="follower"}': "0x14 240x10",
+    }
+    rates = {"6m": 1, "16m": 0}
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": each} for name, each in values.items()],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": at, "exp_samples": [{"value": rate}]}
+            for at, rate in rates.items()
+        ],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"tests": [test]}))
+    result = promtool("test", "rules", str(tmp_path / "test.yml"))
+    assert result.returncode == 0, (result.stdout + result.stderr).decode()

@@ -52,6 +52,7 @@ class Dashboard:
                 legend = target["legendFormat"]
                 for label in (
                     "instance",
+                    "outcome",
                     "name",
                     "queue",
                     "kind",
