@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
-from ..utils.atomic_files import AtomicFile, make_synced_folder
+from ..utils.atomic_files import AtomicFile, make_synced_folder, share_with_group
 from ..wire.large_value_store import Versioning
 from ..wire.outgoing.timed_file_system import (
     LISTING_BYTES,
@@ -459,8 +459,9 @@ def _write_atomically(file_system: Any, root: str, name: str, content: bytes) ->
 
     path = f"{root}/{name}"
     if isinstance(file_system, LocalFileSystem):
-        make_synced_folder(Path(root))
+        make_synced_folder(Path(root), shares=True)
         with AtomicFile(Path(path)) as new_file:
+            share_with_group(new_file.part)
             new_file.file.write(content)
             new_file.publish()
     elif path.startswith("/"):

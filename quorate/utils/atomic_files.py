@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import stat
 from pathlib import Path
 from typing import BinaryIO, Self
 
@@ -54,11 +55,34 @@ def create_synced_file(path: Path, content: bytes, mode: int) -> None:
     sync_folder(path.parent)
 
 
-def make_synced_folder(path: Path) -> None:
-    """Creates a directory and its missing parents, and syncs them."""
+def share_with_group(path: Path) -> None:
+    """If the group of the parent directory may write there, lets that group read this new file, or
+    use this new directory. A public directory such as /tmp shares nothing. Does nothing if the
+    process is not in the group, or if the file system has no permissions."""
+    parent = path.parent.stat()
+    is_public = parent.st_mode & stat.S_ISVTX and parent.st_mode & stat.S_IWOTH
+    if os.name != "posix" or is_public or not parent.st_mode & stat.S_IWGRP:
+        return
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        # Another member of the group could have replaced the path with a link.
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+        stack.callback(os.close, descriptor)
+        own = os.fstat(descriptor)
+        if own.st_gid != parent.st_gid:
+            os.fchown(descriptor, -1, parent.st_gid)
+        added = stat.S_IRWXG if stat.S_ISDIR(own.st_mode) else stat.S_IRGRP
+        # This drops an inherited setgid bit, which systemd's DynamicUser forbids in a chmod.
+        os.fchmod(descriptor, own.st_mode & 0o777 | added)
+
+
+def make_synced_folder(path: Path, *, shares: bool = False) -> None:
+    """Creates a directory and its missing parents, and syncs them. With `shares`, it calls
+    `share_with_group` for each new directory."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     path.mkdir(parents=True, exist_ok=True)
     for folder in reversed(missing):
+        if shares:
+            share_with_group(folder)
         sync_folder(folder.parent)
 
 
