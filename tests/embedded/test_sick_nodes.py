@@ -15,6 +15,7 @@ import pytest
 from region_site import Site, until
 
 from cluster.actors.health.checks import CHECKS
+from cluster.actors.storage.room_gate import NEW_JOBS
 from cluster.actors.time.clock_skew_monitor import PeerUnreachableError
 from cluster.consensus.members.member_health import REPORTS_HEALTH
 from cluster.consensus.network.peer_connection import PeerLink
@@ -208,6 +209,53 @@ async def test_a_leader_expects_no_handover_if_a_majority_is_full(site: Site) ->
         await asyncio.sleep(2)
         with sick(leader, "disk_room"), pytest.raises(QuorateError, match="MiB are free"):
             await site.client.submit("report")
+
+
+async def test_a_nearly_full_follower_has_no_room_for_a_handover(site: Site) -> None:
+    leader, _, nearly_full = await three(site)
+    term = leader.raft.consensus.term
+    with sick(nearly_full, "disk_room"):
+        set_free_space(nearly_full, 6)
+        await asyncio.sleep(2)
+        with sick(leader, "disk_room"):
+            await asyncio.sleep(12)
+            assert not nearly_full.services.health.failing
+            assert leader.raft.consensus.term == term
+
+
+async def test_a_leader_with_room_refuses_work_that_no_majority_has_room_for(site: Site) -> None:
+    leader, second, third = await three(site)
+    job = await site.client.submit("report", delay=86_400)
+    with sick(second, "disk_room"):
+        await asyncio.sleep(8)
+        await site.client.submit("report", delay=86_400)
+        with sick(third, "disk_room"):
+            await asyncio.sleep(3)
+            with pytest.raises(QuorateError) as refusal:
+                await site.client.submit("report")
+            assert refusal.value.code == "disk_full"
+            named = [node.raft.node_id in str(refusal.value) for node in (leader, second, third)]
+            assert named == [False, True, True]
+            await site.client.jobs.cancel(job.id)
+        await asyncio.sleep(6)
+        await site.client.submit("report", delay=86_400)
+        await second.stop()  # A voter that is away reports nothing.
+        await asyncio.sleep(3)
+        assert not leader.room.is_full()
+
+
+@pytest.mark.parametrize(("fill", "is_accepted"), [(1.1, True), (1.6, False)])
+async def test_running_jobs_may_use_only_the_reserve_of_full_followers(
+    site: Site, monkeypatch: pytest.MonkeyPatch, fill: float, is_accepted: bool
+) -> None:
+    leader, *followers = await three(site)
+    for node in followers:
+        monkeypatch.setattr(node.account, "_history_share", lambda: fill)
+        node.account._update_disk_share()
+    await asyncio.sleep(4)
+    assert leader.room.refusal(NEW_JOBS, {"default": 1}, is_from_job=False) is not None
+    refusal = leader.room.refusal(NEW_JOBS, {"default": 1}, is_from_job=True)
+    assert (refusal is None) == is_accepted
 
 
 async def test_a_leader_whose_api_takes_no_connections_hands_over(site: Site) -> None:

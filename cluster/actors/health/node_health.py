@@ -82,6 +82,9 @@ class NodeHealth:
             for name, course in self._courses.items()
             if course.since_ms is not None or now_ms < course.suspect_until_ms
         )
+        if (members := member_health_of(self._raft.consensus)) is not None:
+            probes.storage.full_voters = members.full_voters()
+        disk_share = probes.storage.disk_share
         is_pausing = probes.storage.fork_brake.is_near
         return HealthReport(
             failing=dict(self.failing),
@@ -89,6 +92,7 @@ class NodeHealth:
             marginal=tuple(marginal),
             is_unsettled=not probes.has_caught_up or self._is_draining() or is_pausing,
             api_errors=self._api_errors(),
+            disk_fill=round(disk_share, 2) if disk_share >= 1 else 0.0,
         )
 
     def _note_symptom(self, name: str, symptom: str, now_ms: int) -> None:

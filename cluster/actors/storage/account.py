@@ -12,6 +12,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.watched_values import format_duration
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
+from cluster.consensus.members.member_health import FullVoters
 from cluster.consensus.read_only_views import snapshot_statuses
 from cluster.machine.base.resource_type import StorageKind
 from cluster.machine.base.yielding_generators import Yielding
@@ -133,6 +134,7 @@ class StorageAccount(Actor):
         self.stopped_queues: set[str] = set()  # They start no new jobs: see `GrowthThrottle`.
         self.other_memory: dict[str, Callable[[], int]] = {}  # by kind, outside of the state
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
+        self.full_voters = FullVoters()  # The health checks update it once a second.
         self._step_disk_share = 0.0
 
     async def on_start(self) -> None:

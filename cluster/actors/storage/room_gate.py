@@ -4,6 +4,8 @@ The proposer asks it for every command. Those who hold most of the state are ref
 last space goes to small queues and small kinds of state. So a backlog does not stop the messages
 that its jobs wait for, and one queue does not stop the others. Running jobs may use that space
 too, or else a backlog of jobs that submit jobs would never end.
+
+A majority must store each command, so the disk counts as at least as full as the voters report.
 """
 
 from __future__ import annotations
@@ -76,19 +78,24 @@ class RoomGate:
         self._reserve_jobs: dict[str, ReserveJobs] = {}  # by queue
         self._uncharged_jobs = 0  # admitted since the charge was last updated here
 
+    def _disk_share(self) -> float:
+        return max(self._account.disk_share, self._account.full_voters.disk_share)
+
     @property
     def is_short(self) -> bool:
         """Whether the gate might refuse a command with up to FEW_JOBS jobs."""
         memory, account = self._memory, self._account
         needs_snapshot_room = account.is_making_room or account.fork_brake.is_near
-        return memory.is_warned or needs_snapshot_room or account.disk_share >= WARN_SHARE
+        is_disk_short = account.disk_share >= WARN_SHARE or bool(account.full_voters.ids)
+        return memory.is_warned or needs_snapshot_room or is_disk_short
 
     def is_full(self) -> bool:
         """Return whether it matters if a running job has sent a submission. The fast paths do not
         know that, so they decline."""
-        memory = self._memory
+        memory, account = self._memory, self._account
         is_memory_full = memory.is_warned and (memory.is_exhausted or memory.is_critical)
-        return is_memory_full or self._account.disk_share >= 1 or self._account.fork_brake.is_on
+        is_disk_full = account.disk_share >= 1 or bool(account.full_voters.ids)
+        return is_memory_full or is_disk_full or account.fork_brake.is_on
 
     def admit(self, commands: Iterable[Command]) -> int:
         """Return how many jobs the commands list. Raises Overloaded, which is usually NoRoom."""
@@ -174,10 +181,10 @@ class RoomGate:
         )
         if memory.limit and memory.used + needed >= memory.ceiling:
             return False
-        if account.disk_share >= last_share:
+        if self._disk_share() >= last_share:
             return False
         has_memory = not memory.limit or memory.demand + needed < FROM_JOBS_SHARE * memory.limit
-        if has_memory and account.disk_share < free_share:
+        if has_memory and self._disk_share() < free_share:
             return True
         if not jobs_by_queue:
             return account.share_of(growth.kind) < LARGE_KIND_SHARE
@@ -225,20 +232,29 @@ class RoomGate:
         if self._helps_to_drain(growth, jobs):
             return None
         if is_memory_full:
-            code, reason = "memory_full", memory.describe() + account.memory_holders()
+            code, reason = "memory_full", f"on the leader {memory.describe()}"
+            reason += account.memory_holders()
             if jobs > FEW_JOBS and not memory.is_exhausted:
                 reason += (
                     f". {jobs:,} jobs need {jobs * JOB_BYTES >> 20:,} MiB: send fewer at a time"
                 )
-        elif account.disk_share >= disk_share_max and (is_large or not growth.is_essential):
+        elif growth.is_essential and not is_large:
+            return None
+        elif account.disk_share >= disk_share_max:
             if self.expects_handover(DISK_ROOM):
                 return None
-            code, reason = "disk_full", account.describe_disk()
+            code, reason = "disk_full", f"on the leader {account.describe_disk()}"
+        elif account.full_voters.disk_share >= disk_share_max:
+            code = "disk_full"
+            reason = (
+                f"the disk is full on {', '.join(account.full_voters.ids)}, and the other voters "
+                "are no majority; cancel jobs, or enlarge the volumes"
+            )
         else:
             return None
         is_mostly_jobs = 2 * account.share_of("jobs", "dead_letters") >= 1
         subject = "the jobs were" if jobs else "the request was"
-        text = f"{subject} refused and nothing was applied, because on the leader {reason}"
+        text = f"{subject} refused and nothing was applied, because {reason}"
         return NoRoom(code, text, large_queue if is_mostly_jobs else "")
 
     def fits_checkpoint(self, job_id: int) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
 
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.network.message_format import HealthReport
@@ -32,6 +33,13 @@ ROOM_CHECKS = {DISK_ROOM: (SNAPSHOTS, HISTORY), MEMORY_ROOM: (SNAPSHOTS,)}
 CHECK_INTERVAL_S = 1.0
 TRANSFER_INTERVAL_S = 15.0  # A transfer that fails can pause writes for an election timeout.
 HEALTHY = HealthReport()
+
+
+class FullVoters(NamedTuple):
+    """Voters with full disks. Every majority includes a voter with at least this `disk_share`."""
+
+    ids: tuple[str, ...] = ()
+    disk_share: float = 0.0
 
 
 class MemberHealth(RaftComponent):
@@ -113,10 +121,24 @@ class MemberHealth(RaftComponent):
 
         def has_room(peer: str) -> bool:
             if (report := self.report_of(peer)) is not None:
-                return check not in report.suspect and not report.is_unsettled
+                return check not in (*report.suspect, *report.marginal) and not report.is_unsettled
             return bool(self._network.epoch(peer)) and REPORTS_HEALTH not in self.meta_of(peer)
 
         return self._member_tracker.is_majority({*filter(has_room, self._member_tracker.voters)})
+
+    def full_voters(self) -> FullVoters:
+        """Return the other voters that report a full disk, if the rest are no majority."""
+        fills = {
+            peer: max(report.disk_fill, 1.0)
+            for peer in self._member_tracker.voters
+            if (report := self.report_of(peer)) is not None
+            and (report.disk_fill or DISK_ROOM in report.failing)
+        }
+        others = len(self._member_tracker.current.voters) - len(fills)
+        needed = self._member_tracker.quorum - others
+        if needed <= 0 or not fills:
+            return FullVoters()
+        return FullVoters(tuple(sorted(fills)), sorted(fills.values())[needed - 1])
 
     def _relieves(self, peer: str, passed_checks: set[str]) -> bool:
         if passed_checks != {API_REACH}:
