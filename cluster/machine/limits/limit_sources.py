@@ -54,12 +54,10 @@ def sources_of(tables: Tables) -> list[Source]:
             if each.name not in current
             if not row.releases or row.state_of(each.release_name)  # It has been admitted.
         ]
-        own = []
-        for version in (*filter(None, map(tables.versions.find, current)), *others):
-            is_current = version.name in current or row.state_of(version.release_name) == "current"
-            has_workers = version.name in staffed
-            own.append(Source(name, version.outline, version.served, is_current, has_workers))
-        sources += sorted(own, key=lambda each: not each.is_current)
+        sources += [
+            Source(name, each.outline, each.served, each.name in current, each.name in staffed)
+            for each in (*filter(None, map(tables.versions.find, current)), *others)
+        ]
     return sources
 
 

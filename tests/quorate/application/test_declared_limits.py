@@ -331,6 +331,9 @@ async def test_an_exception_for_one_value_applies_only_while_its_release_is_curr
         app.limit("customer", concurrency=1)
     generous.limit("customer", "c1", concurrency=6)
     await roll_out(site, "1", plain)
+    restarted = await site.start(generous, release="1")  # as with other settings
+    assert await peak_of(site, service) == 1
+    await site.stop(restarted)
     await admit(site.client, generous, "2")
     await site.start(generous, release="2")
     assert await peak_of(site, service) == 1
