@@ -102,6 +102,7 @@ class BatchWorker(SimWorker):
         about = SimpleNamespace(job_number=job.job_id, key=key, admit=lambda: self._admit(key))
         about.queue = job.queue
         about.processes = None
+        about._thread_calls = None
         CURRENT.set(lambda: about)  # type: ignore[arg-type,return-value]
         kind = "done"
         try:
