@@ -310,7 +310,7 @@ class Selection:
         """Returns why a descendant may be another person's work, or an empty string."""
         if is_keyed:
             return SHARED_KEY
-        if notes.parent not in self.work and self.metadata.keys() & notes.shared_names:
+        if self.metadata.keys() & notes.shared_names:
             return BELOW_SHARED_KEY
         return MAY_STAY if any(self._may_be_shared(*each, inherited) for each in own) else ""
 

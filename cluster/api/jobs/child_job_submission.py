@@ -32,6 +32,7 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.jobs.request_to_job_groups import callback_of, single_job_group
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import other_names
+from cluster.api.jobs.submitting_job import call_with_parent
 from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
@@ -126,7 +127,9 @@ async def _call_command(services: Services, move: wire.Move) -> Call:
     enforce_rules(request.job, "/job")
     request.job = with_defaults(services, request.job)
     request.undo = request.undo and with_defaults(services, request.undo)
+    own_names = {*(request.job.metadata or ())}
     _inherit(services, parse_job_id(move.job_id), request)
+    inherited = [name for name in request.job.metadata or () if name not in own_names]
     groups = [single_job_group(request.job, services.clock.now_ms(), settings)]
     admit_call(services, groups[0].spec.queue)
     groups = ahead_of_backlog(services, groups, is_awaited=True)
@@ -137,6 +140,7 @@ async def _call_command(services: Services, move: wire.Move) -> Call:
     move_identity = parse_job_id(move.job_id), move.attempt, move.number
     notes = notes_of(request.job)
     call = Call(*move_identity, wait, [linked], keys_of(request.job), undo, notes=notes)
+    call = call_with_parent(services, call, inherited)
     if request.must_finish:
         require_level(services.raft.feature_level, LEVEL_15, "`finish_calls` needs")
         if undo is None:

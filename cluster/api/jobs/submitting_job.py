@@ -21,9 +21,10 @@ from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import KeysAndNotes
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.durable.step_journal import Call
 from cluster.machine.jobs.description_and_metadata import NO_NOTES, Notes, decode_notes
 from cluster.machine.jobs.key_and_date_filter import leading_id
-from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.views import JobView
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Workflow
@@ -108,7 +109,8 @@ def _notes_of_child(services: Services, parent_id: int) -> Notes:
     marks[ORIGIN] = notes.ancestry.get(ORIGIN) or origin_mark(origin)
     if not has_shared_key(parent, notes):
         inherited = [name for name in inherited if name in notes.shared_names]
-    return Notes(parent=parent_id, ancestry=marks, shared_names=tuple(inherited))
+    shared_names = dict.fromkeys([*inherited, *notes.shared_metadata])
+    return Notes(parent=parent_id, ancestry=marks, shared_names=tuple(shared_names))
 
 
 def with_parent_of(text: bytes, source: Notes) -> bytes:
@@ -155,6 +157,38 @@ def steps_with_parent(
     return tuple(
         with_notes(plan, with_parent_of(notes_of_step(plan), source)) if plan.has_job else plan
         for plan in plans
+    )
+
+
+def call_with_parent(services: Services, call: Call, inherited: Iterable[str]) -> Call:
+    """Records the caller as the parent of a called job, its callbacks and its undo. `inherited` are
+    the names of the metadata that the job has only from its caller."""
+    if services.raft.feature_level < LEVEL_17:
+        return call
+    source = _notes_of_child(services, call.job_id)
+    (group,) = call.groups
+    keys = [attributes.given_key(group.spec.queue, key) for key in group.unique_keys or () if key]
+    is_shared = any(leading_id(key) != call.job_id for key in keys)
+    shared = tuple(name for name in inherited if is_shared or name in source.shared_names)
+    notes = with_parent_of(call.notes, replace(source, shared_metadata=shared))
+    source = replace(source, in_shared_run=is_shared)
+    group = replace(
+        group,
+        on_success=_callback_with_parent(group.on_success, source),
+        on_failure=_callback_with_parent(group.on_failure, source),
+    )
+    return replace(call, groups=[group], undo=_callback_with_parent(call.undo, source), notes=notes)
+
+
+def _callback_with_parent(callback: Callback | None, source: Notes) -> Callback | None:
+    if callback is None:
+        return None
+    needs = callback.needs or Needs()
+    return replace(
+        callback,
+        needs=replace(needs, notes=with_parent_of(needs.notes, source)),
+        on_success=_callback_with_parent(callback.on_success, source),
+        on_failure=_callback_with_parent(callback.on_failure, source),
     )
 
 

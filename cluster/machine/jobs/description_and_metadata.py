@@ -42,7 +42,10 @@ class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
     ancestry: dict[str, str] = {}  # Fingerprints of its ancestors' metadata values, by name.
     # The names in `ancestry` that were inherited through work with a key that others can use.
     shared_names: tuple[str, ...] = ()
-    in_shared_run: bool = False  # It is a step of a submitted workflow with such a key.
+    # It is a step of a submitted workflow with such a key, or a callback or undo of such a call.
+    in_shared_run: bool = False
+    # The names in `metadata` that were inherited through a call with such a key.
+    shared_metadata: tuple[str, ...] = ()
 
     @property
     def parent_terms(self) -> list[str]:

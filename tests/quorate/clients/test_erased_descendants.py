@@ -114,6 +114,95 @@ async def test_work_with_a_shared_key_stays_with_its_descendants(
     assert "mail for bobby" not in await everything(cluster)
 
 
+@pytest.mark.parametrize("sharing", ["key", "cache", "own key", "own metadata"])
+@simulation()
+async def test_the_descendants_of_a_shared_call_stay(
+    cluster: ObservedCluster, sharing: str
+) -> None:
+    app = cluster.app
+
+    @app.task()
+    async def send() -> None:
+        await app.submit("echo", "indirect mail")
+
+    @app.task(cache="1h" if sharing == "cache" else None)
+    async def flush(ctx: Context) -> None:
+        await app.submit("echo", "direct mail")
+        await ctx.call("inheriting", send)
+        with ctx.inheriting(metadata=False):
+            await ctx.call("unmarked", send)
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        options: dict[str, Any] = {
+            "key": {"key": "flush"},
+            "cache": {},
+            "own key": {"key": f"{ctx.job_id}/flush"},
+            "own metadata": {"key": "flush", "metadata": ALICE},
+        }
+        await ctx.call("flush", flush, **options[sharing])
+
+    await start_with_echo(cluster)
+    await order.submit(metadata=ALICE)
+    await asyncio.sleep(5)
+    assert len((await app.client.jobs.erase(metadata=ALICE, dry_run=True)).jobs) == 4
+    kept = 0 if sharing.startswith("own") else 3
+    for _ in range(2):  # The second erasure no longer finds the parents.
+        answer = await app.client.jobs.erase(metadata=ALICE, descendants=True)
+        assert [each.reason for each in answer.left] == ["shared"] * kept
+        assert len((await app.client.jobs.list()).items) == kept
+
+
+@pytest.mark.parametrize("key", [None, "shared"])
+@pytest.mark.parametrize("way", ["call", "undo", "on_success", "on_failure"])
+@simulation()
+async def test_the_jobs_of_a_function_pass_its_ancestry_on(
+    cluster: ObservedCluster, way: str, key: str | None
+) -> None:
+    app = cluster.app
+
+    @app.task(name="notify")
+    async def notify(job: Any = None) -> None:
+        await app.submit("echo", "fail for alice")
+
+    @app.task()
+    async def book() -> None:
+        if way == "on_failure":
+            raise NonRetryable("no room")
+
+    if way == "undo":
+
+        @book.undo
+        async def release() -> None:
+            await app.submit("echo", "fail for alice")
+
+    @app.task()
+    async def function(ctx: Context) -> None:
+        if way == "call":
+            await ctx.call("a", notify, key=key)
+        elif way == "undo":
+            await ctx.call("a", book, key=key)
+        else:
+            await ctx.call("a", book, key=key, **{way: notify})
+        raise NonRetryable("undo the calls")
+
+    @app.task()
+    async def order() -> None:
+        await function.submit()
+
+    await start_with_echo(cluster)
+    await order.submit(metadata=ALICE)
+    await asyncio.sleep(10)
+    jobs = app.client.jobs
+    others = [each.id for each in (await jobs.list()).items if each.name != "echo"]
+    assert (await jobs.erase(others)).complete
+    assert "fail for alice" in await everything(cluster)
+    answer = await jobs.erase(metadata=ALICE, descendants=True)
+    is_shared = key is not None
+    assert [each.reason for each in answer.left] == ["shared"] * is_shared
+    assert ("fail for alice" in await everything(cluster)) == is_shared
+
+
 @simulation()
 async def test_the_descendants_of_an_unmarked_step_are_found_without_the_step(
     cluster: ObservedCluster,
