@@ -22,7 +22,7 @@ from typing import Any, BinaryIO
 
 from cluster.settings import mask_url_credentials
 from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
-from quorate.wire.outgoing.timed_file_system import open_file_system, sized
+from quorate.wire.outgoing.timed_file_system import TimedFileSystem, open_file_system, sized
 
 from .atomic_files import TEMPORARY_SUFFIX, final_name, make_folder, replace_file, temporary_name
 from .errors import BackupError
@@ -86,6 +86,11 @@ class ObjectStoreFolder:
         # Bucket-based stores have no folders, and creating one would create the bucket.
         self._has_folders = self._root.startswith("/")
         self.address = address
+
+    def late_seconds(self) -> float:
+        """Return for how long a running call has been past its deadline, or 0. Does not block."""
+        files = self._filesystem
+        return files.late_seconds() if isinstance(files, TimedFileSystem) else 0.0
 
     def sizes(self) -> dict[str, int]:
         """Return the size of each object by name, or {} if the folder does not exist."""

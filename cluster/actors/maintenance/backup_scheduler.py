@@ -200,6 +200,7 @@ class BackupScheduler(Actor):
         policy, age_s = self._policy, self._age_s()
         silent_s = self._since_s(self._folder_responded_ms)
         sending_s = self._since_s(self._upload_started_ms) if self._is_uploading() else 0.0
+        late_call_s = self._copies.store.late_seconds() if self._copies else 0.0
         return {
             "folder": (
                 silent_s if silent_s > FOLDER_HUNG_S else 0.0,
@@ -212,7 +213,7 @@ class BackupScheduler(Actor):
                 f"{policy.every_s:.0f} s: see the leader's log for the reason",
             ),
             "upload": (
-                max(0.0, sending_s - max(UPLOAD_LATE_S, 2 * policy.store_every_s)),
+                max(late_call_s, sending_s - max(UPLOAD_LATE_S, 2 * policy.store_every_s)),
                 f"an upload to {mask_url_credentials(policy.store)} has been running for "
                 f"{sending_s:.0f} s without finishing: check whether the store responds",
             ),

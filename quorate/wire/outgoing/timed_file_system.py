@@ -14,6 +14,7 @@ import asyncio
 import contextvars
 import inspect
 import io
+import logging
 import math
 import os
 import sys
@@ -27,6 +28,8 @@ from operator import attrgetter
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
+
+logger = logging.getLogger("quorate.wire.outgoing")
 
 # Nodes would take a name with `TIMEOUT_SECONDS` for a misspelled setting, and refuse to start.
 TIMEOUT_VARIABLE = "QUORATE_STORE_DEADLINE"
@@ -83,7 +86,7 @@ def _probe(connect: Callable[[], tuple[Any, str]]) -> bool:
     occupy the library's whole pool."""
     try:
         file_system, root = _result(_in_thread(connect), deadline_seconds())
-        TimedFileSystem(file_system, lambda: False).info(f"{root.rstrip('/')}/probe")
+        TimedFileSystem(file_system, None).info(f"{root.rstrip('/')}/probe")
     except Exception as error:  # Each storage library has its own exceptions.
         return isinstance(error, FileNotFoundError | PermissionError)
     return True
@@ -153,14 +156,15 @@ def _result(future: Future[T], seconds: float, responds: Callable[[], bool] = la
 class TimedFileSystem:
     """Has the attributes of a file system. Its methods raise StoreTimeoutError."""
 
-    def __init__(self, inner: Any, probe: Callable[[], bool]) -> None:
+    def __init__(self, inner: Any, probe: Callable[[], bool] | None) -> None:
         self._inner = inner
         self._is_sftp = "sftp" in inner.protocol
         # Threads that share a paramiko connection take each other's responses.
         self._turn = threading.Lock() if self._is_sftp else nullcontext()
         self._pid = os.getpid()
         self._closed_after = 0.0  # the deadline that has closed the connection
-        self._probe = probe
+        self._probe = probe  # None if this is the connection of a probe.
+        self._late_since: dict[Future[Any], float] = {}  # by call
         self._probe_turn = threading.Lock()
         self._responded_at = -math.inf
         self._probe_failed_at = -math.inf
@@ -186,13 +190,36 @@ class TimedFileSystem:
         with self._probe_turn:
             if asked_at - self._responded_at < deadline_seconds():
                 return True
-            if self._is_sftp or self._probe_failed_at >= asked_at:
+            if self._is_sftp or self._probe is None or self._probe_failed_at >= asked_at:
                 return False
             if not self._probe():
                 self._probe_failed_at = time.monotonic()
                 return False
             self._responded_at = time.monotonic()
             return True
+
+    def late_seconds(self) -> float:
+        """Returns for how long the most overdue of the running calls has been late, or 0."""
+        now = time.monotonic()
+        return now - min(self._late_since.copy().values(), default=now)
+
+    def _wait(self, future: Future[T], seconds: float) -> T:
+        def when_late() -> bool:
+            if future not in self._late_since and self._probe is not None:
+                self._late_since[future] = time.monotonic()
+                logger.warning(
+                    "a call to the object store has not finished within %.0f s. It continues while "
+                    "the store responds, for up to %.0f s; if the store is only slow, raise %s",
+                    seconds,
+                    seconds * DEADLINES_MAX,
+                    TIMEOUT_VARIABLE,
+                )
+            return self._responds()
+
+        try:
+            return _result(future, seconds, when_late)
+        finally:
+            self._late_since.pop(future, None)
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._inner, name)
@@ -206,7 +233,7 @@ class TimedFileSystem:
             owner = [function.__self__] if inspect.ismethod(function) else []
             loop = self._inner.loop
             future = asyncio.run_coroutine_threadsafe(wrapped(*owner, *args, **options), loop)
-            return cast(T, _result(future, seconds, self._responds))
+            return cast(T, self._wait(future, seconds))
         if self._is_sftp and self._pid != os.getpid():
             raise ConnectionError("the connection belongs to the parent process")
         with self._turn:
@@ -214,7 +241,7 @@ class TimedFileSystem:
                 raise StoreTimeoutError(self._closed_after)
             try:
                 work = partial(function, *args, **options)
-                return _result(_in_thread(work), seconds, self._responds)
+                return self._wait(_in_thread(work), seconds)
             except StoreTimeoutError:
                 if self._is_sftp:
                     self._closed_after = seconds

@@ -100,6 +100,17 @@ async def test_a_write_error_gives_a_warning_that_suggests_a_fix(
     assert rig.backup_scheduler.warnings() == []
 
 
+async def test_a_late_call_to_the_store_counts_as_failing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = Rig(tmp_path, 5, "abc", STORE)
+    await rig.sent()
+    assert failing_s(rig) == 0
+    monkeypatch.setattr(keeping.ObjectStoreFolder, "late_seconds", lambda _: 7.0)
+    assert failing_s(rig) == 7
+    assert [each.text.split()[:2] for each in rig.backup_scheduler.warnings()] == [["an", "upload"]]
+
+
 async def test_a_backup_by_another_node_clears_the_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

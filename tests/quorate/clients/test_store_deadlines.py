@@ -6,7 +6,7 @@ import asyncio
 import json
 import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -84,6 +84,23 @@ def test_a_late_call_continues_while_the_store_responds(monkeypatch: pytest.Monk
     monkeypatch.setenv(TIMEOUT_VARIABLE, "0.01")
     with pytest.raises(StoreTimeoutError):
         files.cat_file("inf")
+
+
+@pytest.mark.real
+def test_a_late_call_logs_one_warning_and_counts_until_it_ends(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    fsspec.register_implementation("busy", Busy, clobber=True)
+    files, _ = open_file_system("busy://outputs")
+    monkeypatch.setenv(TIMEOUT_VARIABLE, "0.3")
+    with ThreadPoolExecutor(1) as threads:
+        call = threads.submit(files.cat_file, "1.5")
+        seen = set()
+        while not wait([call], 0.05).done:
+            seen.add(files.late_seconds() > 0)
+    assert True in seen
+    assert files.late_seconds() == 0
+    assert sum(TIMEOUT_VARIABLE in each for each in caplog.messages) == 1
 
 
 @pytest.mark.real
