@@ -13,7 +13,7 @@ SEEDS_MAX = 40
 MINUTES = 1.0
 # The seed at which each search begins, chosen so that it finds the mutant early in its first run.
 BEGIN = {
-    "fire_without_compare": 31,
+    "fire_without_compare": 38,
     "forget_due_schedules": 2,
     "forget_the_last_leaders_workers": 2,
     "forget_what_is_late": 7,
@@ -30,7 +30,7 @@ BEGIN = {
     "restore_without_ready_queues": 60,
     "run_once_too_often": 2,
     "skip_what_a_pause_missed": 10,
-    "truncate_before_the_history": 21,
+    "truncate_before_the_history": 20,
     "wake_every_client": 7,
     "wake_no_client": 7,
 }
