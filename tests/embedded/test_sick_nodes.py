@@ -211,8 +211,8 @@ async def test_a_leader_expects_no_handover_if_a_majority_is_full(site: Site) ->
             await site.client.submit("report")
 
 
-async def test_a_nearly_full_follower_has_no_room_for_a_handover(site: Site) -> None:
-    leader, _, nearly_full = await three(site)
+async def test_a_full_leader_goes_if_both_followers_still_have_room(site: Site) -> None:
+    leader, roomy, nearly_full = await three(site)
     term = leader.raft.consensus.term
     with sick(nearly_full, "disk_room"):
         set_free_space(nearly_full, 6)
@@ -220,7 +220,8 @@ async def test_a_nearly_full_follower_has_no_room_for_a_handover(site: Site) -> 
         with sick(leader, "disk_room"):
             await asyncio.sleep(12)
             assert not nearly_full.services.health.failing
-            assert leader.raft.consensus.term == term
+            assert roomy.raft.consensus.term == term + 1
+            assert roomy.raft.is_leader
 
 
 async def test_a_leader_with_room_refuses_work_that_no_majority_has_room_for(site: Site) -> None:

@@ -117,11 +117,13 @@ class MemberHealth(RaftComponent):
         return max(candidates, key=self.rank, default=None)
 
     def _has_majority_with_room(self, check: str) -> bool:
-        """A voter that is away or has just started may be full, so it does not count."""
+        """A voter that is away or has just started may be full, so it does not count. One whose
+        disk is nearly full counts, because `full_voters` stops a successor from filling it."""
 
         def has_room(peer: str) -> bool:
             if (report := self.report_of(peer)) is not None:
-                return check not in (*report.suspect, *report.marginal) and not report.is_unsettled
+                marginal = () if check == DISK_ROOM else report.marginal
+                return check not in (*report.suspect, *marginal) and not report.is_unsettled
             return bool(self._network.epoch(peer)) and REPORTS_HEALTH not in self.meta_of(peer)
 
         return self._member_tracker.is_majority({*filter(has_room, self._member_tracker.voters)})

@@ -20,7 +20,6 @@ from quorate.wire.parsing.encoded_attributes import key_without_task
 
 from ...clients.durations import Duration, to_seconds
 from ...wire.parsing.encoded_attributes import split_traceparent
-from ..other_clients import warning_of_other_clients
 from .cluster import AppCluster
 from .deterministic_threads import SimulatedLoopThread
 from .global_patches import simulated_environment
@@ -253,7 +252,6 @@ async def simulate(
         stalls.begin()
         stack.callback(stalls.end)
         stack.enter_context(simulated_environment(clock, cluster.turns, seed))
-        stack.enter_context(warning_of_other_clients())
         stack.callback(cluster.close)
         stack.callback(app.use_nodes, app.nodes)
         app.use_nodes(cluster.urls)
