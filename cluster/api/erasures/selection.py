@@ -43,6 +43,7 @@ from quorate.wire.parsing import encoded_attributes as attributes
 WARNING = "that may erase another person's work"
 MAY_STAY = "it can stay if it belongs to another person"
 SHARED_KEY = "it has a key that others can use too"
+BELOW_ANOTHER = "it descends from work whose metadata names another person"
 BELOW_SHARED_KEY = "it descends from work with a key that others can use too"
 SHOWN_PAIRS_MAX = 5
 
@@ -312,7 +313,13 @@ class Selection:
             return SHARED_KEY
         if self.metadata.keys() & notes.shared_names:
             return BELOW_SHARED_KEY
+        if any(self._descends_from_another(notes, queue) for _, queue in own[:1]):
+            return BELOW_ANOTHER
         return MAY_STAY if any(self._may_be_shared(*each, inherited) for each in own) else ""
+
+    def _descends_from_another(self, notes: Notes, queue: str) -> bool:
+        marks = fingerprints(self._services, self._owner(queue), self.metadata)
+        return any(notes.ancestry.get(name, mark) != mark for name, mark in marks.items())
 
     def _inherited(self, notes: Notes, queue: str) -> Mapping[str, str]:
         """Returns the metadata that a descendant may have without counting as shared."""

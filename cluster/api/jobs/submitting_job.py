@@ -160,7 +160,7 @@ def steps_with_parent(
     )
 
 
-def call_with_parent(services: Services, call: Call, inherited: Iterable[str]) -> Call:
+def call_with_parent(services: Services, call: Call, inherited: Collection[str]) -> Call:
     """Records the caller as the parent of a called job, its callbacks and its undo. `inherited` are
     the names of the metadata that the job has only from its caller."""
     if services.raft.feature_level < LEVEL_17:
@@ -171,13 +171,29 @@ def call_with_parent(services: Services, call: Call, inherited: Iterable[str]) -
     is_shared = any(leading_id(key) != call.job_id for key in keys)
     shared = tuple(name for name in inherited if is_shared or name in source.shared_names)
     notes = with_parent_of(call.notes, replace(source, shared_metadata=shared))
-    source = replace(source, in_shared_run=is_shared)
+    metadata = decode_notes(call.notes).metadata
+    own = {name: value for name, value in metadata.items() if name not in inherited}
+    marks = fingerprints(services, services.data_keys.owner_of(group.spec.queue), own)
+    source = replace(_with_marks(source, marks), in_shared_run=is_shared)
     group = replace(
         group,
         on_success=_callback_with_parent(group.on_success, source),
         on_failure=_callback_with_parent(group.on_failure, source),
     )
     return replace(call, groups=[group], undo=_callback_with_parent(call.undo, source), notes=notes)
+
+
+def _with_marks(source: Notes, marks: Mapping[str, str]) -> Notes:
+    """A call's callbacks and undo work for the person that the call names, and not its caller's."""
+    if not marks or not source.parent:
+        return source
+    older = (name for name in source.ancestry if name not in marks and name != ORIGIN)
+    kept = [*islice(older, max(0, METADATA_MAX - len(marks))), ORIGIN]
+    return replace(
+        source,
+        ancestry={name: source.ancestry[name] for name in kept} | dict(marks),
+        shared_names=tuple(name for name in source.shared_names if name not in marks),
+    )
 
 
 def _callback_with_parent(callback: Callback | None, source: Notes) -> Callback | None:

@@ -460,3 +460,42 @@ def test_a_hook_takes_metadata_from_its_body() -> None:
     definition = json.encode({"name": job.name, "metadata_from": job.metadata_from})
     request = triggered_job_request(definition, "paid", Raw(b'{"customer": 42}'), "hook:h")
     assert request.metadata == {"user": "42"}
+
+
+@pytest.mark.parametrize("are_parents_gone", [False, True])
+@pytest.mark.parametrize("way", ["undo", "on_success"])
+@simulation()
+async def test_work_below_a_calls_callback_belongs_to_the_person_of_that_call(
+    cluster: ObservedCluster, way: str, are_parents_gone: bool
+) -> None:
+    app = cluster.app
+    bob = dict.fromkeys(ALICE, "bob")
+
+    @app.task(name="notify")
+    async def notify(job: Any = None) -> None:
+        await app.submit("echo", "fail for bob")
+
+    @app.task()
+    async def pay() -> None: ...
+
+    if way == "undo":
+
+        @pay.undo
+        async def refund() -> None:
+            await app.submit("echo", "fail for bob")
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.call("pay", pay, metadata=bob, **({} if way == "undo" else {way: notify}))
+        raise NonRetryable("undo the call")
+
+    await start_with_echo(cluster)
+    await order.submit(metadata=ALICE)
+    await asyncio.sleep(10)
+    jobs = app.client.jobs
+    if are_parents_gone:
+        await jobs.erase([each.id for each in (await jobs.list()).items if each.name != "echo"])
+    await jobs.erase(metadata=ALICE, descendants=True)
+    assert "fail for bob" in await everything(cluster)
+    assert (await jobs.erase(metadata=bob, descendants=True)).complete
+    assert "fail for bob" not in await everything(cluster)
