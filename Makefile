@@ -56,7 +56,7 @@ compare: setup  ## the same programs on the last release and on this checkout: m
 	@set -f; $(BIN)/python -m tests.compare $(SUBJECT) $(if $(OLD),--old $(OLD)) $(if $(NEW),--new $(NEW))
 
 nightly: setup  ## longer searches, upgrades and the production rig, in parts: make nightly PARTS="quarters rig-1"
-	@$(BIN)/python -m tests.lanes.nightly_parts $(PARTS)
+	@. .ci/environment && $(BIN)/python -m tests.lanes.nightly_parts $(PARTS)
 
 release-check:  ## the nightly parts that a release must pass, in about an hour; installs what they need, and needs root
 	@.ci/install

@@ -82,7 +82,7 @@ class StoreSweeper:
         self._owner = ""
         self._renewed_at = 0.0
         self._interval_seconds = EVERY_SECONDS_MAX
-        self._has_warned = False  # The current failure has been logged.
+        self._logged_failure = ""  # A failure that lasts is logged once.
 
     async def run(self) -> None:
         """Sweeps at intervals until it is cancelled."""
@@ -99,15 +99,15 @@ class StoreSweeper:
         except Conflict:  # It is another worker's turn.
             return
         except (QuorateError, OSError, sqlite3.Error) as error:
-            if not self._has_warned:
+            if repr(error) != self._logged_failure:
                 logger.warning(
                     "the clean-up of the store of large outputs failed, so unused files stay "
                     "there until the next clean-up: %s",
                     error,
                 )
-            self._has_warned = True
+            self._logged_failure = repr(error)
             return
-        self._has_warned = False
+        self._logged_failure = ""
 
     async def sweep(self) -> SweepResult:
         """Runs one sweep. Raises Conflict if another sweep is running or the next is not yet
