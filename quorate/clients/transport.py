@@ -72,6 +72,7 @@ from .connection.url_paths import path_of
 from .current_job import CURRENT, note_submitted
 from .full_cluster import NO_ROOM_CODES, SHARING_JOBS, RoomWait, adds_work
 from .job_tenant import (
+    NAMED_PARENTS,
     SERVED_TENANTS,
     ProcessJob,
     as_parent,
@@ -364,9 +365,11 @@ class Transport:
             request_headers |= headers
         if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self.acts_for_jobs:
             request_headers |= tenant_headers(method, path, self._mode)
-        if is_from_job or (self.acts_for_jobs and is_in_job() and adds_work(method, path)):
+        acts_for_job = self.acts_for_jobs and is_in_job()
+        if is_from_job or (acts_for_job and adds_work(method, path)):
             request_headers[FROM_JOB_HEADER] = "true"
-        if (parents := as_parent()) and self.acts_for_jobs and adds_work(method, path):
+        parents = as_parent() if acts_for_job else self.acts_for_jobs and NAMED_PARENTS.get()
+        if parents and adds_work(method, path):
             request_headers[PARENT_HEADER] = parents
         meanings = self._key_meanings or key_meanings(self._mode)
         if meanings and may_use_keys(path, body, params):

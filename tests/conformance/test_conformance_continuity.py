@@ -399,6 +399,7 @@ UNUSED: dict[str, str] = {
         "It needs cells; see tests/cells.",
     ),
     "erasures": "It holds no work. test_erased_jobs follows it through a snapshot.",
+    **dict.fromkeys(("scrub_requests", "cleaned_stores"), "It holds no work; see test_scrubs."),
     "splits": "Only a split writes it, which is one of the disturbances.",
     "calendars": "Only keys of no tenant write it; test_api_calendars plans schedules by it.",
     "incidents": "Only the leader opens incidents; see test_restored and test_alerts_failover.",
