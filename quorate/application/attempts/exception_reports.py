@@ -103,8 +103,9 @@ def traceback_for_log(error: BaseException) -> str:
     trace = short_traceback(error)
     if (cause := error.__cause__) is None:
         return trace
-    # The dashboard shows this last line beside the job's error.
-    message = " ".join(exception_message(cause).split())
+    # The dashboard shows this last line beside the job's error. The message's first line stays
+    # unchanged, because secrets are masked later, by their exact text.
+    message = next(filter(None, exception_message(cause).splitlines()), "")
     return f"{trace}\nCaused by {type_name(cause)}: {message}".removesuffix(": ")
 
 

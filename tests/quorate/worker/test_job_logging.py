@@ -222,7 +222,7 @@ async def test_the_log_of_a_failure_ends_with_its_cause(
     cluster: ObservedCluster, in_step: bool
 ) -> None:
     def ask() -> None:
-        raise RuntimeError("no summary") from ConnectionError("the API\nis down")
+        raise RuntimeError("no summary") from ConnectionError("\nthe API is down\nuntil noon")
 
     @cluster.app.task(max_retries=0)
     async def summarize(ctx: Context) -> None:

@@ -19,6 +19,7 @@ from aiohttp.test_utils import TestServer
 from left_on_disk import pieces
 
 from quorate import Client, Context, JobFailed, Scheduler, Worker, outside_tenant
+from quorate.application.attempts.exception_reports import traceback_for_log
 from quorate.application.attempts.log_and_print_capture import StdoutTee, capture_logs
 from quorate.clients.texts.log_masking import register_log_mask
 from quorate.clients.texts.logging_setup import JsonLogFormatter
@@ -232,6 +233,20 @@ def test_secrets_are_hidden_in_json_of_any_language_and_in_json_in_json(written:
     mask = SecretMask([secret])
     assert mask(written) == HIDDEN
     assert mask(json.dumps({"message": written})) == json.dumps({"message": HIDDEN})
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        "users:\n  - name: deploy\n    token:   TOPSECRET-1111\n",
+        "machine  example.org   password   TOPSECRET-1111",
+        "[default]\n\tkey\t=\tTOPSECRET-1111",
+    ],
+)
+def test_a_secret_in_the_cause_of_an_exception_is_hidden(secret: str) -> None:
+    with pytest.raises(RuntimeError) as caught:
+        raise RuntimeError("no login") from ValueError(f"cannot parse {secret}")
+    assert "TOPSECRET" not in SecretMask([secret])(traceback_for_log(caught.value))
 
 
 def test_public_fields_of_a_json_secret_are_not_masked() -> None:
