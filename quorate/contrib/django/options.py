@@ -89,6 +89,18 @@ def options_of(function: Callable[..., Any]) -> Mapping[str, Any]:
     return getattr(function, OF_FUNCTION, {})
 
 
+def constant_keys(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options `keys` and `costs`, without the values that depend on a job's arguments.
+    A task declares them, so that limits also cover its jobs from schedules and from HTTP."""
+    keys = {name: key for name, key in (options.get("keys") or {}).items() if isinstance(key, str)}
+    costs = {
+        name: cost
+        for name, cost in (options.get("costs") or {}).items()
+        if name in keys and isinstance(cost, int)
+    }
+    return {name: value for name, value in (("keys", keys), ("costs", costs)) if value}
+
+
 def job_options(**options: Unpack[TaskOptions]) -> Callable[[F], F]:
     """Sets Quorate's job options for one Django task. Put it below `@task`. Other backends ignore
     it.

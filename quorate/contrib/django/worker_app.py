@@ -22,7 +22,7 @@ from ..outbox import Relay
 from . import shared_client
 from .backend import TaskBackend
 from .django_tasks_imports import task_backends
-from .options import BACKEND_VARIABLE, FOR_WORKERS, options_of
+from .options import BACKEND_VARIABLE, FOR_WORKERS, constant_keys, options_of
 from .task_execution import function_for
 from .task_payloads_and_discovery import framework_call, tasks
 
@@ -136,6 +136,7 @@ class Project(FrameworkScheduler):
         options = {k: v for k, v in options_of(task.func).items() if k in FOR_WORKERS}
         declared = options.get("non_retryable", ())
         non_retryable = (declared,) if isinstance(declared, type) else tuple(declared)
+        options |= constant_keys(options_of(task.func))
         self.task(name, queue=task.queue_name, **options)(function_for(task, non_retryable))
         self.tasks[name].framework_call = framework_call(task.func, task.takes_context)
 

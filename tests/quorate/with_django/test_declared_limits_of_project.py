@@ -37,6 +37,10 @@ def native(): ...
 @job_options(concurrency=2, max_retries=1)
 def send(): ...
 
+@tasks.task
+@job_options(keys={"api": "mail", "user": lambda user: user}, costs={"api": 2, "user": 3})
+def notify(user): ...
+
 task_payloads_and_discovery.tasks.cache_clear()
 declared = manifest_of(Project(), None).tasks
 print(json.dumps({name: json.loads(bytes(each.options)) for name, each in declared.items()}))
@@ -56,3 +60,6 @@ def test_every_task_of_the_project_has_the_limits() -> None:
     key_limit = {"key": "api", "rate": "5/s"}
     assert options["native"]["limits"] == [key_limit]
     assert options["__main__.send"]["limits"] == [{"concurrency": 2}, key_limit]
+    # Jobs from schedules and from HTTP get the keys that need no Python.
+    assert options["__main__.notify"]["keys"] == {"api": "mail"}
+    assert options["__main__.notify"]["costs"] == {"api": 2}
