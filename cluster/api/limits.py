@@ -72,7 +72,9 @@ def _rate(change: LimitChange, old: Rate) -> Rate | None:
         return None
     if change.rate is None:
         return NO_RATE
-    if change.rate == UNLIMITED and not change.burst:
+    if change.rate == UNLIMITED:
+        if change.burst:
+            raise validation_error("/burst", "an unlimited rate has no burst: leave out `burst`")
         return NO_RATE
     if change.rate is UNSET:
         if not old.count:

@@ -123,7 +123,9 @@ class DeclaredLimits:
 
     def _recounted(self) -> Counter[LimitSubject]:
         running = Counter[LimitSubject]()
-        for job in self._tables.running_jobs() if self._tables.limits.in_code else ():
+        if not self._tables.limits.in_code:
+            return running
+        for job in self._tables.running_jobs():
             lane = job.spec_row.lane
             running.update(self._scoped_keys(lane, job.id))
             if (subject := self.of_lane(lane).task) is not None:

@@ -197,6 +197,18 @@ class RateLimiters:
         if self._debts[subject].free_ns <= now_ns:
             self.forget(subject)
 
+    def carry_over(self, source: LimitSubject, target: LimitSubject) -> None:
+        """Let `target` owe at least what `source` owes, because its limit takes over. For a key
+        without a value, do that for each value."""
+        owing = [source] if source in self._debts else []
+        if source.kind == "key" and not source.value:
+            owing = [each for each in self._debts if each[:2] == source[:2]]
+        for subject in owing:
+            debt = self._debts[subject]
+            heir = target._replace(value=subject.value)
+            if heir not in self._debts or self._debts[heir].free_ns < debt.free_ns:
+                self._debts[heir] = debt
+
     def forget(self, subject: LimitSubject) -> None:
         """Reset the subject's rate limiter."""
         self._debts.pop(subject, None)

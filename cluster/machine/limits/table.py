@@ -534,6 +534,11 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     if scoped := table.scoped_subjects(row.subject):
         state.tables.declared_limits.drop_obsolete_state()
         effects.limits_changed += [Limit(*subject) for subject in scoped]
+        for subject in scoped:  # An override and its removal must not grant a new burst.
+            if rate.count and not old.rate.count:
+                state.tables.starts.carry_over(subject, row.subject)
+            elif old.rate.count and not rate.count:
+                state.tables.starts.carry_over(row.subject, subject)
     is_counted = row.name in state.tables.tenants_running
     if row.kind == "tenant" or (row.is_tenant_task_limit and is_counted == row.is_default):
         # Nodes of earlier releases miss the jobs that are being stopped, and all must count alike.
