@@ -53,7 +53,13 @@ __all__ = [
     "SubmittedJob",
     "SubmittedJobs",
     "check_incident",
+    "eager",
+    "local_node",
     "replay_jobs",
+    "run_task",
+    "simulated",
+    "submitted",
+    "survives_interruptions",
 ]
 
 R = TypeVar("R")

@@ -160,7 +160,8 @@ def _report_missing_metadata(
 
 
 def _is_log_due(services: Services, subject: str) -> bool:
-    logged, now_ms = services.keyless_logged_ms, services.clock.monotonic_ms()
+    logged = services.keyless_logged_ms
+    now_ms = services.clock.monotonic_ms()
     if subject in logged and now_ms - logged[subject] < LOG_INTERVAL_MS:
         return False
     if len(logged) >= LOGGED_MAX:

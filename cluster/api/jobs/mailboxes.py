@@ -223,7 +223,8 @@ async def _submit_or_send(
     The state machine decides which happens. The key is checked here only so that a full queue does
     not reject a message for an existing job.
     """
-    keys, notes = keys_of(job), with_parent(services, notes_of(job))
+    keys = keys_of(job)
+    notes = with_parent(services, notes_of(job))
     for _ in range(TRIES):
         state = services.raft.state
         holder = recipient(state, group)
