@@ -13,7 +13,8 @@ cells, the tenants and their placements, the API keys and the sign-ons (`cluster
   current.
 * `split_coordinator` moves tenants into a new cell, and `split_routes` has its HTTP API.
 * `shard_routing` finds the cell of a sharded job. `shard_routes` changes the shard map, after
-  `shard_survey` has found the work that the change would affect.
+  `shard_survey` has found the work that the change would affect. `shard_comparison` compares
+  the cells' surveys.
 * `routes` has the HTTP API that adds cells and places tenants.
 
 A node imports this package only when its state says that it is part of a group of cells, or when

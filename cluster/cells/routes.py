@@ -30,6 +30,7 @@ from cluster.cells.cluster_registry import ClusterRegistry, KnownClusters
 from cluster.cells.directory_replication import SyncRequest
 from cluster.cells.node_integration import MSGPACK, CellRuntime
 from cluster.cells.peer_cell_client import PeerCellClient, own_urls
+from cluster.cells.shard_comparison import differences_from_home, lost_cell_advice
 from cluster.cells.split_coordinator import crossing_triggers
 from cluster.cells.stranded_work import holds_work_of
 from cluster.cells.tenant_inventory import resources_of
@@ -52,6 +53,7 @@ from cluster.machine.cells import (
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import ALL_QUEUES, SetControl
+from cluster.machine.shards import ShardMaps
 from cluster.machine.splitting.cross_tenant_references import sources_of_jobs
 from quorate.wire import decoders
 from quorate.wire.base import Items
@@ -87,6 +89,12 @@ class JoinResponse(Struct):
     number: CellNumber
     clusters: KnownClusters | None = None
     parent: Annotated[str, Meta(max_length=40)] = ""
+
+
+class RemoveCellQuery(Query, forbid_unknown_fields=True, frozen=True):
+    """`force` removes the cell even if it has jobs or does not answer."""
+
+    force: bool = False
 
 
 def _runtime(services: Services) -> CellRuntime | None:
@@ -248,7 +256,7 @@ async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
         effect = "is paused likewise" if known else "runs an earlier release, and is not paused"
         warning = f"The home cell has paused {names}. The new cell {effect}."
         view = replace(view, warnings=(warning, *view.warnings))
-    return view
+    return replace(view, warnings=(*view.warnings, *await differences_from_home(services, name)))
 
 
 def _pauses_of_all_cells(services: Services) -> tuple[SetControl, ...]:
@@ -335,7 +343,9 @@ def _require_no_conflict(services: Services, name: str, join_answer: JoinRespons
         # An unused cluster at the cell's own addresses replaces a cell that has lost its data.
         if row.name == name and row.urls and not (join_answer.number or shares_urls):
             raise ProblemError(
-                "conflict", f"Another cluster is already the cell {name}. Choose another name."
+                "conflict",
+                f"Another cluster is already the cell {name}. Choose another name. "
+                f"{lost_cell_advice(name, row.urls)}",
             )
 
 
@@ -346,10 +356,38 @@ def _require_no_conflict(services: Services, name: str, join_answer: JoinRespons
     need=ADMIN,
     problems=("unknown_cell", "in_use", "conflict"),
 )
-async def delete_cell(call: ApiRequest[None, Query]) -> None:
-    """The cell's nodes keep running, and hold a copy of the directory, until you stop them."""
-    require_access_control(call.services)
-    await propose(call.services, PutCell(call.path("name"), ()))
+async def delete_cell(call: ApiRequest[None, RemoveCellQuery]) -> None:
+    """The cell's nodes keep running, and hold a copy of the directory, until you stop them. If
+    there has ever been a shard map, the cell must have no unfinished jobs and no dead letters."""
+    services, name = call.services, call.path("name")
+    require_access_control(services)
+    if len(services.raft.state.tables[ShardMaps]) and not call.query.force:
+        await _require_no_work(services, name)
+    await propose(services, PutCell(name, ()))
+
+
+async def _require_no_work(services: Services, name: str) -> None:
+    """Raise ProblemError if removing the cell may abandon jobs that it got as a shard."""
+    state = services.raft.state
+    cell = tables.cells(state).find(name)
+    if cell is None or not cell.urls or tables.is_in_use(state, name):
+        return  # `PutCell` refuses these cases.
+    view = await _view_of(services, cell)
+    unfinished = (view.pending or 0) + (view.running or 0)
+    if view.status == "unreachable":
+        reason = "it does not answer, and may have unfinished jobs. Start it."
+    elif unfinished or view.dead:
+        reason = (
+            f"it has unfinished jobs ({unfinished:,}) or dead letters "
+            f"({view.dead:,}). Keep its workers until the jobs have ended, and replay or purge the "
+            f"dead letters, which `quorate dlq list --cell {name}` shows."
+        )
+    else:
+        return
+    raise ProblemError(
+        "in_use",
+        f"The cell {name} was not removed, because {reason} To abandon its work, add --force.",
+    )
 
 
 @routes.add(

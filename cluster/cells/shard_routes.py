@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
-import msgspec
 from aiohttp import web
 from msgspec.structs import astuple
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.principals import ANYBODY, PRINCIPAL, Keyring
+from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN, NODE
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
@@ -21,26 +20,30 @@ from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.shards import map_view
 from cluster.cells.node_integration import CellRuntime
 from cluster.cells.routes import BETWEEN_CELLS, decode_cell_request, msgpack_response
-from cluster.cells.shard_survey import Survey, survey_cell
+from cluster.cells.shard_comparison import (
+    SHOWN_MAX,
+    SURVEY_PATH,
+    SURVEY_SECONDS,
+    Surveys,
+    common_limits,
+    differences,
+    fetch_survey,
+    missing_alerts,
+)
+from cluster.cells.shard_survey import survey_cell
 from cluster.machine import cells as tables
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.cells import HOME
 from cluster.machine.shards import ShardMap, ShardMaps, StoreShardMap
 from cluster.policy.shard_buckets import assign_buckets
-from quorate.wire import decoders
 from quorate.wire.shards import BUCKETS, ShardChangeView, ShardMapRequest, StoredWorkView
 
 routes = Routes("cells")
 
-SURVEY_PATH = "/v1/cells/shard-survey"
-SURVEY_SECONDS = 25.0
-SHOWN_MAX = 10
 CONSEQUENCES = (
     "Stored jobs finish in their old cell. Unique keys, order and limits do not hold between them "
     "and new jobs. A submission that is in flight may be stored twice."
 )
-
-Surveys = Mapping[str, Survey]  # by cell
 
 
 @routes.add(
@@ -66,14 +69,14 @@ async def put_shard_map(call: ApiRequest[ShardMapRequest, Query]) -> ShardChange
         for was, now in zip(before.buckets, new.buckets, strict=True)
     )
     if old is not None and not moved:
-        own = await _survey(services, HOME, old)
+        own = await fetch_survey(services, HOME, old)
         return ShardChangeView(map_view(services.raft.state), 0, tuple(sorted(own.tasks)))
     surveys = await _survey_all(services, new)
     work = _total_work(surveys)
     obstacles = [
         *_forbidden(surveys),
-        *_differences(surveys, new),
-        *_common_limits(surveys, new, is_first=old is None),
+        *differences(surveys, new),
+        *common_limits(surveys, new, is_first=old is None),
         *_stranded(work),
     ]
     if moved and not obstacles:
@@ -83,7 +86,7 @@ async def put_shard_map(call: ApiRequest[ShardMapRequest, Query]) -> ShardChange
     await propose(services, StoreShardMap(new))
     tasks = tuple(sorted(surveys[HOME].tasks))
     warnings = [CONSEQUENCES] if moved and work else []
-    warnings += _missing_alerts(surveys, new)
+    warnings += missing_alerts(surveys, new)
     warnings += await _await_copies(services)
     if moved:
         warnings += await _begun_meanwhile(services, new)
@@ -126,38 +129,8 @@ def _next_map(services: Services, request: ShardMapRequest, old: ShardMap | None
 
 async def _survey_all(services: Services, new: ShardMap) -> Surveys:
     names = [row.name for row in tables.cells(services.raft.state).active()] or [HOME]
-    found = await asyncio.gather(*(_survey(services, name, new) for name in names))
+    found = await asyncio.gather(*(fetch_survey(services, name, new) for name in names))
     return dict(zip(names, found, strict=True))
-
-
-async def _survey(services: Services, cell: str, new: ShardMap) -> Survey:
-    runtime = services.cells
-    if cell == HOME or not isinstance(runtime, CellRuntime):
-        return await TimeSlicer(services.clock).run(survey_cell(services, new))
-    try:
-        reply = await runtime.peers.call(
-            cell,
-            runtime.urls_of(cell),
-            ("POST", SURVEY_PATH),
-            key=Keyring.of(services).node_token() or "",
-            body=msgspec.msgpack.encode(new),
-            headers=runtime.headers_for(cell),
-            seconds=SURVEY_SECONDS,
-        )
-    except ProblemError:
-        advice = (
-            "It does not answer. Start it. If it is gone for good, restore its backup, or put an "
-            f"empty cluster in its place with `quorate cells add {cell} URL`."
-        )
-    else:
-        if reply.status == 200:
-            return decoders.decode_msgpack(reply.body, type=Survey)
-        is_older = reply.status in (404, 405)
-        advice = "It runs an earlier release. Upgrade it." if is_older else reply.problem[1]
-    raise ProblemError(
-        "conflict",
-        f"The shard map was not changed, because the cell {cell} was not checked. {advice}",
-    )
 
 
 def _total_work(surveys: Surveys) -> tuple[StoredWorkView, ...]:
@@ -180,57 +153,6 @@ def _forbidden(surveys: Surveys) -> Iterator[str]:
         yield f"In the cell {cell}, {text}"
     if len(cell_by_text) > SHOWN_MAX:
         yield f"{len(cell_by_text) - SHOWN_MAX:,} more definitions would cross a shard."
-
-
-def _differences(surveys: Surveys, new: ShardMap) -> Iterator[str]:
-    home = surveys[HOME]
-    if differing := [cell for cell in new.cells if surveys[cell].tasks != home.tasks]:
-        yield (
-            f"The sharded tasks of {_listed(differing)} differ from those of home. Deploy the "
-            "application again, so that every cell has its current release."
-        )
-    if differing := [cell for cell in new.cells if surveys[cell].key_limits != home.key_limits]:
-        yield (
-            f"The limits of the key {new.key} in {_listed(differing)} differ from those in home. "
-            "Compare them with `quorate limits list --cell all`, and repeat each `limits set` or "
-            "`limits pause` with `--cell all`."
-        )
-    if lacking := _lacking({cell: surveys[cell].needs for cell in (HOME, *new.cells)}):
-        yield (
-            f"{lacking} Repeat `quorate queues pause`, or `quorate secrets set` with `--cell all`. "
-            "If no sharded task uses a secret, name its tasks with `quorate secrets bind` instead."
-        )
-
-
-def _missing_alerts(surveys: Surveys, new: ShardMap) -> Iterator[str]:
-    if lacking := _lacking({cell: surveys[cell].alerts for cell in (HOME, *new.cells)}):
-        yield f"{lacking} Repeat `quorate channels set` and `quorate alerts set` with `--cell all`."
-
-
-def _lacking(by_cell: Mapping[str, Sequence[str]]) -> str:
-    """Says which of the items of `home` another cell lacks, or returns ""."""
-    missing = {cell: {*by_cell[HOME]}.difference(items) for cell, items in by_cell.items()}
-    if not (names := sorted(set[str]().union(*missing.values()))):
-        return ""
-    more = f" and {len(names) - SHOWN_MAX:,} more" if len(names) > SHOWN_MAX else ""
-    cells = [cell for cell in missing if missing[cell]]
-    return f"Missing in {_listed(cells)}: {', '.join(names[:SHOWN_MAX])}{more}."
-
-
-def _common_limits(surveys: Surveys, new: ShardMap, *, is_first: bool) -> Iterator[str]:
-    """A limit from before the first map was meant for all jobs. A later one is a cell's share."""
-    for subject in sorted({each for survey in surveys.values() for each in survey.limited}):
-        if is_first:
-            yield (
-                f"The {subject} has a rate or concurrency limit, which each cell would apply by "
-                f"itself. Replace it with a limit on the key {new.key}. Or remove it now, and give "
-                "each cell its share with `--cell all` afterwards."
-            )
-        elif lacking := [cell for cell in new.cells if subject not in surveys[cell].limited]:
-            yield (
-                f"The {subject} has a rate or concurrency limit, but not in {_listed(lacking)}. "
-                "Give each cell its share with `--cell all`."
-            )
 
 
 def _stranded(work: Sequence[StoredWorkView]) -> Iterator[str]:
@@ -276,10 +198,6 @@ async def _begun_meanwhile(services: Services, new: ShardMap) -> list[str]:
         for each in survey.stored_work
         if each.stranded
     ]
-
-
-def _listed(cells: Sequence[str]) -> str:
-    return f"the cell {cells[0]}" if len(cells) == 1 else f"the cells {', '.join(cells)}"
 
 
 @routes.add(

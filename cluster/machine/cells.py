@@ -284,6 +284,13 @@ def is_unused(state: State) -> bool:
     return not (has_work or tenant_names(state) or identity(state) or state.first_id_after_restore)
 
 
+def is_in_use(state: State, cell: str) -> bool:
+    """Return whether the cell is `home`, has tenants, or is listed in the shard map."""
+    if cell == HOME or any(row.cell == cell for row in placements(state).rows()):
+        return True
+    return (shards := shard_map(state)) is not None and cell in shards.cells
+
+
 def move_tenant(state: State, tenant: str, cell: str, effects: Effects) -> None:
     """Record that a tenant lives in `cell` from now on. This overrides every older directory."""
     old = placements(state).find(tenant)
@@ -313,9 +320,7 @@ def put_cell(state: State, command: PutCell, effects: Effects) -> Result:
     if not command.urls:
         if old is None or not old.urls:
             return Rejected.UNKNOWN
-        if name == HOME or any(row.cell == name for row in placements(state).rows()):
-            return Rejected.IN_USE
-        if (shards := shard_map(state)) is not None and name in shards.cells:
+        if is_in_use(state, name):
             return Rejected.IN_USE
     elif (old is None or not old.urls) and len(table.active()) >= CELLS_MAX:
         return Rejected.FULL

@@ -363,7 +363,7 @@ class SyncCells:
     def add(self, name: str, nodes: str | Sequence[str], key: str | None=None) -> CellView:
         """Makes an unused cluster a cell, or registers the new addresses of a cell."""
         ...
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, *, force: bool=False) -> None:
         """Removes a cell in which no tenant lives."""
         ...
     def split(self, name: str, *, into: str, tenants: Sequence[str], members: Sequence[str]) -> SplitView:

@@ -366,3 +366,64 @@ async def test_a_cell_that_is_restored_from_before_the_map_gets_it_back(
     for each in shop.cells.nodes:
         handle = await shop.admin.submit("ship", {"customer": shop.customer_in(each), "order": 1})
         assert cell_of_job(handle.id) == each
+
+
+async def test_a_cell_is_not_removed_before_its_work_has_ended(
+    shop: Shop, quorate: Quorate
+) -> None:
+    await shop.shard()
+    customer = shop.customer_in("c3")
+    await shop.web.ship.submit(customer, 1, delay="10m")
+    asking = await shop.web.checkout.submit(customer, "ask")
+    await (await shop.web.bounce.submit(customer)).wait()
+    await shop.shard("home", accept=["ship", "checkout", "bounce"])
+    for _ in range(2):  # The second time, there is no map any more.
+        code, text = await quorate("cells remove c3")
+        assert code and "unfinished jobs (2) or dead letters (1)" in text and "--force" in text
+        await shop.admin.cells.remove_shard_map()
+    await asking.cancel()
+    await asyncio.sleep(610)
+    assert "unfinished jobs (0) or dead letters (1)" in (await quorate("cells remove c3"))[1]
+    assert shop.effects("shipped") == [(customer, 1, "c3")]
+    assert not (await quorate("cells remove c3 --force"))[0]
+    assert not (await quorate("cells remove c2"))[0]
+    assert [each.name for each in await shop.admin.cells.list()] == ["home"]
+
+
+async def test_removing_a_lost_cell_needs_force_only_once_there_was_a_map(
+    shop: Shop, quorate: Quorate
+) -> None:
+    await shop.admin.in_cell("c2").submit("plain", {})
+    assert not (await quorate("cells remove c2"))[0]
+    await shop.shard("home")
+    await shop.cells.nodes["c3"].stop()
+    code, text = await quorate("cells remove c3")
+    assert code and "does not answer" in text and "--force" in text
+    assert not (await quorate("cells remove c3 --force"))[0]
+
+
+async def test_an_empty_cluster_replaces_a_cell_at_its_address_and_is_told_what_it_lacks(
+    shop: Shop, quorate: Quorate
+) -> None:
+    await shop.shard()
+    pause = f"limits pause customer {shop.customer_in('c2')}"
+    assert not (await quorate(pause))[0]
+    for cell in shop.cells.nodes:
+        await shop.admin.in_cell(cell).secrets.set("token", "a long secret value")
+    lost, url = shop.cells.nodes["c2"], shop.cells.url("c2")
+    await lost.stop()
+    await shop.cells.cluster("elsewhere")
+    for line in (f"cells add c2 {shop.cells.url('elsewhere')}", "cells shard customer home"):
+        code, text = await quorate(line)
+        assert code and f"at one of its addresses ({url})" in text
+    await shop.cells.nodes.pop("elsewhere").stop()
+
+    await shop.cells.cluster("c2", http=lost.settings.http, data=shop.cells.folder / "empty")
+    code, text = await quorate(f"cells add c2 {url}")
+    assert not code and "The limits of the key customer in the cell c2 differ" in text
+    assert "Missing in the cell c2: the secret token." in text and "Deploy the application" in text
+    await shop.deploy()
+    assert not (await quorate(pause))[0]
+    await shop.admin.in_cell("c2").secrets.set("token", "a long secret value")
+    code, text = await quorate(f"cells add c2 {url}")
+    assert not code and "differ" not in text and "Missing" not in text

@@ -95,6 +95,23 @@ async def test_a_running_relay_follows_each_change_of_the_map(shop: Shop) -> Non
     assert shop.effects("shipped") == sorted(expected)
 
 
+async def test_a_running_relay_goes_on_after_a_cell_was_removed(shop: Shop) -> None:
+    await shop.shard()
+    expected = [(each, 0, shop.cell_of(each)) for each in CUSTOMERS]
+    async with relay.Relay(address_of(shop), shop.web.app):
+        await write_orders(shop, 0)
+        await until(lambda: not batches(shop))
+        await shop.settle()
+        await shop.shard("home", "c2")
+        await shop.admin.cells.remove("c3")
+        await shop.cells.nodes.pop("c3").stop()
+        await write_orders(shop, 1)
+        await until(lambda: not batches(shop))
+    await shop.settle()
+    expected += [(each, 1, shop.cell_of(each)) for each in CUSTOMERS]
+    assert shop.effects("shipped") == sorted(expected)
+
+
 @pytest.mark.parametrize("cells", [["home"], ["home", "c2"]])
 async def test_a_batch_that_is_taken_over_after_the_map_has_changed_is_stored_once(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, cells: list[str]

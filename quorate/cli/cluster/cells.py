@@ -53,6 +53,11 @@ def add(verbs: Subparsers) -> None:
         verbs, "remove", run_remove, "remove a cell in which no tenant lives"
     )
     removing.add_argument("name")
+    removing.add_argument(
+        "--force",
+        action="store_true",
+        help="with shards, remove the cell even if it has jobs or does not answer",
+    )
     placing = add_client_command(
         verbs, "place", run_place, "choose the cell of a tenant that has no keys yet"
     )
@@ -130,7 +135,7 @@ async def run_add(client: Client, args: Namespace) -> Printer:
 
 async def run_remove(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells remove`."""
-    await client.cells.remove(args.name)
+    await client.cells.remove(args.name, force=args.force)
     return text_printer(
         f"The cell {args.name} was removed. Stop its nodes now.", {"name": args.name}
     )

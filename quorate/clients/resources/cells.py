@@ -43,9 +43,16 @@ class Cells(Readable[CellView]):
             CellView, "PUT", self._item_path(name), body, answer_seconds=ADD_SECONDS
         )
 
-    async def remove(self, name: str) -> None:
-        """Removes a cell in which no tenant lives."""
-        await self._transport.request("DELETE", self._item_path(name))
+    async def remove(self, name: str, *, force: bool = False) -> None:
+        """Removes a cell in which no tenant lives.
+
+        Args:
+            name: The name of the cell.
+            force: Abandon the cell's work. If there has ever been a shard map, you need this for
+                a cell that has unfinished jobs or dead letters, or that does not answer.
+        """
+        params = {"force": "true"} if force else None
+        await self._transport.request("DELETE", self._item_path(name), params=params)
 
     async def split(
         self, name: str, *, into: str, tenants: Sequence[str], members: Sequence[str]

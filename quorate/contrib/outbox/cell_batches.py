@@ -69,6 +69,10 @@ class CellBatches:
         if self._router.map is not None:
             await self._router.current_map()
 
+    async def reread_map(self) -> None:
+        """A cell that fails may have been removed. `transport_for` then chooses the usual nodes."""
+        await self._router.try_to_read_map()
+
     def is_divided_otherwise(self, batch: ClaimedBatch) -> bool:
         """Returns whether a row of this batch would now go to another cell."""
         plain = f"{'0' * 32}.0"

@@ -306,13 +306,17 @@ class Relay:
         """Submits a batch, retrying until the cluster gives an outcome."""
         loop = asyncio.get_running_loop()
         sends_contracts = loop.time() >= self._omits_contracts_until
+        has_failed = False
         while True:
             try:
                 transport = client.transport
                 if self._cells is not None:
+                    if has_failed:
+                        await self._cells.reread_map()
                     transport = self._cells.transport_for(claim.batch)
                 outcome = await hand_over(transport, claim, sends_contracts)
             except Exception as error:  # A proxy may respond with anything.
+                has_failed = True
                 await self._back_off(outage_log.record_error("the cluster", error))
                 continue
             outage_log.record_recovery()
