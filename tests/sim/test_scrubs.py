@@ -392,6 +392,21 @@ def test_a_request_that_matches_nothing_is_scrubbed(only_on_leader: bool) -> Non
     play(story)
 
 
+@pytest.mark.parametrize("empty_requests", [1, 2])
+def test_requests_that_match_nothing_do_not_delay_the_scrub_of_an_erasure(
+    empty_requests: int,
+) -> None:
+    async def story(site: Site) -> None:
+        for _ in range(empty_requests):
+            await site.admin.jobs.erase(metadata={"user": "nobody"})
+            await asyncio.sleep(40)
+        await site.admin.access.delete_tenant("red")
+        await site.admin.members.wait_scrubbed(40)
+        assert [site.traces("red", node) for node in site.nodes] == [{}] * 4
+
+    play(story)
+
+
 def test_a_silent_member_that_may_have_dropped_jobs_is_reported() -> None:
     async def story(site: Site) -> None:
         (leader,) = (node for node in site.home if node.raft.is_leader)

@@ -80,7 +80,8 @@ class Scrubber(Actor):
         self._clock = clock
         self._mark_path = data / MARK_FILE
         self._is_archived = is_archived
-        self._next_start_s = -math.inf
+        self._started_s = -math.inf
+        self._started_for_erasure_s = -math.inf
         raft.on_effects(lambda effects, index: self._wake(), "erasures_changed")
         raft.on_restored(lambda state: self._wake())
 
@@ -143,9 +144,9 @@ class Scrubber(Actor):
 
     async def _until_due(self) -> None:
         loop = asyncio.get_running_loop()
-        while (left_s := self._next_start_s - loop.time()) > 0:
+        while (left_s := self._next_start_s() - loop.time()) > 0:
             activity = f"waiting {math.ceil(left_s / 60)} min for its next hourly scrub"
-            await self._pause(activity, min(left_s, 60) + POLL_S)
+            await self._pause(activity, min(left_s, QUIET_S))
         while not await self._catch_up():
             await self._pause("waiting to catch up with a leader")
         for _ in range(QUIET_ROUNDS_MAX):
@@ -153,7 +154,17 @@ class Scrubber(Actor):
             await self._pause("starting", QUIET_S)
             if due == self._due():
                 break
-        self._next_start_s = loop.time() + INTERVAL_S
+        self._started_s = loop.time()
+        if self._has_new_erasure():
+            self._started_for_erasure_s = self._started_s
+
+    def _has_new_erasure(self) -> bool:
+        return self._due().clean_to > self._log_scrub.reports.clean_to
+
+    def _next_start_s(self) -> float:
+        """A scrub for requests that matched nothing does not delay that of erased data."""
+        last_s = self._started_for_erasure_s if self._has_new_erasure() else self._started_s
+        return last_s + INTERVAL_S
 
     async def _catch_up(self) -> bool:
         try:
