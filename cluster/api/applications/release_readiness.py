@@ -125,22 +125,16 @@ def _of_absent_pools(
         return set()
     declared = []
     for pool in pools[:POOLS_MAX]:
-        declared.append((pool, {*definitions_of(stored_manifest(services, pool))}))
+        declared.append({*definitions_of(stored_manifest(services, pool))})
         yield
     absent = set[DefinitionKey]()
-    for pool, own in declared:
-        for other_pool, other in declared:
-            if (own - other).isdisjoint(united) and not _has_replaced(row, pool, other_pool):
+    for own in declared:
+        for other in declared:
+            if (own - other).isdisjoint(united):
                 absent |= own - other
             yield
     running = (each for each in row.owned if each.kind != "template" and not each.stopped_ms)
     return absent.intersection(DefinitionKey(each.kind, each.name) for each in running)
-
-
-def _has_replaced(row: Application, new: Version, old: Version) -> bool:
-    """Returns whether `new` is the same pool as `old`, after a restart with other settings."""
-    is_successor = new.name in row.staffed and old.name not in row.staffed
-    return is_successor and new.outline.tasks.keys() == old.outline.tasks.keys()
 
 
 def _unserved_queues(

@@ -231,11 +231,6 @@ def admit_canary(state: State, command: AdmitCanary, effects: Effects) -> Result
     states = _release_states(state, row)
     if states.get(command.release) == "current" or (not states and state.level < LEVEL_16):
         return Rejected.CONFLICT
-    if state.level >= LEVEL_17:
-        versions = state.tables.versions.of(row.name)
-        current = (each for each in versions if states.get(each.release_name) == "current")
-        staffed = tuple(each.name for each in current if workers_of(state, each.name))
-        row = replace(row, staffed=staffed or row.staffed)
     return _record_releases(state, row, releases.after_canary(states, command.release))
 
 

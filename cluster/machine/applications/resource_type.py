@@ -183,7 +183,7 @@ RESOURCE_TYPE = ResourceType(
             "Version.crashes",
         ),
         LEVEL_16: (PromoteRelease,),
-        LEVEL_17: ("Outline.continuing", "Outline.limits", "Application.staffed", OwnCalls),
+        LEVEL_17: ("Outline.continuing", "Outline.limits", OwnCalls),
     },
     counts_as="definitions",
     tables=(Applications, Versions, WorkerVersions, ChosenGraphs, OwnCalls),

@@ -156,8 +156,7 @@ class Application(Struct, array_like=True, frozen=True, gc=False):
 
     `releases` is empty until the first `apps deploy`, and `accepted` has the findings that the
     current release's deploy has accepted. `pools` names the versions whose definitions apply beside
-    the current version's. `dropped_ranks` has the id and rank of versions that were dropped.
-    `staffed` names the current release's versions that had workers when a canary was admitted."""
+    the current version's. `dropped_ranks` has the id and rank of versions that were dropped."""
 
     name: ResourceName
     current: str = ""
@@ -172,7 +171,6 @@ class Application(Struct, array_like=True, frozen=True, gc=False):
     accepted: tuple[str, ...] = ()
     pools: tuple[str, ...] = ()
     dropped_ranks: tuple[tuple[str, int], ...] = ()
-    staffed: tuple[str, ...] = ()
 
     def state_of(self, release: str) -> ReleaseState | None:
         return next((each.state for each in reversed(self.releases) if each.name == release), None)

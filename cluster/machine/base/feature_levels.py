@@ -115,7 +115,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a durable function that a rerun continues keeps its events",
     LEVEL_17: "a workflow can continue its earlier runs; "
     "attempts and steps record that the job has read its public id; "
-    "an application records which tasks only it has started, and which pools it has run; "
+    "an application records which tasks only it has started; "
     "the directory of cells has a shard map; a concurrency limit can be adaptive; "
     "code can declare limits, and an operator can lift them; "
     "the last uses of API keys, and the digests of revoked keys; "

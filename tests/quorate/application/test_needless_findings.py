@@ -8,12 +8,10 @@ from contextlib import AsyncExitStack
 import pytest
 
 from quorate import Client, Conflict, Scheduler
-from quorate.application.manifest import manifest_of
 from quorate.application.workflow_functions import Flow
 from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
 from quorate.testing import local_node
-from quorate.wire.applications import DeployRequest
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.pipeline_steps import admit, findings, replace_workers, roll_out
 
@@ -152,20 +150,16 @@ def with_flag(site: Site, *, is_set: bool) -> Scheduler:
     return app
 
 
-@pytest.mark.parametrize("command", ["promote", "deploy"])
-async def test_a_schedule_that_a_restart_has_added_can_be_deleted(site: Site, command: str) -> None:
-    await roll_out(site, "1", with_flag(site, is_set=False))
-    await replace_workers(site, "1", flagged := with_flag(site, is_set=True))
-    if command == "promote":
-        await site.client.apps.promote("shop", "1")
-    else:
-        await site.client.apps._deploy("shop", DeployRequest(manifest_of(flagged, "1")))
-    await roll_out(site, "2", with_flag(site, is_set=False))
-    assert (await site.client.schedules.get("extra")).paused
-
-
 async def test_a_pool_that_differs_only_in_that_flag_is_still_awaited(site: Site) -> None:
     pools = [with_flag(site, is_set=each) for each in (False, True)]
     await roll_out(site, "1", *pools)
     with pytest.raises(Conflict, match="absent:extra"):
         await roll_out(site, "2", pools[0])
+
+
+async def test_a_pool_without_workers_at_the_admission_is_still_awaited(site: Site) -> None:
+    """The cluster cannot tell this from workers that were restarted with other settings."""
+    await roll_out(site, "1", with_flag(site, is_set=False), with_flag(site, is_set=True))
+    await replace_workers(site, "1", with_flag(site, is_set=True))
+    with pytest.raises(Conflict, match="absent:extra"):
+        await roll_out(site, "2", with_flag(site, is_set=False))
