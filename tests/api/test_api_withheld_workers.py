@@ -105,6 +105,17 @@ async def test_a_rest_is_named_by_why_and_then_by_a_notice(shop: Shop, protocol:
     assert not (await shop.client.jobs.list(status="failed")).items
 
 
+async def test_why_names_the_resting_worker_that_a_retry_avoids(shop: Shop) -> None:
+    await shop.start("full-disk", is_broken=True, slots=8, queues=["default", "mail"])
+    await shop.start("healthy", slots=2, queues=["default", "mail"])
+    await asyncio.gather(*(shop.submit(10) for _ in range(40)))
+    await asyncio.sleep(1)
+    retry = await shop.submit(1, queue="mail")
+    await asyncio.sleep(5)
+    found = await shop.obstacles(retry)
+    assert found["worker_resting"].startswith("worker w1 (full-disk) rests from another task")
+
+
 async def test_a_tenant_sees_only_its_own_rests_and_no_shared_workers_name(shop: Shop) -> None:
     shop.key = (await shop.client.access.init(grace=0)).key
     async with AsyncExitStack() as stack:

@@ -376,8 +376,8 @@ class DispatchPools(WorkerSets):
 
     def choose_worker(self, lane: LaneKey, is_preemptible: bool | None = None) -> Session | None:
         """Choose the worker for one new job without requirements. Its credit is not changed. While
-        a worker may take a probe, only the dispatcher chooses."""
-        if lane in self.rests and self.rests[lane].probing:
+        the choice depends on the job, only the dispatcher chooses."""
+        if self.rests and self.rests.depends_on_job(lane):
             return None
         serving = self.serving(lane)
         workers = serving & self.free
@@ -394,8 +394,8 @@ class DispatchPools(WorkerSets):
         is_preemptible: bool | None = None,
     ) -> list[Recipient]:  # fmt: skip
         """Divide `count` new jobs without requirements among the best workers, with one share for
-        each. Their credit is not changed. While a worker may take a probe, return none."""
-        if (queue, name) in self.rests and self.rests[queue, name].probing:
+        each. Their credit is not changed. While the choice depends on the job, return none."""
+        if self.rests and self.rests.depends_on_job((queue, name)):
             return []
         serving = self.serving((queue, name))
         workers = self.preferred(serving & self.free, None, is_preemptible)

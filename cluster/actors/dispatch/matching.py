@@ -19,7 +19,7 @@ from cluster.actors.dispatch.available_worker_index import ANY_QUEUE, WorkerShar
 from cluster.actors.dispatch.job_runs import RunTaker, Turn
 from cluster.actors.dispatch.kept_places import KeptPlaces, Verdict
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
-from cluster.actors.dispatch.past_failures import failed_workers
+from cluster.actors.dispatch.past_failures import distrusted_workers, failed_workers
 from cluster.actors.dispatch.queues.claims import Claim
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -262,8 +262,11 @@ class Matcher:
         return self._index.first(orders, viewpoint, lambda _: Search(fits, RESTING_LOOKAHEAD_MAX))
 
     def _without_resting(self, found: Found, workers: Workers) -> Workers:
-        """Return the workers, without those that rest from the job and may not probe with it."""
+        """Return the workers, without those that a rest keeps from the job."""
         head, line = found
+        if workers & self._pools.rests.workers:
+            job = self._raft.state.tables.jobs.find(head[2])
+            workers &= ~distrusted_workers(job, line.wants, self._pools, self._registry.sessions)
         resting = workers & self._pools.resting(line.key, line.wants)
         if not resting:
             return workers
@@ -299,7 +302,7 @@ class Matcher:
         workers = pools.fitting(wants, pools.serving(line.key, line.wants))
         if self.resources.reserved:
             workers = self.resources.allowed(line, head, workers)
-        if line.key in pools.rests:
+        if pools.rests:
             workers = self._without_resting(found, workers)
         if not workers & (workers - 1):
             return workers
@@ -554,7 +557,7 @@ class Matcher:
         if first_line.key in self._pools.rests and self._is_resting(session, first_line):
             share = 1
             equals = 0
-        elif first_line.key[0] in self._ready.sticky:
+        elif first_line.key[0] in self._ready.sticky and not self._has_rest(session):
             found, verdict = self._prefer_own_job(session, found, orders, viewpoint, verdict)
         among, similar = self._turn_set(first_line), self._similar_jobs(session, found)
         shares = {session: min(share, similar, self._jobs_max - self._job_counts.get(session, 0))}
@@ -583,6 +586,10 @@ class Matcher:
             self._job_counts[session] = self._job_counts.get(session, 0) + count
             if self._job_counts[session] >= self._jobs_max:
                 self._budget = 0
+
+    def _has_rest(self, session: Session) -> bool:
+        """Return whether the worker rests from any task."""
+        return bool(session.bit & self._pools.rests.workers)
 
     def _is_resting(self, session: Session, line: Line) -> bool:
         return bool(session.bit & self._pools.resting(line.key, line.wants))
@@ -647,7 +654,7 @@ class Matcher:
         if orders[0].group.takes_turns and not self._ready.has_weights:
             together = left if len(shares) == 1 else 1
             turn = Turn(self._index, self._headroom, orders, viewpoint, together)
-        has_choice = self._pools.free != session.bit
+        has_choice = self._pools.free != session.bit or self._has_rest(session)
         is_first = True
         while room := min(left, self._room(found)):
             if has_choice and (room > 1 or not is_first):
@@ -693,7 +700,7 @@ class Matcher:
             return count
         pools = self._pools
         others = pools.fitting(line.wants, pools.serving(line.key, line.wants)) & ~session.bit
-        return before if others else count
+        return before if others or self._has_rest(session) else count
 
     def _similar_jobs(self, session: Session, found: Found) -> int:
         """Return for how many jobs, from this one on, the choice of the worker holds."""

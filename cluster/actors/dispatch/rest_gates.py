@@ -50,6 +50,8 @@ class RestGates(dict[tuple[str, str], RestGate]):
     """The gates by queue and task. `workers` includes all workers that rest from any task."""
 
     workers: Workers = 0
+    peers: Workers = 0  # The peers of all gates, unless they rest themselves.
+    failing_others: Workers = 0  # While they rested, they have kept failing other tasks too.
 
     def put(self, lane: tuple[str, str], gate: RestGate) -> None:
         """Replace a gate. Call `recount` after a series of changes."""
@@ -58,13 +60,21 @@ class RestGates(dict[tuple[str, str], RestGate]):
         else:
             self.pop(lane, None)
 
+    def depends_on_job(self, lane: tuple[str, str]) -> bool:
+        """Return whether a resting worker may take some new jobs of the task, but not all."""
+        return bool(self.workers & self.failing_others or (lane in self and self[lane].probing))
+
     def recount(self) -> None:
-        self.workers = 0
+        self.workers = self.peers = 0
         for gate in self.values():
             self.workers |= gate.workers
+            self.peers |= gate.witnessed.peers | gate.slowed.peers
+        self.peers &= ~self.workers
 
     def remove(self, workers: Workers) -> None:
         """Forget workers that have left the index, because others will get their bits."""
         self.workers &= ~workers
+        self.peers &= ~workers
+        self.failing_others &= ~workers
         for gate in self.values():
             gate.remove(workers)

@@ -38,8 +38,8 @@ class Run(NamedTuple):
 
 
 class Completion(NamedTuple):
-    """A worker's latest success. While that worker is busy, the success counts as evidence only
-    until `expires_ms`, because the worker may have taken a job that lasts for hours."""
+    """A worker's latest success. It counts as evidence only until `expires_ms`, because the worker
+    may have given its slots or resources to a job that lasts for hours."""
 
     at_ms: int
     expires_ms: int

@@ -72,6 +72,8 @@ class WorkerRests:
         self._tasks: dict[LaneKey, TaskHealth] = {}  # The latest failure is last.
         self._with_suspects: set[LaneKey] = set()
         self._due: dict[LaneKey, None] = {}  # The tasks that the next tick reviews.
+        # By worker id: the failures in a row of other tasks than those that the worker rests from.
+        self._other_failures: dict[int, int] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._reviews_left = REVIEWS_PER_TICK
         self._lookups_left = LOOKUPS_PER_TICK
@@ -81,6 +83,8 @@ class WorkerRests:
         self._tasks.clear()
         self._with_suspects.clear()
         self._due.clear()
+        self._other_failures.clear()
+        self._pools.rests.failing_others = 0
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -100,6 +104,7 @@ class WorkerRests:
                 continue
             lane = job.spec_row.lane
             if error.retryable and not error.postpones and not error.shares_call:
+                self._count_other_failure(lane, job.worker_id)
                 health = self._watch(lane)
                 streak = health.add_failure(job.worker_id, error.error_type, job.started_ms, now_ms)
                 if streak.failures >= REST_AFTER_FAILURES:
@@ -108,6 +113,17 @@ class WorkerRests:
                 probed.probe_id = 0  # The probe has shown nothing, so another job may follow.
                 changed[lane] = None
         self._request_reviews([*changed])
+
+    def _count_other_failure(self, lane: LaneKey, worker_id: int) -> None:
+        rests = self._pools.rests
+        session = self._sessions().get(worker_id)
+        if session is None or not session.bit & rests.workers:
+            return
+        if lane in rests and session.bit & rests[lane].workers:
+            return
+        self._other_failures[worker_id] = self._other_failures.get(worker_id, 0) + 1
+        if self._other_failures[worker_id] >= REST_AFTER_FAILURES:
+            rests.failing_others |= session.bit
 
     def _watch(self, lane: LaneKey) -> TaskHealth:
         health = self._tasks.pop(lane, None) or TaskHealth()
@@ -137,6 +153,8 @@ class WorkerRests:
         for (lane, worker_id), run in runs.items():
             if (worker := self._raft.state.tables.workers.get(worker_id)) is None:
                 continue
+            if self._other_failures.pop(worker_id, 0) and worker_id in self._sessions():
+                self._pools.rests.failing_others &= ~self._sessions()[worker_id].bit
             health = tasks[lane]
             # A gate has a review in each tick, which is soon enough for a peer's success.
             is_news = worker_id in health.streaks or lane not in self._pools.rests
@@ -162,6 +180,7 @@ class WorkerRests:
         self._request_reviews(sorted(lanes))
 
     def forget_worker(self, worker_id: int) -> None:
+        self._other_failures.pop(worker_id, None)
         for health in self._tasks.values():
             health.forget(worker_id)
 
@@ -276,8 +295,7 @@ class WorkerRests:
             session = sessions.get(worker_id)
             if session is None or not session.bit or worker_id in suspects:
                 continue
-            is_current = now_ms < completion.expires_ms or session.credit > 0
-            if is_current and completion.at_ms >= began_ms:
+            if now_ms < completion.expires_ms and completion.at_ms >= began_ms:
                 witnesses |= session.bit
                 latest_ms = completion.at_ms
         return witnesses, latest_ms

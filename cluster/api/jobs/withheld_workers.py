@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from cluster.actors.dispatch.past_failures import distrusted_workers
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.job_rendering import time_field, time_text
@@ -76,3 +77,9 @@ def rest_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
             yield Obstacle("worker_resting", text, "passes", time_field(until_ms))
         else:
             yield Obstacle("worker_resting", f"{text}takes only one job that has not failed there")
+    job = services.raft.state.tables.jobs.find(view.id)
+    distrusted = distrusted_workers(job, view.wants, registry.capacity, registry.sessions)
+    for session in islice(registry.capacity.sessions(distrusted), WORKERS_NAMED_MAX):
+        if (worker := services.raft.state.tables.workers.get(session.worker_id)) is not None:
+            text = f"{worker_label(worker)} rests from another task and has failed further jobs"
+            yield Obstacle("worker_resting", f"{text}, so this job waits for another worker")

@@ -6,13 +6,15 @@ import asyncio
 import errno
 from collections import Counter
 from collections.abc import Callable
-from itertools import count
+from itertools import count, groupby
+from operator import itemgetter
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
+from cluster.actors.workers.rests import WorkerRests
 from quorate import Batch, Scheduler, Worker
 from quorate.node import Node, Settings
 from quorate.testing import free_port, simulated
@@ -217,3 +219,91 @@ async def test_a_batch_call_counts_once(tmp_path: Path, protocol: str, seconds: 
         assert sum(calls) == 16
         streak = node.registry.rests.streak_of(("default", "store"), worker_id)
         assert streak.failures == len(calls)
+
+
+async def run_backlog(
+    seed: int,
+    jobs: list[tuple[int, bool]],
+    retries: list[int],
+    fails_after: float = 0.5,
+    broken_tasks: int = 100,
+    interval: float = 0,
+    **options: Any,
+) -> tuple[Counter[str], float]:
+    """Runs jobs, given as a task's number and whether the input is bad, on three workers. The first
+    worker fails the first `broken_tasks` tasks. Returns the outcomes of the good jobs, and the
+    seconds that all jobs took. Jobs of other tasks than the first arrive at the `interval`."""
+    app = Scheduler(name="shop")
+    outcomes = Counter[str]()
+
+    async def work(task: int, is_bad: bool) -> None:
+        worker = PROCESS.get().name
+        if is_bad or (worker == "worker1" and task < broken_tasks):
+            await asyncio.sleep(fails_after)
+            raise OSError
+        await asyncio.sleep(2)
+        outcomes[worker] += 1
+
+    tasks = [
+        app.task(name=f"task{number}", max_retries=each, **options)(work)
+        for number, each in enumerate(retries)
+    ]
+    async with simulated(app, seed=seed, nodes=1, workers=3, slots=4) as world:
+        began = world.now
+        for task, group in groupby(jobs, key=itemgetter(0)):
+            if interval and task:
+                for job in group:
+                    await world.run(interval)
+                    await tasks[task].submit(*job)
+            else:
+                await app.submit_many([tasks[task].job(*job) for job in group])
+        await world.settle()
+        seconds = (world.now - began).total_seconds()
+    outcomes["dead"] = sum(not is_bad for _, is_bad in jobs) - outcomes.total()
+    return outcomes, seconds
+
+
+def backlog_and_others(tasks: int) -> list[tuple[int, bool]]:
+    return [(0, False)] * 150 + [(1 + number % tasks, False) for number in range(30)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("tasks", "interval"), [(1, 0), (15, 0.5)])
+async def test_a_resting_worker_fails_the_tasks_behind_the_backlog(
+    tasks: int, interval: float
+) -> None:
+    jobs = backlog_and_others(tasks)
+    outcomes, _ = await run_backlog(0, jobs, [3] * (tasks + 1), interval=interval)
+    assert not outcomes["dead"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("tasks", "interval"), [(15, 0.5), (1, 0)])
+async def test_few_jobs_without_retries_die_behind_the_backlog(tasks: int, interval: float) -> None:
+    jobs = backlog_and_others(tasks)
+    outcomes, _ = await run_backlog(0, jobs, [3] + [0] * tasks, interval=interval)
+    assert outcomes["dead"] <= 12  # Two rounds of the worker's slots, and a few probes.
+
+
+@pytest.mark.slow
+async def test_a_worker_that_fails_one_task_runs_the_jobs_behind_the_backlog() -> None:
+    outcomes, _ = await run_backlog(0, backlog_and_others(1), [3, 0], broken_tasks=1)
+    assert (outcomes["worker1"], outcomes["dead"]) == (30, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", first(2, range(50)))
+async def test_rests_add_no_dead_letters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = Random(seed)
+    retries = [rng.choice([1, 3]) for _ in range(rng.choice([2, 4, 20]))]
+    tasks = [0] * rng.choice([10, 60, 150])
+    tasks += [rng.randrange(1, len(retries)) for _ in range(rng.choice([5, 30, 60]))]
+    if rng.random() < 0.3:
+        rng.shuffle(tasks)
+    bad_share = rng.choice([0, 0.05, 0.3])
+    jobs = [(task, rng.random() < bad_share) for task in tasks]
+    fails_after = rng.choice([0.01, 0.5, 2])
+    with_rests, _ = await run_backlog(seed, jobs, retries, fails_after)
+    monkeypatch.setattr(WorkerRests, "note_failures", lambda *_: None)
+    without_rests, _ = await run_backlog(seed, jobs, retries, fails_after)
+    assert with_rests["dead"] <= without_rests["dead"]

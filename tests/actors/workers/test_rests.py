@@ -15,7 +15,7 @@ from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 
 LANE = "default", "work"
 NEVER_MS = 10**8
@@ -178,6 +178,38 @@ async def test_a_busy_peer_slows_a_worker_for_twenty_seconds_in_ten_minutes() ->
         for _ in range(5):
             await broken.fail()
             assert len(broken.running) == 5
+
+
+@virtual
+async def test_evidence_expires_although_its_witness_has_a_free_slot() -> None:
+    """The witness lacks the resource that the jobs need, and the first job is no probe."""
+    async with leader() as rig:
+        resources = (("gpu", AMOUNT_SCALE),)
+        gpu = KeySet((), Wants(resources))
+        peer = await join(rig, 8, zone="eu", **{"resource.gpu": "1"})
+        await submit(rig, 1, keys=gpu)
+        await submit(rig, 1, "other", KeySet((), Wants(resources, requires=(("zone", "eu"),))))
+        worker = await join(rig, 8, **{"resource.gpu": "1"})
+        await submit(rig, 5, keys=gpu)
+        for _ in range(4):
+            await worker.fail()
+        await peer.complete_one()
+        await worker.fail(retry_after_ms=1)
+        waited_s = 0.0
+        for _ in range(2):
+            waited_s += await worker.seconds_until_job()
+            await worker.fail(retry_after_ms=1)
+        assert waited_s < 22
+
+
+@virtual
+async def test_a_retry_of_another_task_waits_for_a_peer_only_during_the_rest() -> None:
+    async with leader() as rig:
+        broken, _ = await broken_and_peer(rig, 6)
+        job_id = await submit(rig, 1, "other")
+        await broken.fail(retry_after_ms=1)
+        assert await broken.seconds_until_job() == pytest.approx(20, abs=1)
+        assert [*broken.running] == [job_id]
 
 
 @virtual
