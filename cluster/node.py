@@ -56,6 +56,7 @@ from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
+from cluster.actors.workers.awaited_successes import AwaitedSuccesses
 from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
@@ -122,6 +123,8 @@ class Node:
         on_fatal: Called with the reason when the node cannot continue, instead of the orderly stop.
             It must exit the process.
     """
+
+    _defers_successes = True  # The test kit's nodes do not, because their clocks may stand still.
 
     highest_level = OWN_SUPPORT.highest  # The highest feature level that this release supports.
     make_raft, open_history = RaftState, History.open  # Simulations replace these.
@@ -371,6 +374,10 @@ class Node:
         self.immediate: ImmediateDispatch = ImmediateDispatch(
             raft, proposer, registry, ready, self.dispatcher, is_on=settings.fast_paths
         )
+        if settings.fast_paths and self._defers_successes:
+            awaited = AwaitedSuccesses(raft, registry, self.waiters, self.room)
+            registry.completions.is_awaited = awaited.is_awaited
+            self.waiters.on_waiter = registry.completions.note_waiter
         prompt_launcher = FastPathLauncher(raft, proposer, clock, self.immediate)
         self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max or 0)
         has_age_limits = settings.dead_letter_retention_days or settings.workflow_retention_days
@@ -699,6 +706,7 @@ class Node:
 
     async def _stop_tasks(self, *, at_once: bool = False) -> None:
         self.services.draining = True
+        self.proposer.stop_deferring()
         self.leader_watch.stop()
         # Stop these first, or the detector would treat disconnected workers as dead.
         await self.leader_duties.stopped()

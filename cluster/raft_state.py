@@ -146,7 +146,9 @@ class RaftState:
         self.history_complete_to: Callable[[], int] | None = None
         # The backup scheduler replaces it, if it archives the log.
         self.until_archived: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
-        self.propose_waiting: Callable[[], None] = lambda: None  # The proposer replaces it.
+        # The proposer replaces these two.
+        self.propose_waiting: Callable[[], None] = lambda: None
+        self.propose_deferred: Callable[[], None] = lambda: None
         self.consensus = make_consensus(config, self, self._on_role)
 
     # -- subscriptions ---------------------------------------------------------------------------
@@ -208,6 +210,9 @@ class RaftState:
 
     def on_all_committed(self) -> None:
         self.propose_waiting()
+
+    def before_transfer(self) -> None:
+        self.propose_deferred()
 
     def apply(self, entry: bytes, index: int) -> object:
         """Apply one committed entry. This raises only the `LOCAL_ERRORS`: every node rejects a

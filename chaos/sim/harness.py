@@ -129,6 +129,7 @@ def simulated_cluster(start_ms: int = EPOCH_MS, loop_s: float = 0.0) -> Iterator
     ):
         loop.clock.awake_s, loop.clock.on_stuck = loop_s, stuck
         cluster = Cluster[Any](loop, WorldClock(loop, start_ms), Path(folder))
+        cluster.defers_successes = True
         try:
             yield cluster
         finally:

@@ -57,6 +57,14 @@ class BatchesProposals(Protocol):
         it proposes now is replicated while the entry is applied."""
 
 
+@runtime_checkable
+class DefersProposals(Protocol):
+    """A state machine that may hold proposals back although no entry is being committed."""
+
+    def before_transfer(self) -> None:
+        """Called on the leader just before it pauses proposals to transfer its leadership."""
+
+
 # Installs a loaded state, and returns a function that frees the old state in a thread.
 InstallState = Callable[[], Callable[[], None]]
 

@@ -56,6 +56,7 @@ from .network.message_format import (
 from .public_types import (
     BatchesProposals,
     ConsensusConfig,
+    DefersProposals,
     DetectsDivergence,
     FatalError,
     LogDivergedError,
@@ -121,6 +122,9 @@ class RaftCore:
         self.halted = False
         self.intake_open = True
         self.is_transferring = False
+        self.before_transfer: Callable[[], None] = lambda: None
+        if isinstance(machine, DefersProposals):
+            self.before_transfer = machine.before_transfer
         self.pauses_for_snapshot: Callable[[], bool] = lambda: False
         self._watched_peers: Callable[[], tuple[str, ...]] = tuple
         self.on_diverged: Callable[[str], None] = lambda why: None

@@ -63,6 +63,7 @@ class SingleNode(Node):
 
     log_type: Any = SingleNodeConsensus  # The class that replaces `Consensus`.
     start_level = BASE_LEVEL
+    _defers_successes = False
     duties: tuple[type[Actor], ...] = (Dispatcher,)  # The only actors that run while it leads.
 
     def assemble(self, seed: int) -> None:

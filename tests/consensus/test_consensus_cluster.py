@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from consensus_helpers import Cluster, TestNode, running, until
+from consensus_helpers import Cluster, ListMachine, TestNode, running, until
 
 from cluster.consensus import (
     Consensus,
@@ -248,6 +248,22 @@ async def test_leadership_moves_on_request(tmp_path: Path) -> None:
         assert old.consensus.leader_id == target.id
         await cluster.commit(*ENTRIES[5:])
         assert await cluster.all_equal() == ENTRIES
+
+
+async def test_deferred_proposals_are_committed_before_a_transfer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outcomes = []
+
+    def propose(machine: ListMachine) -> None:
+        outcomes.append(old.propose(b"deferred"))
+
+    monkeypatch.setattr(ListMachine, "before_transfer", propose, raising=False)
+    async with running(tmp_path, 3) as cluster:
+        await cluster.commit(b"first")
+        old = await cluster.leader()
+        await old.consensus.transfer_leadership(None, 5000)
+        assert (await outcomes[0])[0] is ProposalOutcome.APPLIED
 
 
 async def test_a_failed_transfer_leaves_the_leader_working(tmp_path: Path) -> None:

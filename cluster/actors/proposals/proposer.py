@@ -2,8 +2,9 @@
 
 A single command is proposed without delay, and a burst shares one entry, one fsync and one apply.
 An entry costs far more than a command, so the next one is sent only when the first has committed,
-or if the first is slow (distant replicas). The proposer does not interpret commands. A proposal
-without a result is reported as unknown, never as failed.
+or if the first is slow (distant replicas). Commands that nobody waits for can be deferred briefly,
+to share the next entry. The proposer does not interpret commands. A proposal without a result is
+reported as unknown, never as failed.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -39,6 +40,9 @@ ENTRIES_IN_FLIGHT_MAX = 2
 # With voters in several regions. One entry per IN_FLIGHT_WAIT_S then covers a round trip of 320 ms.
 DISTANT_ENTRIES_IN_FLIGHT_MAX = 32
 IN_FLIGHT_WAIT_S = 0.01  # How long to wait for the entry in flight. This adds about 10% throughput.
+DEFERRAL_MAX_S = 0.02
+# Commands are deferred only while this many recent entries came once per DEFERRAL_MAX_S on average.
+RECENT_ENTRIES = 8
 BATCH_BYTES_TARGET = 1 << 20  # A larger command gets an entry of its own.
 BATCH_COMMANDS_MAX = 2_000
 QUEUE_COMMANDS_MAX = 20_000
@@ -109,6 +113,7 @@ class QueuedCommands(msgspec.Struct, frozen=True):
     size: int
     deadline: float
     jobs: int = 0  # as counted by `RoomGate.admit`
+    may_defer: Callable[[], bool] | None = None  # See `Proposer.propose_lazily`.
 
 
 class Proposer:
@@ -133,6 +138,9 @@ class Proposer:
         self._last_entry_at = 0.0
         self._tick_wanted = False
         self._expiry_timer: asyncio.TimerHandle | None = None
+        self._deferral_timer: asyncio.TimerHandle | None = None
+        # The times of the latest entries with commands that cannot be deferred.
+        self._recent_entries = deque[float](maxlen=RECENT_ENTRIES)
         self.batches_total = 0
         # The number of the latest committed batch, counted like `batches_total`.
         self.committed_batch = 0
@@ -141,6 +149,7 @@ class Proposer:
         raft.on_leadership(self._on_leadership)
         self.skips_overlap = False  # Set it to build the next entry after the last one is applied.
         raft.propose_waiting = self._propose_waiting
+        raft.propose_deferred = self.stop_deferring
 
     def propose(self, command: Command) -> asyncio.Future[Result]:
         """Propose a command. Return a future for its result after it is committed and applied.
@@ -189,13 +198,19 @@ class Proposer:
         )
         self._on_enqueued()
 
-    def propose_lazily(self, lazy: LazyProposals) -> None:
+    def propose_lazily(
+        self, lazy: LazyProposals, may_defer: Callable[[], bool] | None = None
+    ) -> None:
         """Propose like `propose_together`, but build the commands only when their entry is built.
         The caller must encrypt their payloads, check their feature level, and ask `room` for
-        new jobs."""
+        new jobs.
+
+        If the commands would have an entry to themselves, and `may_defer()` is true, they wait up
+        to DEFERRAL_MAX_S for another command. Call `review_deferral` when its answer may have
+        changed. The proposer asks again by itself after each entry."""
         self._require_leader_and_capacity()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
-        self._enqueue(QueuedCommands(lazy, [], [], 0, deadline))
+        self._enqueue(QueuedCommands(lazy, [], [], 0, deadline, 0, may_defer))
         self._on_enqueued()
 
     def _enqueue(self, queued: QueuedCommands) -> None:
@@ -264,8 +279,45 @@ class Proposer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any command is queued or in flight."""
-        return bool(self._queue or self._in_flight)
+        """Whether any command is in flight, or is queued and not deferred."""
+        return bool(self._in_flight or len(self._queue) > int(self._deferral_timer is not None))
+
+    def review_deferral(self) -> None:
+        """Ask again, in the next turn of the event loop, whether deferred commands may wait."""
+        if self._deferral_timer is not None:
+            self._schedule_entry()
+
+    def stop_deferring(self) -> None:
+        """Propose the deferred commands now, because this node is about to stop leading."""
+        self._recent_entries.clear()
+        if self._deferral_timer is not None:
+            self._propose_deferred()
+
+    def _defer(self, now_s: float) -> bool:
+        """Let the only queued commands wait for another one, if that is allowed and one is
+        likely. Return whether they wait."""
+        queued, recent = self._queue[0], self._recent_entries
+        until_s = queued.deadline - QUEUE_WAIT_S + DEFERRAL_MAX_S
+        if len(recent) < RECENT_ENTRIES or now_s - recent[0] > RECENT_ENTRIES * DEFERRAL_MAX_S:
+            return False
+        if now_s >= until_s or queued.may_defer is None or not queued.may_defer():
+            return False
+        if self._deferral_timer is None:
+            loop = asyncio.get_running_loop()
+            self._deferral_timer = loop.call_at(until_s, self._propose_deferred)
+        return True
+
+    def _end_deferral(self) -> None:
+        if self._deferral_timer is not None:
+            self._deferral_timer.cancel()
+            self._deferral_timer = None
+
+    def _propose_deferred(self) -> None:
+        self._end_deferral()
+        self._queue[0] = replace(self._queue[0], may_defer=_never)
+        if self._scheduled_entry is not None:
+            self._scheduled_entry.cancel()
+        self._propose_entry()
 
     def _schedule_entry(self) -> None:
         """Schedule `_propose_entry`, normally for the next turn of the event loop. It is delayed
@@ -288,8 +340,15 @@ class Proposer:
             return
         if not self._queue and not self._tick_wanted:
             return
+        now_s = asyncio.get_running_loop().time()
+        if self._tick_wanted or len(self._queue) > 1 or self._queue[0].may_defer is None:
+            self._recent_entries.append(now_s)
+        elif self._defer(now_s):
+            return
+        if self._deferral_timer is not None:
+            self._end_deferral()
         self._tick_wanted = False
-        self._last_entry_at = now_s = asyncio.get_running_loop().time()
+        self._last_entry_at = now_s
         waited_s = now_s + QUEUE_WAIT_S - self._queue[0].deadline if self._queue else 0.0
         if self.overload.note(waited_s, now_s):
             self._log_overload_stage(waited_s)
@@ -390,6 +449,7 @@ class Proposer:
         self._expiry_timer = None
         loop = asyncio.get_running_loop()
         while self._queue and self._queue[0].deadline <= loop.time():
+            self._end_deferral()
             queued = self._queue.popleft()
             self._queue_bytes -= queued.size
             self._refuse(
@@ -406,6 +466,7 @@ class Proposer:
         if leads:
             self._schedule_entry()
             return
+        self._end_deferral()
         queued, self._queue, self._queue_bytes = self._queue, deque(), 0
         error = NotLeader(self._raft.leader_http)
         for each in queued:
@@ -418,6 +479,10 @@ class Proposer:
         if queued.lazy is not None:
             queued.lazy.on_failed(error)
         _fail(queued.callbacks, error)
+
+
+def _never() -> bool:
+    return False
 
 
 def _is_applied_in_own_epoch(results: object) -> bool:

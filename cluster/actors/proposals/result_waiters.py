@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from cluster.machine.effects import Effects
@@ -25,6 +25,7 @@ class ResultWaiters:
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._watchers: dict[int, set[FutureLike]] = {}
+        self.on_waiter: Callable[[int], None] = lambda job_id: None  # Called when a wait begins.
         raft.on_effects(self._on_effects, "jobs_finished", "others_ended", in_parts=True)
         raft.on_restored(self._on_restored)
 
@@ -39,6 +40,10 @@ class ResultWaiters:
         """Notify `watcher` once when this unfinished job ends. Unlike `finished`, this needs no
         task."""
         self._watchers.setdefault(job_id, set()).add(watcher)
+        self.on_waiter(job_id)
+
+    def has_waiter(self, job_id: int) -> bool:
+        return job_id in self._watchers
 
     def unwatch(self, job_id: int, watcher: FutureLike) -> None:
         waiting = self._watchers.get(job_id)
@@ -71,8 +76,9 @@ class ResultWaiters:
         """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         sets = {each: self._watchers.setdefault(each, set()) for each in ids}
-        for waiting in sets.values():
+        for each, waiting in sets.items():
             waiting.add(future)
+            self.on_waiter(each)
         try:
             async with asyncio.timeout(timeout_s):
                 await future

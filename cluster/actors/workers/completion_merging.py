@@ -2,7 +2,7 @@
 
 Workers with slow jobs report one success at a time. In a large cluster, a command, an encoding and
 a future for each report would be too expensive. A pending command accepts more reports until the
-proposer takes it, so merging adds no latency.
+proposer takes it. If nobody waits for its jobs, the proposer may defer it to share the next entry.
 """
 
 from __future__ import annotations
@@ -29,10 +29,12 @@ COMPLETE_MANY_LEVEL = COMMAND_LEVELS[CompleteMany]
 MERGED_JOBS_MAX = 2_000  # Applying this many blocks the event loop for a few milliseconds.
 MERGED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
+DEFERRED_JOBS_MAX = 64  # More jobs than this are worth an entry of their own.
 
 T = TypeVar("T")
 Outputs = list[bytes | None] | None
 Logs = list[str | None] | None
+BuildProposals = Callable[[], "list[Proposal]"]
 
 
 class ReportCallback(Protocol):
@@ -56,6 +58,19 @@ class CompletionReport(Struct, frozen=True):
     outputs: Outputs
     logs: Logs
     callback: ReportCallback
+    may_defer: bool = False  # The worker does not wait for the answer.
+
+    def joined(self, later: CompletionReport) -> CompletionReport:
+        """Return one report with the jobs of both, which have the same worker and callback."""
+        jobs = self.job_ids, later.job_ids
+        return replace(
+            self,
+            job_ids=self.job_ids + later.job_ids,
+            attempts=self.attempts + later.attempts,
+            outputs=_column(jobs, (self.outputs, later.outputs)),
+            logs=_column(jobs, (self.logs, later.logs)),
+            may_defer=self.may_defer and later.may_defer,
+        )
 
     def command(self) -> CompleteJobs:
         return CompleteJobs(self.worker_id, self.job_ids, self.attempts, self.outputs, self.logs)
@@ -94,6 +109,8 @@ class CompletionBatcher:
         self.successor_assignments: Callable[[Sequence[CompletionReport]], list[Proposal]] = (
             lambda _: []
         )
+        # The node sets it to `AwaitedSuccesses.is_awaited`. Otherwise nothing is deferred.
+        self.is_awaited: Callable[[CompletionReport], bool] = lambda report: True
 
     @property
     def supports_merging(self) -> bool:
@@ -101,29 +118,61 @@ class CompletionBatcher:
         return self._raft.feature_level >= COMPLETE_MANY_LEVEL
 
     def add(self, report: CompletionReport) -> None:
-        """Queue a report. Raises NotLeader or Overloaded at once if it cannot be queued."""
+        """Queue a report. Raises NotLeader or Overloaded at once if it cannot be queued. If
+        `has_open_report` is true for its callback, both reports get one answer."""
         if (report.outputs or report.logs) and self._proposer.sealer.is_on:
             sealed = self._proposer.sealer.columns(report.job_ids, report.outputs, report.logs)
             report = replace(report, outputs=sealed[0], logs=sealed[1])
         if self.failures:
             self.failures.pop(report.worker_id, None)
-        merged = self._open_merged
-        if merged is None:
-            if self.waiting_bytes >= WAITING_BYTES_MAX:
-                raise Overloaded("too many job results are waiting to be committed")
-            merged = _MergedCompletions(self)
-            self._proposer.propose_lazily(merged)  # It calls `merged.build` in a later turn.
-            self._open_merged = merged
+        merged = self._open_merged or self._open()
         merged.add(report)
+        if merged.is_deferred:
+            self._proposer.review_deferral()
         if self.on_queued is not None:
             self.on_queued(report)
         self.unproven.discard(report.worker_id)
         if report.worker_id in self.tallies:
             self.tallies[report.worker_id].completed += len(report.job_ids)
 
-    def start_new_command(self) -> None:
-        """Start a new command, so that later reports follow everything proposed so far."""
-        self._open_merged = None
+    def _open(self) -> _MergedCompletions:
+        if self.waiting_bytes >= WAITING_BYTES_MAX:
+            raise Overloaded("too many job results are waiting to be committed")
+        merged = _MergedCompletions(self)
+        # The proposer calls `merged.build` in a later turn.
+        self._proposer.propose_lazily(merged, merged.may_defer)
+        self._open_merged = merged
+        return merged
+
+    def add_before_reports(self, build: BuildProposals, jobs: int) -> None:
+        """Queue commands about so many `jobs`, ahead of all reports that are added later. They do
+        not end a deferral, and are dropped if the proposal fails. Raises like `add`."""
+        merged = self._open_merged or self._open()
+        merged.add_before_reports(build, jobs)
+        if merged.is_deferred:
+            self._proposer.review_deferral()
+
+    def has_open_report(self, callback: ReportCallback) -> bool:
+        """Return whether a report with this callback is in the command that accepts more."""
+        return self._open_merged is not None and callback in self._open_merged.by_callback
+
+    def defers_job(self, job_id: int) -> bool:
+        """Return whether the success of this job is deferred."""
+        merged = self._open_merged
+        if merged is None or not merged.is_deferred:
+            return False
+        return any(job_id in report.job_ids for report in merged.by_callback.values())
+
+    def note_waiter(self, job_id: int) -> None:
+        """Note that somebody has begun to wait for this job."""
+        if self.defers_job(job_id):
+            self._proposer.review_deferral()
+
+    def hurry(self) -> None:
+        """Do not defer the reports that are queued now."""
+        if self._open_merged is not None:
+            self._open_merged.is_urgent = True
+            self._proposer.review_deferral()
 
     def close(self, merged: _MergedCompletions) -> None:
         """Take no more reports for this command."""
@@ -144,17 +193,36 @@ class CompletionBatcher:
 class _MergedCompletions:
     """A command that still accepts reports, with the callers that wait for its result."""
 
-    __slots__ = ("_bytes", "_has_assignments", "_jobs", "_owner", "_reports")
+    __slots__ = (
+        "_before_reports",
+        "_bytes",
+        "_has_assignments",
+        "_jobs",
+        "_owner",
+        "by_callback",
+        "is_deferred",
+        "is_urgent",
+    )
 
     def __init__(self, owner: CompletionBatcher) -> None:
         self._owner = owner
-        self._reports: list[CompletionReport] = []
+        self.by_callback: dict[ReportCallback, CompletionReport] = {}
         self._has_assignments = False  # Whether assignments follow in the same entry.
         self._jobs = 0
         self._bytes = 0
+        self._before_reports: list[BuildProposals] = []
+        self.is_deferred = False
+        self.is_urgent = False
+
+    def add_before_reports(self, build: BuildProposals, jobs: int) -> None:
+        self._before_reports.append(build)
+        self._jobs += jobs
+        if self._jobs >= MERGED_JOBS_MAX:
+            self._owner.close(self)
 
     def add(self, report: CompletionReport) -> None:
-        self._reports.append(report)
+        earlier = self.by_callback.get(report.callback)
+        self.by_callback[report.callback] = report if earlier is None else earlier.joined(report)
         self._jobs += len(report.job_ids)
         if report.outputs is not None or report.logs is not None:
             size = _size(report)
@@ -165,14 +233,27 @@ class _MergedCompletions:
 
     # -- called by the proposer ------------------------------------------------------------------
 
+    def may_defer(self) -> bool:
+        is_small = self._jobs <= DEFERRED_JOBS_MAX and self._bytes < MERGED_BYTES_MAX
+        self.is_deferred = False
+        if self.by_callback and is_small and not self.is_urgent:
+            self.is_deferred = not any(map(self._owner.is_awaited, self.by_callback.values()))
+        return self.is_deferred
+
     def build(self) -> list[Proposal]:
-        """Close the command and return it with the commands that follow it in the entry."""
+        """Close the command and return it with the commands around it in the entry."""
         self._close()
-        if len(self._reports) > 1 and not self._owner.supports_merging:
-            return [(report.command(), _SingleReport(report)) for report in self._reports]
-        assignments = self._owner.successor_assignments(self._reports)
+        proposals: list[Proposal] = []
+        for build in self._before_reports:
+            proposals += build()
+        reports = [*self.by_callback.values()]
+        if not reports:
+            return proposals
+        if len(reports) > 1 and not self._owner.supports_merging:
+            return proposals + [(each.command(), _SingleReport(each)) for each in reports]
+        assignments = self._owner.successor_assignments(reports)
         self._has_assignments = bool(assignments)
-        return [(_completion_command(self._reports), self), *assignments]
+        return [*proposals, (_completion_command(reports), self), *assignments]
 
     def on_applied(self, result: Result) -> None:
         if self._has_assignments:  # Send the new assignments before the acknowledgements.
@@ -181,29 +262,21 @@ class _MergedCompletions:
             self._acknowledge(result)
 
     def _acknowledge(self, result: Result) -> None:
-        reports = self._reports
+        reports = [*self.by_callback.values()]
         if len(reports) == 1:
             reports[0].deliver_result(result)
         elif isinstance(result, Settled):
             for report in reports:
                 report.callback.on_applied([])
         elif isinstance(result, PerJobCodes):
-            self._answer_reports(result.codes)
+            _answer_reports(reports, result.codes)
         else:
             self._owner.propose_separately(reports)
 
-    def _answer_reports(self, codes: list[int]) -> None:
-        ends = accumulate(len(report.job_ids) for report in self._reports)
-        for report, end in zip(self._reports, ends, strict=True):
-            report_codes = zip(report.job_ids, codes[end - len(report.job_ids) : end], strict=True)
-            report.callback.on_applied(
-                [job_id for job_id, code in report_codes if code == Rejected.STALE_ATTEMPT]
-            )
-
     def on_failed(self, error: Exception) -> None:
         self._close()
-        for report in self._reports:
-            report.callback.on_failed(error)
+        for callback in self.by_callback:
+            callback.on_failed(error)
 
     def _close(self) -> None:
         self._owner.close(self)
@@ -224,6 +297,15 @@ class _SingleReport:
 
     def on_failed(self, error: Exception) -> None:
         self._report.callback.on_failed(error)
+
+
+def _answer_reports(reports: Sequence[CompletionReport], codes: list[int]) -> None:
+    ends = accumulate(len(report.job_ids) for report in reports)
+    for report, end in zip(reports, ends, strict=True):
+        report_codes = zip(report.job_ids, codes[end - len(report.job_ids) : end], strict=True)
+        report.callback.on_applied(
+            [job_id for job_id, code in report_codes if code == Rejected.STALE_ATTEMPT]
+        )
 
 
 def _size(report: CompletionReport) -> int:

@@ -370,6 +370,9 @@ class StreamBuffers:
             if not readers and self._readers.get(job_id) is readers:
                 del self._readers[job_id]
 
+    def has_reader(self, job_id: int) -> bool:
+        return job_id in self._readers
+
     def stream_of(self, job_id: int, worker_id: int, attempt: int) -> BufferedStream | None:
         """Return the job's buffered stream. `worker_id` and `attempt` identify its last attempt."""
         return self._streams.get(job_id) or self._streams.get((job_id, worker_id, attempt))

@@ -17,7 +17,7 @@ from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.http.fast_connection import ReplyCallback
 from cluster.api.http.minimal_http import WaitRequest, common_headers, json_response
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.lookup_and_listing import find_in_memory, job_response
+from cluster.api.jobs.lookup_and_listing import DEFERRED_COMMIT_S, find_in_memory, job_response
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.views import JobView
 
@@ -43,6 +43,8 @@ class JobLongPolls:
         if principal is None or not services.raft.is_leader:
             return False
         loop, job_id = asyncio.get_running_loop(), request.job_id
+        if not request.seconds and services.registry.completions.defers_job(job_id):
+            request = request._replace(seconds=DEFERRED_COMMIT_S)
         job = services.raft.state.tables.jobs.get(job_id) if request.seconds else None
         if job is None:  # The job is finished or unknown, or the client does not want to wait.
             loop.call_soon(self._respond_with_job, request, reply)

@@ -54,6 +54,8 @@ DEAD_STATUSES = ("", "failed")
 FINISHED_STATUSES = ("", "completed", "failed", "cancelled", "skipped")
 PAGE_BYTES_MAX = 4 << 20  # limits the payloads and results in one page
 UUID_CHARACTERS = 36
+# How long a read of a job waits for the commit of its deferred success.
+DEFERRED_COMMIT_S = 0.1
 ID_DIGITS_MAX = 18  # fits in 64 bits, and no real id is longer
 ID_MAX = 10**ID_DIGITS_MAX
 
@@ -181,6 +183,8 @@ async def require_visible(services: Services, job_id: int) -> None:
 
 
 async def _find(services: Services, job_id: int) -> JobView:
+    if services.registry.completions.defers_job(job_id):
+        await services.waiters.finished(job_id, DEFERRED_COMMIT_S)
     view = views.job(services.raft.state, job_id)
     if view is not None:
         return view

@@ -60,9 +60,6 @@ class _MeasurementProposal:
         )
         return [(command, None)]
 
-    def on_failed(self, error: Exception) -> None:
-        """Drops the measurements if the proposal fails. No job depends on them."""
-
 
 def _needs_level_17(item: MeasuredItem) -> bool:
     """Returns whether the item has only facts that an earlier level cannot store."""
@@ -76,9 +73,9 @@ def propose_measurements(services: Services, worker_id: int, items: Sequence[Mea
         items = [item for item in items if not _needs_level_17(item)]
     if services.raft.feature_level < COMMAND_LEVELS[MeasureJobs] or not items:
         return
-    services.registry.completions.start_new_command()
+    proposal = _MeasurementProposal(services.raft, worker_id, items)
     try:
-        services.proposer.propose_lazily(_MeasurementProposal(services.raft, worker_id, items))
+        services.registry.completions.add_before_reports(proposal.build, len(items))
     except (NotLeader, Overloaded):
         return
 

@@ -1,7 +1,8 @@
 """Commits the results that one worker reports, in order and one command at a time.
 
 Frames that arrive while a command is in flight share the next command, and each frame gets its own
-acknowledgement. Successes, the common case, need no task or future of their own.
+acknowledgement. Successes, the common case, need no task or future of their own. They join
+the worker's earlier successes while the leader has not logged those yet.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from cluster.actors.errors import OutcomeUnknown, Overloaded
-from cluster.actors.workers.completion_merging import CompletionReport
+from cluster.actors.workers.completion_merging import DEFERRED_JOBS_MAX, CompletionReport
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.output_limits import OutputChecker, OutputRejection, output_rejection
@@ -74,13 +75,31 @@ class ResultCommitter:
         for part in frame_codec.split_frame(frame, items_max):
             if not self._in_flight:
                 self._start_commit((part,))
-            elif self._waiting is None:
-                self._waiting = [part]
-            else:
+            elif self._waiting is not None:
                 self._waiting.append(part)
+            elif not self._join_open_report(part):
+                self._waiting = [part]
+
+    def _join_open_report(self, frame: ResultFrame) -> bool:
+        """Adds successes to this worker's queued report. Returns False if that is impossible."""
+        completions = self._registry.completions
+        if not completions.has_open_report(self):
+            return False
+        is_small = self.unacknowledged <= DEFERRED_JOBS_MAX
+        if not (is_small and isinstance(frame, Completed)) or self._needs_slow_check(frame):
+            completions.hurry()  # The frame must not wait for a deferred report.
+            return False
+        if self.measurements is not None:
+            self.measurements.flush_before_results(frame.job_ids)
+            if not completions.has_open_report(self):
+                return False  # The measurements have filled the command.
+        self._in_flight = (*self._in_flight, frame)
+        completions.add(self._build_report(frame, may_defer=frame.credit > 0))
+        return True
 
     async def wait_for_progress(self) -> None:
         """Waits until more results are committed or a commit has failed."""
+        self._registry.completions.hurry()
         if self._progress is None:
             self._progress = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._progress)
@@ -89,6 +108,8 @@ class ResultCommitter:
         """Stops committing and acknowledging. The command in flight may still be committed."""
         self.has_ended = True
         self._waiting = None
+        if self._in_flight:
+            self._registry.completions.hurry()
         if self._retry is not None:
             self._retry.cancel()
         if self._task is not None:
@@ -121,18 +142,26 @@ class ResultCommitter:
             return
         if self.measurements is not None:
             self.measurements.flush_before_results(successes.job_ids)
+        # A worker that keeps the jobs' slots may be waiting for the acknowledgement.
+        may_defer = self._in_flight[-1].credit > 0 and self._waiting is None
         try:
-            self._registry.completions.add(self._build_report(successes))
+            self._registry.completions.add(self._build_report(successes, may_defer=may_defer))
         except Exception as error:
             self.on_failed(error)
 
-    def _build_report(self, successes: Completed) -> CompletionReport:
+    def _build_report(self, successes: Completed, *, may_defer: bool = False) -> CompletionReport:
         """Builds a report whose callback is this committer, so `on_applied` follows the commit."""
         logs = successes.logs
         if logs and sum(map(len, filter(None, logs))) > frame_codec.LOG_CHARACTERS_MAX:
             logs = [frame_codec.truncate_log(text) for text in logs]
         return CompletionReport(
-            self._worker_id, successes.job_ids, successes.attempts, successes.outputs, logs, self
+            self._worker_id,
+            successes.job_ids,
+            successes.attempts,
+            successes.outputs,
+            logs,
+            self,
+            may_defer,
         )
 
     def on_applied(self, refused: list[int]) -> None:

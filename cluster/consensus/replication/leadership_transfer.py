@@ -71,6 +71,7 @@ async def _attempt_transfer(core: RaftCore, wake: Callable[[], None], target: st
     waits_for_target = core.guards.on("c11_transfer_waits")
     if waits_for_target:
         await _until(lambda: _lag_of(core, target) <= NEAR_ENTRIES)
+    core.before_transfer()
     core.intake_open, was_requested = not waits_for_target, False
     try:
         async with asyncio.timeout(core.config.election_max_ms / 1000):

@@ -70,6 +70,7 @@ class Cluster(Generic[S]):
         self.loop, self.clock, self.folder = loop, clock, folder
         self.members: list[SimulatedNode[S]] = []  # All nodes, whether they are running or not.
         self.trace: Callable[[str], None] = lambda event: None
+        self.defers_successes = False  # True lets a success wait for the next log entry.
         # Called when a node has new parts, before it applies an entry.
         self.on_built: Callable[[SimulatedNode[S]], None] = lambda node: None
         self.turns = ThreadScheduler(loop)

@@ -214,6 +214,7 @@ class SimulatedNode(Node, Generic[S]):
         self.cluster.trace(f"{self.name} starts")
         self.process = SimulatedProcess(self.name)
         self.alive = self._has_process = True
+        self._defers_successes = self.cluster.defers_successes
         super().__init__(self.settings, self.wall)
         self.process.context.copy().run(self.storage.open)
         self.process.spawn(self.storage.start())

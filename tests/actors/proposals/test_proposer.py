@@ -337,3 +337,109 @@ async def test_a_tick_that_is_asked_for_behind_full_entries_follows_them() -> No
     rig.log.commit(2)
     await asyncio.sleep(0.1)
     assert [decode_batch(entry).commands for entry, _ in rig.log.pending] == [[]]
+
+
+class Deferrable:
+    """Lazy commands that may be deferred until `is_awaited` is set."""
+
+    def __init__(self, rig: Rig) -> None:
+        self.is_awaited = False
+        self.errors: list[Exception] = []
+        rig.proposer.propose_lazily(self, lambda: not self.is_awaited)
+
+    def build(self) -> list[proposer_module.Proposal]:
+        return [(CancelJobs([1]), None)]
+
+    def on_failed(self, error: Exception) -> None:
+        self.errors.append(error)
+
+
+async def busy_rig(gap_s: float = 0.005) -> Rig:
+    """Returns a leader that has committed entries at this interval, and holds later ones."""
+    rig = Rig()
+    await rig.lead()
+    for _ in range(proposer_module.RECENT_ENTRIES):
+        await rig.proposer.propose(submission(1))
+        await asyncio.sleep(gap_s)
+    rig.log.held = True
+    return rig
+
+
+def pending_kinds(rig: Rig) -> list[list[type]]:
+    return [[*map(type, decode_batch(entry).commands)] for entry, _ in rig.log.pending]
+
+
+@virtual
+async def test_the_next_command_takes_deferred_ones_along_in_order() -> None:
+    rig = await busy_rig()
+    Deferrable(rig)
+    await asyncio.sleep(0.019)
+    assert not rig.log.pending and not rig.proposer.is_busy
+    rig.proposer.propose(submission(1))
+    await asyncio.sleep(0)
+    assert pending_kinds(rig) == [[CancelJobs, SubmitJobs]]
+    await asyncio.sleep(1)
+    assert len(rig.log.pending) == 1
+
+
+@virtual
+async def test_a_deferral_ends_after_20_ms_however_often_it_is_reviewed() -> None:
+    rig = await busy_rig()
+    Deferrable(rig)
+    for _ in range(3):
+        assert not rig.log.pending
+        rig.proposer.review_deferral()
+        await asyncio.sleep(0.007)
+    assert pending_kinds(rig) == [[CancelJobs]]
+
+
+@virtual
+async def test_nothing_is_deferred_while_entries_are_rare() -> None:
+    rig = await busy_rig(gap_s=0.03)
+    Deferrable(rig)
+    await asyncio.sleep(0)
+    assert pending_kinds(rig) == [[CancelJobs]]
+
+
+@virtual
+async def test_entries_of_deferrable_commands_do_not_make_a_cluster_busy() -> None:
+    rig = await busy_rig(gap_s=1)
+    for _ in range(2 * proposer_module.RECENT_ENTRIES):
+        Deferrable(rig)
+        await asyncio.sleep(0.001)
+        assert pending_kinds(rig) == [[CancelJobs]]
+        rig.log.commit()
+
+
+@virtual
+async def test_a_deferral_is_reviewed_after_the_entry_in_flight() -> None:
+    rig = await busy_rig()
+    rig.proposer.propose(submission(1))
+    await asyncio.sleep(0)
+    deferrable = Deferrable(rig)
+    rig.raft.on_all_committed()
+    assert pending_kinds(rig) == [[SubmitJobs]]
+    deferrable.is_awaited = True
+    rig.log.commit()
+    await asyncio.sleep(0)
+    assert pending_kinds(rig) == [[CancelJobs]]
+
+
+@virtual
+async def test_a_leader_proposes_deferred_commands_before_it_hands_over() -> None:
+    rig = await busy_rig()
+    Deferrable(rig)
+    await asyncio.sleep(0)
+    rig.raft.before_transfer()
+    assert pending_kinds(rig) == [[CancelJobs]]
+
+
+@virtual
+async def test_a_deposed_leader_refuses_deferred_commands() -> None:
+    rig = await busy_rig()
+    deferrable = Deferrable(rig)
+    await asyncio.sleep(0)
+    rig.log.become(Role.FOLLOWER)
+    await asyncio.sleep(1)
+    assert [*map(type, deferrable.errors)] == [NotLeader]
+    assert not rig.log.pending

@@ -79,6 +79,7 @@ async def test_a_frame_with_many_results_is_committed_in_parts_and_answered_once
 ):
     monkeypatch.setattr(result_commits, "FRAME_RESULTS_MAX", 2)
     monkeypatch.setattr(result_commits, "RESULTS_MERGED_MAX", 2)
+    monkeypatch.setattr(result_commits, "DEFERRED_JOBS_MAX", 1)
     monkeypatch.setattr(result_commits, "ENDS_MAX", 2)
     ids = [int(await api.submit(max_retries=0)) for _ in range(5)]
     async with linked(api) as link:

@@ -569,6 +569,7 @@ async def test_a_failure_of_unknown_outcome_is_not_acknowledged(api, node):
 
 async def test_waiting_results_are_committed_in_bounded_commands(api, node, monkeypatch):
     monkeypatch.setattr(result_commits, "RESULTS_MERGED_MAX", 2)
+    monkeypatch.setattr(result_commits, "DEFERRED_JOBS_MAX", 1)
     async with linked(api) as link:
         await link.register()
         node.log.held = True

@@ -107,6 +107,10 @@ def _is_in_full_lane(tables: Tables, job_id: int, known: dict[tuple[str, str], b
         return False
     lane = job.spec_row.lane
     if lane not in known:
-        checks = limit_checks(tables, lane)
-        known[lane] = any(0 < each.limit.concurrency <= each.running for each in checks)
+        known[lane] = is_lane_full(tables, lane)
     return known[lane]
+
+
+def is_lane_full(tables: Tables, lane: tuple[str, str]) -> bool:
+    """Return whether the lane's queue, task or tenant is at its concurrency limit."""
+    return any(0 < each.limit.concurrency <= each.running for each in limit_checks(tables, lane))
