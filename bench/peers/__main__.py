@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 from bench.__main__ import RUNS, commit
 from bench.machine import description
 from bench.peers import disk, install, page, table
-from bench.peers.catalogue import PEERS, TABLES, Peer, chosen
+from bench.peers.catalogue import PEERS, TABLES, Peer, chosen, with_baseline
 from bench.peers.harness import Figures, Plan, measure
 
 START_S = 120.0  # the limit for starting and warming up one peer; most need a few seconds
@@ -38,6 +38,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--seconds", type=float, default=Plan.seconds, help="duration of a throughput measurement")
     add("--latency-s", type=float, default=Plan.latency_s, help="duration of the latency run")
     add("--rounds", type=int, default=1, help="how many times each figure is measured")
+    add("--baseline", type=Path, help="also run Quorate from this checkout of another release")
     add("--fill", action="store_true", help="write the tables into docs/judge/comparison.md")
     add("--check", action="store_true", help="only report what this machine lacks")
     add("--install", action="store_true", help="only install the peers")
@@ -54,6 +55,10 @@ def main() -> int:
         peers = chosen(arguments.only, arguments.tables)
     except ValueError as error:
         parser.error(str(error))
+    if arguments.baseline is not None:
+        if not (arguments.baseline / "node.py").is_file():
+            parser.error(f"{arguments.baseline} is not a checkout of Quorate: it has no node.py")
+        peers = with_baseline(peers, arguments.baseline.resolve())
     distinct = list({peer.name: peer for peer in peers}.values())
     if arguments.check:
         return _check(distinct)

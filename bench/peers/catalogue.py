@@ -7,7 +7,7 @@ peer's defaults, because the figure depends on it.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -23,6 +23,7 @@ SINGLES, LATENCY, WAITING, ROUND_TRIPS = "singles", "latency", "waiting", "round
 BATCHES, DURABLE = "batches", "durable"
 ALL_SINGLES = (SINGLES, LATENCY, WAITING, ROUND_TRIPS)
 TABLES = (MATCHED, *ALL_SINGLES, BATCHES, DURABLE)
+BASELINE = "-baseline"  # ends the name of a set-up of Quorate that runs from another checkout
 # The peers against which Quorate's targets are set.
 CLOSEST = ("huey", "dramatiq", "celery", "chasquimq", "bullmq", "dbos", "restate")
 
@@ -43,6 +44,7 @@ class Peer:
     keeps_results: bool = False
     is_node: bool = False
     sync_delay_ms: int = 0  # added to each sync of the servers
+    code: Path = ROOT  # the checkout from which Quorate's nodes, worker and clients run
 
     @property
     def system(self) -> str:
@@ -154,7 +156,7 @@ PEERS = (
     ),
     _DRAMATIQ_REDIS,
     _DRAMATIQ_RABBITMQ,
-    *(replace(peer, name=f"{peer.name}-2ms", tables=(MATCHED,), sync_delay_ms=2)
+    *(replace(peer, name=f"{peer.name}-2ms", tables=(MATCHED, LATENCY), sync_delay_ms=2)
       for peer in (_ONE, _DRAMATIQ_REDIS, _THREE, _DRAMATIQ_RABBITMQ)),
     _ON_REDIS,
     replace(_ON_REDIS, name="celery-rabbitmq", server="rabbitmq", packages=("celery==5.7.0",),
@@ -198,6 +200,17 @@ def chosen(names: str = "", tables: str = "") -> list[Peer]:
     if not peers:
         raise ValueError(f"none of the peers {names} appears in the tables {tables}")
     return peers
+
+
+def with_baseline(peers: Sequence[Peer], code: Path) -> list[Peer]:
+    """Returns the peers, with each set-up of Quorate followed by the same from another checkout."""
+    found = []
+    for peer in peers:
+        found.append(peer)
+        if peer.is_quorate:
+            title = f"{peer.title}, from {code.name}"
+            found.append(replace(peer, name=peer.name + BASELINE, title=title, code=code))
+    return found
 
 
 def _parse(text: str, known: Collection[str], kind: str) -> Collection[str]:

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Mapping
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 
@@ -41,6 +42,7 @@ class Quorate:
         *,
         has_tls: bool = False,
         env: Mapping[str, str] | None = None,
+        code: Path = ROOT,
     ) -> None:
         self._folder, self._env = folder, env or {}
         (folder / "admin.key").write_text(f"qrt_0_{secrets.token_hex(32)}")
@@ -48,7 +50,10 @@ class Quorate:
         flags = ["--log-level", "warning", "--access-key-file", str(folder / "admin.key")]
         if has_tls:
             flags += _certificates(folder, [place.raft for place in places])
-        self._cluster = LocalCluster(folder, flags=flags, env=env, places=places)
+        node_env = {**self._env, "PYTHONPATH": str(code)}
+        self._cluster = LocalCluster(
+            folder, flags=flags, env=node_env, places=places, program=code / "node.py"
+        )
         self._trust = {"SSL_CERT_FILE": str(folder / "ca.crt")} if has_tls else {}
         self.url = self._cluster.urls.replace("http:", "https:" if has_tls else "http:")
 
@@ -78,13 +83,23 @@ class Quorate:
 
     async def leader_first(self) -> list[int]:
         """The process ids of the nodes. The first one is the leader's."""
+        leader_pid, _ = await self._leader()
+        return [leader_pid, *(other for other in self.pids() if other != leader_pid)]
+
+    async def log_entries(self) -> int:
+        """The number of committed log entries. Each costs every node at most one sync."""
+        _, status = await self._leader()
+        return int(status["commit_index"])
+
+    async def _leader(self) -> tuple[int, dict[str, Any]]:
+        """The leader's process id and status."""
         key = await asyncio.to_thread((self._folder / "admin.key").read_text)
         trust = ssl.create_default_context(cafile=self._trust.get("SSL_CERT_FILE"))
         async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {key}"}) as session:
             for url, pid in zip(self.url.split(","), self.pids(), strict=True):
                 async with session.get(f"{url}/v1/cluster", ssl=trust) as response:
-                    if (await response.json())["is_leader"]:
-                        return [pid, *(other for other in self.pids() if other != pid)]
+                    if (status := await response.json())["is_leader"]:
+                        return pid, status
         raise RuntimeError("the cluster has no leader")
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from bench.harness import quantile
 from bench.peers import catalogue, servers
 from bench.peers.adapters import kit
-from bench.peers.catalogue import ADAPTERS, MODULES, ROOT, Peer
+from bench.peers.catalogue import ADAPTERS, MODULES, Peer
 from bench.peers.cluster import Quorate
 from bench.peers.outcome import Ledger, check, latencies_ms
 from bench.peers.processes import ORDER_S, Driver, Process, cpu_seconds, memory_mib
@@ -27,6 +27,7 @@ from bench.peers.processes import ORDER_S, Driver, Process, cpu_seconds, memory_
 PRODUCERS = 8
 FUNCTIONS = 32  # Concurrent durable functions.
 RATE_PER_S = 200
+SLOW_DISK_RATE_PER_S = 100
 BOOT_S = 60.0
 STALL_S = 20.0  # A load fails after this long without progress.
 WARM_SHARE = 0.25  # of the duration of a measurement
@@ -42,7 +43,7 @@ class Plan:
     """How long to measure. Each peer gets about as many jobs as it can run in that time."""
 
     seconds: float = 30.0
-    latency_s: float = 2.5
+    latency_s: float = 15.0
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,7 @@ class Run:
         self.records_each = kit.STEPS if peer.workload == catalogue.DURABLE else 1
 
     def _env(self, role: str, client: int | None = None) -> dict[str, str]:
-        path = [ADAPTERS, ROOT] if self.peer.is_quorate else [ADAPTERS]
+        path = [ADAPTERS, self.peer.code] if self.peer.is_quorate else [ADAPTERS]
         return {
             **os.environ,
             **self.peer.env,
@@ -249,17 +250,26 @@ async def _singles(run: Run, plan: Plan) -> Figures:
 
 async def _latency(run: Run, plan: Plan) -> Figures:
     """Milliseconds from just before the submitting call to the first line of the task."""
-    await run.load(PRODUCERS)
+    rate = SLOW_DISK_RATE_PER_S if run.peer.sync_delay_ms else RATE_PER_S
+    count = max(int(plan.latency_s * rate), 1)
+    await run.load(PRODUCERS)  # The clients connect and load their code.
+    await run.load(math.ceil(min(count * WARM_SHARE, rate * WARM_MAX_S)), rate=rate)
     first = run.submitted
-    count = max(int(plan.latency_s * RATE_PER_S), 1)
-    timing = await run.load(count, rate=RATE_PER_S, seconds=plan.latency_s)
+    entries_before = await _log_entries(run)
+    timing = await run.load(count, rate=rate, seconds=plan.latency_s)
+    entries = await _log_entries(run) - entries_before
     sent = [record for record in run.ledger.sent() if record[0] >= first]
     latencies = latencies_ms(sent, run.ledger.ran())
     return {
         "seconds": timing.seconds,
         "p50_ms": quantile(latencies, 0.5),
         "p99_ms": quantile(latencies, 0.99),
-    }
+        "server_us": _throughput(timing)["server_us"],
+    } | ({"entries": entries / count} if entries else {})
+
+
+async def _log_entries(run: Run) -> int:
+    return await run.server.log_entries() if isinstance(run.server, Quorate) else 0
 
 
 async def _waiting(run: Run, plan: Plan) -> Figures:

@@ -43,6 +43,8 @@ COLUMNS = {
     catalogue.LATENCY: (
         Column("p50, ms", "p50_ms", ".2f", has_spread=True),
         Column("p99, ms", "p99_ms", ".2f", has_spread=True),
+        Column("CPU µs per job: servers", "server_us"),
+        Column("log entries per job", "entries", ".2f"),
     ),
     catalogue.WAITING: (_JOBS, *_cpu("job", "producers")),
     catalogue.ROUND_TRIPS: (
@@ -140,9 +142,10 @@ def ratios(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[s
     rows = [peer for peer in peers if table in peer.tables]
     figures = [column.figure for column in COLUMNS[table] if column.has_spread]
     found_lines = []
-    for ours in (peer.name for peer in rows if peer.is_quorate):
+    for own in (peer for peer in rows if peer.is_quorate):
+        ours = own.name
         parts = []
-        for theirs in (peer.name for peer in rows if not peer.is_quorate):
+        for theirs in (peer.name for peer in rows if _is_compared(own, peer)):
             both = [r for r in rounds if (table, ours) in r and (table, theirs) in r]
             if both:
                 times = [
@@ -152,6 +155,12 @@ def ratios(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[s
         if parts:
             found_lines.append(f"* {ours}: {', '.join(parts)}")
     return found_lines
+
+
+def _is_compared(own: Peer, other: Peer) -> bool:
+    if other.is_quorate:
+        return other.name == own.name + catalogue.BASELINE
+    return other.sync_delay_ms == own.sync_delay_ms
 
 
 def _matched_ratios(rounds: Sequence[Round]) -> list[str]:

@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -232,6 +233,22 @@ def test_peers_and_tables_can_be_chosen() -> None:
         chosen("huey", "batches")
 
 
+def test_a_baseline_runs_from_its_own_checkout_and_is_compared(tmp_path: Path) -> None:
+    peers = catalogue.with_baseline(chosen("quorate,huey", "singles"), tmp_path)
+    assert [peer.code == tmp_path for peer in peers] == [False, True, False]
+    rates = singles(**{"quorate": 30, "quorate-baseline": 20, "huey": 10})
+    ratios = table.ratios("singles", peers, [rates])
+    assert ratios[0] == "* quorate: 1.50 x quorate-baseline, 3.00 x huey"
+
+
+def test_jobs_at_a_rate_arrive_at_random_moments_that_all_producers_agree_on() -> None:
+    share = {"first": 0, "count": 800, "stride": 8, "rate": 200, "tasks": kit.QUICK}
+    calls = [call for offset in range(8) for call in kit.calls(share | {"offset": offset})]
+    due_s = [call.due_s for call in sorted(calls, key=lambda call: call.arguments[0])]
+    gaps_s = [later - earlier for earlier, later in pairwise(due_s)]
+    assert 0 < min(gaps_s) < 0.001 and max(gaps_s) > 0.02 and 3.9 < due_s[-1] < 4
+
+
 def test_a_peer_that_cannot_be_installed_is_left_out_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -283,7 +300,8 @@ async def test_each_table_gets_all_its_figures(
 ) -> None:
     figures = await measure_inline(tmp_path, monkeypatch, tables, switch)
     for name in tables:
-        assert {column.figure for column in table.COLUMNS[name]} <= figures[name].keys()
+        wanted = {column.figure for column in table.COLUMNS[name]}
+        assert wanted - {"entries"} <= figures[name].keys()  # Only Quorate has log entries.
 
 
 @pytest.mark.parametrize(

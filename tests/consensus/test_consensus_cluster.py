@@ -255,10 +255,11 @@ async def test_deferred_proposals_are_committed_before_a_transfer(
 ) -> None:
     outcomes = []
 
-    def propose(machine: ListMachine) -> None:
-        outcomes.append(old.propose(b"deferred"))
+    class DeferringMachine(ListMachine):
+        def before_transfer(self) -> None:
+            outcomes.append(old.propose(b"deferred"))
 
-    monkeypatch.setattr(ListMachine, "before_transfer", propose, raising=False)
+    monkeypatch.setattr("consensus_helpers.ListMachine", DeferringMachine)
     async with running(tmp_path, 3) as cluster:
         await cluster.commit(b"first")
         old = await cluster.leader()

@@ -166,6 +166,7 @@ class Call(NamedTuple):
 def calls(command: Command) -> list[Call]:
     """This producer's share of the jobs. The payloads all differ, and average 180 bytes of JSON."""
     first, rate, rng = command["first"], command["rate"], random.Random(command["offset"])
+    due_s = _arrivals_s(command["count"], rate) if rate else None
     prepared = []
     for index in range(command["offset"], command["count"], command["stride"]):
         items = [
@@ -173,8 +174,14 @@ def calls(command: Command) -> list[Call]:
             for _ in range(rng.randrange(1, 12))
         ]
         arguments = (first + index, f"u{rng.randrange(10**6)}@example.org", items)
-        prepared.append(Call(rng.choice(command["tasks"]), arguments, index / rate if rate else 0))
+        prepared.append(Call(rng.choice(command["tasks"]), arguments, due_s[index] if due_s else 0))
     return prepared
+
+
+def _arrivals_s(count: int, rate: int) -> list[float]:
+    """Random moments, as independent users cause them. All producers and peers get the same."""
+    rng = random.Random(count)
+    return sorted(rng.uniform(0, count / rate) for _ in range(count))
 
 
 def _check(call: Call, result: object) -> None:

@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from acceptor_rig import Served
-from aiohttp.test_utils import TestClient, TestServer
 from api_fakes import Api, ScriptedNode, serving, until
 from worker_stream_link import Link, linked
 
 from cluster.actors.proposals import proposer
+from cluster.api.http.fast_result_waits import JobLongPolls
+from cluster.api.http.minimal_http import WaitRequest
+from cluster.api.workers.stream_websocket import KEYRING
 from cluster.machine.commands import CompleteJobs, decode_batch
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 
@@ -188,21 +189,18 @@ async def test_a_read_of_the_job_shows_its_deferred_success(
     assert (await api.get(f"/v1/jobs/{job_id}{query}"))["status"] == "completed"
 
 
-@pytest.mark.parametrize("query", ["", "?wait=60"])
+@pytest.mark.parametrize("seconds", [0, 60])
 async def test_a_read_on_a_fast_connection_shows_it_too(
-    served: Served, query: str, monkeypatch: pytest.MonkeyPatch
+    api: Api, link: Link, seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cluster.api.http.fast_result_waits.DEFERRED_COMMIT_S", 60)
-    async with TestClient(TestServer(served.node.app)) as client:
-        api = Api(served.node, client)
-        async with linked(api) as link:
-            await link.register()
-            await link.send("credit", 1)
-            job_id = await start(api, link)
-            await defer(api, link, job_id)
-            reader = await served.connect()
-            reader.send(f"GET /v1/jobs/{job_id}{query} HTTP/1.1\r\nHost: here\r\n\r\n".encode())
-            assert (await reader.answer())[2]["status"] == "completed"
+    job_id = await start(api, link)
+    await defer(api, link, job_id)
+    polls = JobLongPolls(api.node.services, api.node.app[KEYRING])
+    answer = asyncio.get_running_loop().create_future()
+    assert polls.try_wait(WaitRequest(job_id, seconds, "here", ""), answer.set_result)
+    assert b'"status":"completed"' in await answer
+    polls.close()
 
 
 async def test_a_failure_does_not_wait_behind_a_deferred_success(api: Api, link: Link) -> None:
