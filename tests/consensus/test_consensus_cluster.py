@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from consensus_helpers import Cluster, ListMachine, TestNode, running, until
+from consensus_helpers import Cluster, TestNode, running, until
 
 from cluster.consensus import (
     Consensus,
@@ -250,19 +250,12 @@ async def test_leadership_moves_on_request(tmp_path: Path) -> None:
         assert await cluster.all_equal() == ENTRIES
 
 
-async def test_deferred_proposals_are_committed_before_a_transfer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_deferred_proposals_are_committed_before_a_transfer(tmp_path: Path) -> None:
     outcomes = []
-
-    class DeferringMachine(ListMachine):
-        def before_transfer(self) -> None:
-            outcomes.append(old.propose(b"deferred"))
-
-    monkeypatch.setattr("consensus_helpers.ListMachine", DeferringMachine)
     async with running(tmp_path, 3) as cluster:
         await cluster.commit(b"first")
         old = await cluster.leader()
+        old.consensus._core.before_transfer = lambda: outcomes.append(old.propose(b"deferred"))
         await old.consensus.transfer_leadership(None, 5000)
         assert (await outcomes[0])[0] is ProposalOutcome.APPLIED
 
