@@ -45,6 +45,7 @@ class Peer:
     is_node: bool = False
     sync_delay_ms: int = 0  # added to each sync of the servers
     code: Path = ROOT  # the checkout from which Quorate's nodes, worker and clients run
+    python_path: tuple[Path, ...] = ()  # further folders for the PYTHONPATH of those processes
 
     @property
     def system(self) -> str:

@@ -6,7 +6,9 @@ No limit is ever reached, so the figures show what it costs to check the limits.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+import re
 import secrets
 import signal
 import ssl
@@ -30,6 +32,7 @@ TENANT = "shop"
 ROLES: tuple[Role, ...] = ("submitter", "worker")
 JOBS_MAX = 10_000_000  # more than any run has waiting, running or starting in a second
 JOBS_PER_CUSTOMER = 5
+SYNCS = re.compile(r"^quorate_raft_fsyncs(?:_total)? (\S+)$", re.MULTILINE)
 
 
 class Quorate:
@@ -50,9 +53,8 @@ class Quorate:
         flags = ["--log-level", "warning", "--access-key-file", str(folder / "admin.key")]
         if has_tls:
             flags += _certificates(folder, [place.raft for place in places])
-        node_env = {**self._env, "PYTHONPATH": str(code)}
         self._cluster = LocalCluster(
-            folder, flags=flags, env=node_env, places=places, program=code / "node.py"
+            folder, flags=flags, env=env, places=places, program=code / "node.py"
         )
         self._trust = {"SSL_CERT_FILE": str(folder / "ca.crt")} if has_tls else {}
         self.url = self._cluster.urls.replace("http:", "https:" if has_tls else "http:")
@@ -91,16 +93,27 @@ class Quorate:
         _, status = await self._leader()
         return int(status["commit_index"])
 
+    async def syncs(self) -> int:
+        """The number of syncs of all nodes' journals."""
+        counts = [SYNCS.search(text) for text in await self._get_from_each("/metrics")]
+        return sum(int(float(count[1])) for count in counts if count)
+
     async def _leader(self) -> tuple[int, dict[str, Any]]:
         """The leader's process id and status."""
+        for pid, text in zip(self.pids(), await self._get_from_each("/v1/cluster"), strict=True):
+            if (status := json.loads(text))["is_leader"]:
+                return pid, status
+        raise RuntimeError("the cluster has no leader")
+
+    async def _get_from_each(self, path: str) -> list[str]:
         key = await asyncio.to_thread((self._folder / "admin.key").read_text)
         trust = ssl.create_default_context(cafile=self._trust.get("SSL_CERT_FILE"))
+        texts = []
         async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {key}"}) as session:
-            for url, pid in zip(self.url.split(","), self.pids(), strict=True):
-                async with session.get(f"{url}/v1/cluster", ssl=trust) as response:
-                    if (status := await response.json())["is_leader"]:
-                        return pid, status
-        raise RuntimeError("the cluster has no leader")
+            for url in self.url.split(","):
+                async with session.get(url + path, ssl=trust, raise_for_status=True) as response:
+                    texts.append(await response.text())
+        return texts
 
 
 def _certificates(folder: Path, nodes: list[str]) -> list[str]:
@@ -129,6 +142,9 @@ async def _set_up() -> None:
         for role in ROLES:
             made = await client.access.create(role, role, tenant=TENANT)
             await asyncio.to_thread(Path(f"{role}.key").write_text, made.key)
+        if os.environ.get("PEERS_NO_LIMITS"):
+            await client.access.set_quotas(TENANT, Quotas(submissions_per_minute=JOBS_MAX))
+            return
         quotas = Quotas(jobs=JOBS_MAX, running=JOBS_MAX, submissions_per_minute=JOBS_MAX)
         await client.access.set_quotas(TENANT, quotas)
         await client.queues.change(

@@ -81,7 +81,9 @@ class Run:
         self.records_each = kit.STEPS if peer.workload == catalogue.DURABLE else 1
 
     def _env(self, role: str, client: int | None = None) -> dict[str, str]:
-        path = [ADAPTERS, self.peer.code] if self.peer.is_quorate else [ADAPTERS]
+        path = [ADAPTERS]
+        if self.peer.is_quorate:
+            path += [self.peer.code, *self.peer.python_path]
         return {
             **os.environ,
             **self.peer.env,

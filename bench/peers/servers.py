@@ -210,6 +210,7 @@ def make(peer: Peer, folder: Path) -> Server:
     kind, env = peer.server, {**peer.env, **disk.slowed(folder, peer.sync_delay_ms)}
     if kind.startswith("quorate"):
         nodes = 3 if peer.is_replicated else 1
+        env["PYTHONPATH"] = os.pathsep.join(map(str, (peer.code, *peer.python_path)))
         return Quorate(folder, nodes, has_tls=kind == "quorate-tls", env=env, code=peer.code)
     if kind == "rabbitmq":
         return RabbitMq(folder, env)

@@ -37,6 +37,7 @@ WAITING_PARTS_PER_JOB = 3
 RELEASE_PARTS = (
     "released-tests",
     "released-programs",
+    "cost",
     "upgrade",
     "full-cluster",
     "sick-nodes",
@@ -53,7 +54,7 @@ class Part:
     environment: dict[str, str] = field(default_factory=dict)
     python: str = ""  # A version that `.ci/install` knows. The default is this interpreter.
     installs: Sequence[str] = ()  # The parts of `.ci/install` that only this part needs.
-    runs_alone: bool = False  # It cannot be divided, and needs two cores to end in time.
+    runs_alone: bool = False  # It measures CPU time, or needs two cores to end in time.
     mostly_waits: bool = False  # Its tests sleep on the real clock.
 
 
@@ -102,6 +103,7 @@ def all_parts() -> list[Part]:
         *in_shards(5, Part("upgrade", [rig, "-k", "an_upgrade"])),
         Part("full-cluster", [rig, "-k", "a_full_cluster"], runs_alone=True),
         Part("sick-nodes", [rig, "-k", "sick_nodes"], runs_alone=True),
+        Part("cost", ["tests/releases/test_cost.py"], runs_alone=True),
         Part("year", [rig, "-k", "for_a_year"], runs_alone=True),
         Part("systemd", ["tests/deployment/test_systemd.py"], installs=["containers"]),
         Part("compose", ["tests/deployment/test_compose.py"], installs=["containers"]),

@@ -46,7 +46,11 @@ TASKS = {
 }
 
 
-@app.task()
+def customer_of(text: str) -> str:
+    return f"c{int(text[: kit.NUMBER_DIGITS]) % CUSTOMERS}"
+
+
+@app.task(keys={"customer": customer_of} if HAS_OPTIONS else None)
 async def noop(text: str) -> None:
     kit.noop(text)
 
