@@ -50,6 +50,9 @@ class HostNetwork(RaftNetwork, Protocol):
 
 
 class HostDisk(Disk, Protocol):
+    def collect(self) -> None:
+        """Report a write with `awaits_peers`: now if it is durable, and otherwise when it is."""
+
     def abandon(self) -> Future[None]: ...
 
 

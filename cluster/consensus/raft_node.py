@@ -715,12 +715,16 @@ class Consensus:
         until.add_done_callback(resume)
 
     def _on_network_event(self) -> None:
+        if self._disk is not None:
+            self._disk.collect()
         core = None if self._is_scheduled or self._stopped else self._core
         # Do a full run, unless one is scheduled or the fast path handles the message.
         if core is not None and not core.try_fast_path():
             self._run()
 
     def _run(self) -> None:
+        if self._disk is not None:
+            self._disk.collect()
         self._is_scheduled = False
         if self._core is not None and not self._stopped:
             self._core.run()

@@ -94,7 +94,7 @@ FAST_PATH_MESSAGES = (Append, AppendReply)
 class RaftCore:
     """Connects the components of one Raft node and drives them.
 
-    `wake()` schedules a single `run()`. `later(work)` delays commit announcements; it is
+    `wake()` schedules a single `run()`. `later(work, delay_s)` delays commit announcements; it is
     `call_after_delay` on asyncio, and runs the work immediately by default.
     """
 
@@ -110,7 +110,7 @@ class RaftCore:
         on_role: RoleCallback,
         applied: int,
         members: MemberList | None = None,
-        later: Callable[[DeferredCall], object] = lambda work: work(),
+        later: Callable[[DeferredCall, float], object] = lambda work, delay_s: work(),
     ) -> None:
         """Build the components. `members` is the membership as of index `applied`, and defaults to
         the initial membership."""
@@ -168,7 +168,7 @@ class RaftCore:
             dependencies,
             self.proposals,
             self.replicator,
-            lambda work: later(partial(self._run_guarded, work)),
+            lambda work, delay_s: later(partial(self._run_guarded, work), delay_s),
         )
         self.disk_watch = HungDiskDetector(dependencies, self.replicator)
         self.reads = LinearizableReads(dependencies, self.replicator)
@@ -345,7 +345,8 @@ class RaftCore:
         self.take_proposals()
         # Send first: the path through the followers' disks is longer.
         self.replicator.send(heartbeat=False)
-        self.journal.start_flush(is_loop_busy=self._is_about_to_apply)
+        awaits_peers = self.engine.is_leader and not self.member_tracker.is_only_voter
+        self.journal.start_flush(is_loop_busy=self._is_about_to_apply, awaits_peers=awaits_peers)
 
     def _start_next_entry(self) -> None:
         """Let the machine propose before the leader applies, if the disks would be idle

@@ -54,6 +54,9 @@ class NetDisk:
             self._finished(batch)
         return True
 
+    def collect(self) -> None:
+        """Does nothing, because `finish` reports every write."""
+
     def delete_before(self, index: int) -> None:
         self.files.delete_before(index)
 
@@ -212,7 +215,7 @@ class Net:
         self.now = 100.0
         monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: self.now)
         monkeypatch.setattr("pysyncobj.syncobj.random", random.Random(count))
-        monkeypatch.setattr("cluster.consensus.raft_node.call_after_delay", lambda work: work())
+        monkeypatch.setattr("cluster.consensus.raft_node.call_after_delay", lambda work, _: work())
         self.fabric, self.binds_folders = SteppedFabric(), binds_folders
         self.held: set[tuple[str, str]] = set()  # `flow` leaves out these directions.
         ids = [f"{letter}:1" for letter in "abcdefghi"[:count]]

@@ -8,6 +8,7 @@ import contextvars
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, TypeVar
 
@@ -70,7 +71,8 @@ class SimDisk:
         self._commit = GroupCommit(files)
         self._on_synced = on_synced
         self._gathered: list[list[bytes]] = []  # copies: the files join the parts of a group
-        self._on_durable = on_durable
+        self._report = on_durable
+        self._uncollected: list[Callable[[], None]] | None = None  # Set until `collect`.
         self._on_error = on_error
         self._loop = asyncio.get_running_loop()
         self._queue: deque[JournalBatch | int] = deque()
@@ -85,11 +87,25 @@ class SimDisk:
 
     def write(self, batch: JournalBatch) -> None:
         is_free = not (self._is_busy or self._closed or self._pace.hangs or self._pace.fails)
+        if is_free and batch.awaits_peers and not batch.is_loop_busy:
+            self._uncollected = self._uncollected or []
         if is_free and self._pace.at_once and not self.is_full and is_small(batch):
             self._write_here(batch)
             return
         self._queue.append(batch)
         self._begin()
+
+    def collect(self) -> None:
+        reports = self._uncollected or ()
+        self._uncollected = None
+        for report in reports:
+            report()
+
+    def _on_durable(self, batch: JournalBatch, seconds: float, fsyncs: int, written: int) -> None:
+        if self._uncollected is None:
+            self._report(batch, seconds, fsyncs, written)
+        else:
+            self._uncollected.append(partial(self._report, batch, seconds, fsyncs, written))
 
     def _write_here(self, batch: JournalBatch) -> None:
         self._queue.append(batch)

@@ -8,6 +8,9 @@ For a small batch on an idle, fast disk, the event loop waits briefly for the re
 loop iteration. If the loop has other work, it waits only until the sync begins, because the thread
 needs the GIL to get that far. The loop never writes by itself, because a hung disk would then block
 the whole node.
+
+A leader needs its own write only once a follower has answered. It therefore neither waits nor is
+woken, and collects the result when it runs next.
 """
 
 from __future__ import annotations
@@ -100,7 +103,8 @@ def is_small(batch: JournalBatch) -> bool:
 
 class DiskThread:
     """Runs `GroupCommit` in its own thread. `on_durable` is called on the event loop: inside
-    `write` if the write finished during the brief wait, and otherwise in a later iteration."""
+    `write` if the write finished during the brief wait, inside `collect`, or else in a later
+    iteration."""
 
     def __init__(
         self,
@@ -122,7 +126,7 @@ class DiskThread:
         self._unreported: JournalBatch | None = (
             None  # The last batch that is not yet reported durable.
         )
-        self._is_awaited = False  # True while the loop blocks for the next report.
+        self._is_awaited = False  # True while the loop will fetch the next report by itself.
         self._sync_begins: threading.Lock | None = None  # The thread releases it.
         # The loop does not wait before this time, because the disk was slow.
         self._no_wait_before = 0.0
@@ -140,10 +144,18 @@ class DiskThread:
             self._queue.put(batch)
         elif batch.is_loop_busy and sum(map(len, batch.parts)) <= HAND_OVER_BYTES:
             self._hand_over(batch)
+        elif batch.awaits_peers:
+            self._is_awaited = True
+            self._queue.put(batch)
         elif is_small(batch) and time.perf_counter() >= self._no_wait_before:
             self._wait_for(batch)
         else:
             self._queue.put(batch)
+
+    def collect(self) -> None:
+        if self._is_awaited:
+            self._is_awaited = False
+            self._drain_reports()
 
     def _hand_over(self, batch: JournalBatch) -> None:
         sync_begins = threading.Lock()

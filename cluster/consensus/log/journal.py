@@ -347,12 +347,12 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     # Durability ----------------------------------------------------------------------------
 
-    def start_flush(self, *, is_loop_busy: bool = False) -> None:
+    def start_flush(self, *, is_loop_busy: bool = False, awaits_peers: bool = False) -> None:
         """Pass the changes recorded since the last call to the disk, as one batch."""
         if not self._parts:
             return
         batch = JournalBatch(
-            self.generation, self.last_index, self._parts, self._opening, is_loop_busy
+            self.generation, self.last_index, self._parts, self._opening, is_loop_busy, awaits_peers
         )
         self._parts, self._opening = [], []
         self._in_flight.append(batch)

@@ -38,6 +38,7 @@ class JournalBatch:
     parts: list[bytes]
     opening: list[bytes] = field(default_factory=list)
     is_loop_busy: bool = False  # The event loop has other work to do during this write.
+    awaits_peers: bool = False  # Nothing depends on this write until a message arrives.
 
 
 class SegmentFiles:

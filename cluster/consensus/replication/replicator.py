@@ -8,9 +8,11 @@ entry is committed when a majority of disks hold it, with or without the leader'
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.log.full_disk_handling import DiskSpace
@@ -424,18 +426,21 @@ class Replicator(RaftComponent):
 # Sends the commit index to followers when no new entry carries it, so that they apply promptly.
 #
 # The announcement is delayed briefly, because another entry often follows and makes it
-# unnecessary.
+# unnecessary. While commits are frequent, it is delayed until they pause. An announcement would
+# otherwise wake every follower a second time for most entries.
 
 ANNOUNCE_AFTER_S = 0.002
 ANNOUNCE_EVERY_S = 0.005
+PAUSE_S = 0.02
+RECENT_COMMITS = 16  # Commits are frequent if so many have come once per PAUSE_S on average.
 
 DeferredCall = Callable[[], None]
 
 
-def call_after_delay(work: DeferredCall) -> None:
-    """Run `work` after a short delay, behind the callbacks that are ready by then."""
+def call_after_delay(work: DeferredCall, delay_s: float) -> None:
+    """Run `work` after the delay, behind the callbacks that are ready by then."""
     loop = asyncio.get_running_loop()
-    loop.call_later(ANNOUNCE_AFTER_S, loop.call_soon, work)
+    loop.call_later(delay_s, loop.call_soon, work)
 
 
 class CommitAnnouncer(RaftComponent):
@@ -446,7 +451,7 @@ class CommitAnnouncer(RaftComponent):
         dependencies: RaftDependencies,
         proposals: Proposals,
         replicator: Replicator,
-        later: Callable[[DeferredCall], object],
+        later: Callable[[DeferredCall, float], object],
     ) -> None:
         super().__init__(dependencies)
         self._proposals = proposals
@@ -455,15 +460,34 @@ class CommitAnnouncer(RaftComponent):
         self._announced = dependencies.engine.commit_index
         self._announced_at = 0.0
         self._is_scheduled = False
+        self._seen = self._announced  # The commit index at the last of `_recent_commits`.
+        self._recent_commits = deque([-math.inf] * RECENT_COMMITS, maxlen=RECENT_COMMITS)
 
     def announce_if_advanced(self) -> None:
         """Schedule an announcement if the commit index has advanced. Called after each run."""
         commit = self._engine.commit_index
         if not self._engine.is_leader:
             self._announced = commit
-        elif commit > self._announced and not self._is_scheduled:
+            return
+        recent = self._recent_commits
+        if commit != self._seen:
+            self._seen = commit
+            recent.append(now())
+        if commit > self._announced and not self._is_scheduled:
             self._is_scheduled = True
-            self._later(self._announce)
+            if recent[-1] - recent[0] < RECENT_COMMITS * PAUSE_S and self._config.fast_paths:
+                self._later(partial(self._announce_if_paused, commit), PAUSE_S)
+            else:
+                self._later(self._announce, ANNOUNCE_AFTER_S)
+
+    def _announce_if_paused(self, commit: int) -> None:
+        """Announce this commit index, unless a later entry has carried it."""
+        if self._journal.last_index > commit:
+            self._is_scheduled = False
+            self._announced = commit
+            self.announce_if_advanced()
+        else:
+            self._announce()
 
     def _announce(self) -> None:
         """Send the commit index. While later entries are pending, limit the rate, as they carry it

@@ -98,6 +98,36 @@ async def test_a_busy_loop_waits_for_the_write_but_not_for_the_sync(
     written.disk.close()
 
 
+async def test_a_leader_collects_a_finished_write_and_is_not_woken_for_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    written = Written(monkeypatch)
+    batch = batch_of(2)
+    batch.awaits_peers = True
+    written.disk.write(batch)
+    written.disk.close()
+    await asyncio.sleep(0)
+    assert written.durable == []
+    written.disk.collect()
+    assert written.durable == [batch]
+
+
+async def test_a_leader_that_has_collected_too_early_is_woken(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    written = Written(monkeypatch)
+    synced = threading.Event()
+    written.before_sync = synced.wait
+    batch = batch_of(2)
+    batch.awaits_peers = True
+    written.disk.write(batch)
+    written.disk.collect()
+    assert written.durable == []
+    synced.set()
+    await until(lambda: written.durable == [batch])
+    written.disk.close()
+
+
 async def test_a_disk_that_hangs_holds_up_no_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     written, mended = Written(monkeypatch), threading.Event()
     written.before_sync = mended.wait

@@ -13,6 +13,7 @@ from stepped_simulation import Net
 from cluster.consensus import raft_protocol as core_module
 from cluster.consensus.members import data_folder_identity, incarnation
 from cluster.consensus.raft_protocol import RaftCore
+from cluster.consensus.replication.replicator import ANNOUNCE_AFTER_S, PAUSE_S, RECENT_COMMITS
 
 STEPS = 400
 PAIRS = ("ab", "ba", "ac", "ca", "bc", "cb")
@@ -99,7 +100,7 @@ def stream(net: Net, count: int, size: int = 1) -> list[bytes]:
     the one before, and the leader's announcements are lost."""
     entries = [b"%0*d" % (size, number) for number in range(count)]
     leader = net["a"].core
-    leader.announcer._later = lambda work: None
+    leader.announcer._later = lambda work, delay_s: None
     for entry in entries:
         leader.propose(entry, lambda outcome, result: None)
         net["a"].disk.finish()
@@ -130,11 +131,39 @@ def test_a_busy_follower_applies_later_and_does_not_appear_to_lag(net: Net) -> N
     assert follower.core.known_commit_index() == net["a"].commit
 
 
+def test_frequent_commits_are_announced_only_when_they_pause(net: Net) -> None:
+    leader = net["a"].core
+    timers = []
+    leader.announcer._later = lambda work, delay_s: timers.append((work, delay_s))
+
+    def commit() -> None:
+        leader.propose(b"x", lambda outcome, result: None)
+        net.flow()
+
+    for _ in range(RECENT_COMMITS):
+        commit()
+        work, delay_s = timers.pop()
+        work()
+        net.flow()
+    assert delay_s == PAUSE_S
+    commit()
+    commit()
+    timers.pop()[0]()
+    assert not net.waiting("ab")
+    timers.pop()[0]()
+    net.flow()
+    assert net["b"].applied == net["a"].applied
+    assert not timers
+    net.pass_time(RECENT_COMMITS * PAUSE_S)
+    commit()
+    assert timers.pop()[1] == ANNOUNCE_AFTER_S
+
+
 def test_a_follower_that_cannot_store_entries_appears_to_lag(net: Net) -> None:
     """Otherwise it would trust its own API keys, although the missing entries may change them."""
     follower, leader = net["b"].core, net["a"].core
     follower.append_handler.space = Mock(is_full=True)
-    leader.announcer._later = lambda work: None
+    leader.announcer._later = lambda work, delay_s: None
     for entry in (b"1", b"2"):
         leader.propose(entry, lambda outcome, result: None)
         net["a"].disk.finish()
