@@ -107,6 +107,7 @@ class Attempts(Checker):
             # After a clock has jumped, the replicated time may have stood still since the start.
             now_ms = node.raft.state.now_ms
             has_started = job.started_ms < now_ms or self._started_ms.get(job.id) == now_ms
+            has_started |= not job.spec_row.spec.timeout_ms  # Then a reclaim moves the start.
             is_reclaimed = job.attempt == before and has_started
             if job.attempt != before + 1 and not is_reclaimed:
                 self._world.fail(f"job {job.id}: attempt {job.attempt} after {before}")

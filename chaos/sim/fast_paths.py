@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 from chaos.sim.checkers import INVARIANTS_EVERY, Checker
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.fast_result_waits import JobLongPolls
@@ -68,6 +69,7 @@ PATHS: dict[str, dict[str, Probe]] = {
         "assign next jobs": (ImmediateDispatch, "assign_successors", bool),
         "assign runs": (ImmediateDispatch, "assign_scheduled_run", bool),
     },
+    "deferred successes": {"defer successes": (Proposer, "_defer", bool)},
     "schedule launch": {"launch promptly": (FastPathLauncher, "_decided", bool)},
     "fast connections": {
         "submit": (Acceptor, "try_submit", bool),

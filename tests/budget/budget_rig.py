@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -23,7 +24,7 @@ from bench.harness import varied_body
 from bench.tasks import app
 from cluster import Node, Settings
 from cluster.consensus.raft_protocol import RaftCore
-from cluster.consensus.replication.replicator import ANNOUNCE_AFTER_S
+from cluster.consensus.replication import replicator
 from cluster.machine.effects import Effects
 from quorate.testing import free_port
 from quorate.worker import Worker
@@ -108,7 +109,7 @@ class Rig:
 
     async def _completed(self) -> None:
         await self.until(lambda: self.leader.raft.state.totals.completed == self._submitted)
-        self._clock.forward(ANNOUNCE_AFTER_S)  # The followers learn of the last commit.
+        self._clock.forward(replicator.ANNOUNCE_AFTER_S)  # The followers learn of the commit.
         await self.until(self._is_done)
 
     async def _submit(self, jobs: int) -> None:
@@ -156,9 +157,14 @@ def _is_at_rest(nodes: list[Node]) -> bool:
 
 @contextlib.asynccontextmanager
 async def three_nodes(folder: Path) -> AsyncIterator[Rig]:
-    """Starts the rig. Heartbeats are rare, to keep counts stable, but elections stay quick."""
+    """Starts the rig. Heartbeats are rare, to keep counts stable, but elections stay quick. The
+    nodes behave as in a quiet cluster, although all entries come at the same stopped time."""
     rafts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-    with stopped_clock() as clock:
+    with (
+        stopped_clock() as clock,
+        patch.object(Node, "_defers_successes", False),
+        patch.object(replicator, "PAUSE_S", 0),
+    ):
         nodes = [
             Node(
                 Settings(

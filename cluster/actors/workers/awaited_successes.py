@@ -33,7 +33,7 @@ class AwaitedSuccesses:
         if not report.may_defer or self._room.is_short or self._is_worker_waiting(report.worker_id):
             return True
         for job_id in report.job_ids:
-            job = tables.jobs.find(job_id)
+            job = tables.jobs.get(job_id)
             if job is None or self._has_caller(job_id) or _holds_up_work(tables, job):
                 return True
         return False
