@@ -409,8 +409,8 @@ class World(Simulation):
         deadline_s = self.loop.time() + SETTLE_S
         while self.loop.time() < deadline_s:
             await asyncio.sleep(0.5)
-            if self.scene.manned and not all(worker.alive for worker in self.workers):
-                self.staff()  # A worker may learn only now that it was drained during the faults.
+            # A worker may learn only now that it was drained during the faults.
+            self.workers = [worker for worker in self.workers if worker.alive]
             unsettled = [problem for ask in self._unsettled for problem in ask()]
             if not any(p for p in unsettled if not p.startswith(ignored)):
                 return
