@@ -392,9 +392,9 @@ def test_a_request_that_matches_nothing_is_scrubbed(only_on_leader: bool) -> Non
     play(story)
 
 
-@pytest.mark.parametrize("empty_requests", [1, 2])
+@pytest.mark.parametrize(("empty_requests", "level"), [(1, 16), (1, 17), (2, 17)])
 def test_requests_that_match_nothing_do_not_delay_the_scrub_of_an_erasure(
-    empty_requests: int,
+    empty_requests: int, level: int
 ) -> None:
     async def story(site: Site) -> None:
         for _ in range(empty_requests):
@@ -404,7 +404,7 @@ def test_requests_that_match_nothing_do_not_delay_the_scrub_of_an_erasure(
         await site.admin.members.wait_scrubbed(40)
         assert [site.traces("red", node) for node in site.nodes] == [{}] * 4
 
-    play(story)
+    play(story, feature_level_max=level)
 
 
 def test_a_silent_member_that_may_have_dropped_jobs_is_reported() -> None:

@@ -159,7 +159,12 @@ class Scrubber(Actor):
             self._started_for_erasure_s = self._started_s
 
     def _has_new_erasure(self) -> bool:
-        return self._due().clean_to > self._log_scrub.reports.clean_to
+        """Below feature level 17, a request that matched nothing is stored as an empty erasure."""
+        table = erasures(self._raft.state)
+        clean_to = self._log_scrub.reports.clean_to
+        if clean_to < table.evicted_to:
+            return True
+        return any(row.id_count or row.deletes_tenant for row in table.after(clean_to))
 
     def _next_start_s(self) -> float:
         """A scrub for requests that matched nothing does not delay that of erased data."""
