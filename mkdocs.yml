@@ -145,6 +145,7 @@ nav:
           - run/retention.md
       - Upgrade:
           - run/upgrade.md
+          - run/upgrades/0.7.0.md
           - run/upgrades/0.6.0.md
           - run/upgrades/0.5.0.md
           - run/upgrades/0.4.0.md
