@@ -94,7 +94,7 @@ if TYPE_CHECKING:
     from .worker import Worker
     from .worker.embedding import Embedded, embedded
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 aliases.install()
 
