@@ -91,7 +91,7 @@ def differences(surveys: Surveys, new: ShardMap) -> Iterator[str]:
         )
     if lacking := _lacking({cell: surveys[cell].needs for cell in (HOME, *new.cells)}):
         yield (
-            f"{lacking} Repeat `quorate queues pause`, or `quorate secrets set` with `--cell all`. "
+            f"{lacking} Repeat the pause, or `quorate secrets set` with `--cell all`. "
             "If no sharded task uses a secret, name its tasks with `quorate secrets bind` instead."
         )
 

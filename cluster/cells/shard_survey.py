@@ -79,7 +79,10 @@ def survey_cell(services: Services, new_map: ShardMap) -> Yielding[Survey]:
 
 
 def _pauses(services: Services, shards: Shards, tasks: Collection[str]) -> Iterator[str]:
-    for queue in sorted(services.raft.state.tables.controls.paused_queues):
+    controls = services.raft.state.tables.controls
+    for task in sorted(controls.paused_tasks.intersection(tasks)):
+        yield f"the pause of the task {task}"
+    for queue in sorted(controls.paused_queues):
         if any(shards.placement_of(task, queue) == SHARDED for task in tasks):
             yield f"the pause of the queue {queue}"
 

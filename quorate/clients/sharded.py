@@ -35,6 +35,10 @@ T = TypeVar("T")
 
 DIVISIONS_MAX = 4  # A batch is divided again if the shard map has changed.
 DIVISION_PAUSE_SECONDS = 0.2
+SECRET_IN_ONE_CELL = (
+    "This application is sharded, and `app.client` changes a secret only in the cell home. "
+    "Change it in each cell with `app.client.in_cell(NAME)`."
+)
 _JOB_PATH = re.compile(r"/v1/(?:jobs|dlq)/([0-9][^/]*|[0-9a-f-]{36})(?:/|\Z)")
 # Each cell answers these routes for itself alone.
 _LISTS = frozenset(
@@ -94,6 +98,8 @@ class _HomeTransport(_CellTransport):
             )
         elif body and _DEFINITIONS.match(path):
             await client._warn_of_definition(body)
+        elif method != "GET" and path.startswith("/v1/secrets/"):
+            warn_once(SECRET_IN_ONE_CELL, once_per=SECRET_IN_ONE_CELL)
         transport = client._client_of(cell).transport
         send = super().request if transport is self else transport.request
         return await send(method, path, body, **options)

@@ -402,6 +402,28 @@ async def test_removing_a_lost_cell_needs_force_only_once_there_was_a_map(
     assert not (await quorate("cells remove c3 --force"))[0]
 
 
+async def test_a_cell_that_lacks_the_pause_of_a_task_is_told_so(
+    shop: Shop, quorate: Quorate
+) -> None:
+    """A cell that was restored from an older backup lacks the later pauses."""
+    await shop.shard()
+    await shop.admin.in_cell("home").task_names.pause("ship")
+    code, text = await quorate(f"cells add c2 {shop.cells.url('c2')}")
+    assert not code and "Missing in the cell c2: the pause of the task ship." in text
+
+
+async def test_a_sharded_client_warns_that_a_secret_changes_only_in_home(
+    shop: Shop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    await shop.shard()
+    client = shop.load(key=ADMIN).app.client
+    await client.in_cell("home").secrets.set("token", "a long secret value")
+    assert "only in the cell home" not in caplog.text
+    await client.secrets.set("token", "another long secret value")
+    assert "only in the cell home" in caplog.text
+
+
 async def test_an_empty_cluster_replaces_a_cell_at_its_address_and_is_told_what_it_lacks(
     shop: Shop, quorate: Quorate
 ) -> None:
