@@ -271,9 +271,9 @@ class DispatchPools(WorkerSets):
         workers = 0
         for group in self.groups_serving(lane, wants):
             workers |= group.members
-        if lane in self.rests:
-            gate = self.rests[lane]
-            workers ^= gate.resting(self.suitable(wants, workers)) & ~gate.probing
+        if workers & self.rests.workers:
+            resting = self.rests.resting(lane, self.suitable(wants, workers))
+            workers ^= resting & ~self.rests.probing(lane)
         return workers
 
     def offering(self, lane: LaneKey, wants: Wants | None = None) -> Workers:
@@ -281,10 +281,10 @@ class DispatchPools(WorkerSets):
         return sum([group.members for group in self.groups_serving(lane, wants)])
 
     def resting(self, lane: LaneKey, wants: Wants | None) -> Workers:
-        """Return the workers that rest from such a job, including those that may take a probe."""
-        if lane not in self.rests:
+        """Return the workers that get such a job only as a probe, now or after a pause."""
+        if not self.rests:
             return 0
-        return self.rests[lane].resting(self.suitable(wants, self.offering(lane, wants)))
+        return self.rests.resting(lane, self.suitable(wants, self.offering(lane, wants)))
 
     def fitting(self, wants: Wants | None, workers: Workers) -> Workers:
         """Return those of the workers that have a free slot and meet the requirements now."""
@@ -374,10 +374,13 @@ class DispatchPools(WorkerSets):
             self._next_positions.clear()
         self._next_positions[_digest(among)] = session.bit.bit_length()
 
+    def _may_be_probe(self, lane: LaneKey) -> bool:
+        return bool(self.rests.probing(lane) & self.resting(lane, None))
+
     def choose_worker(self, lane: LaneKey, is_preemptible: bool | None = None) -> Session | None:
         """Choose the worker for one new job without requirements. Its credit is not changed. While
         the choice depends on the job, only the dispatcher chooses."""
-        if self.rests and self.rests.depends_on_job(lane):
+        if self.rests and self._may_be_probe(lane):
             return None
         serving = self.serving(lane)
         workers = serving & self.free
@@ -395,7 +398,7 @@ class DispatchPools(WorkerSets):
     ) -> list[Recipient]:  # fmt: skip
         """Divide `count` new jobs without requirements among the best workers, with one share for
         each. Their credit is not changed. While the choice depends on the job, return none."""
-        if self.rests and self.rests.depends_on_job((queue, name)):
+        if self.rests and self._may_be_probe((queue, name)):
             return []
         serving = self.serving((queue, name))
         workers = self.preferred(serving & self.free, None, is_preemptible)

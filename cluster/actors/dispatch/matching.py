@@ -19,7 +19,7 @@ from cluster.actors.dispatch.available_worker_index import ANY_QUEUE, WorkerShar
 from cluster.actors.dispatch.job_runs import RunTaker, Turn
 from cluster.actors.dispatch.kept_places import KeptPlaces, Verdict
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
-from cluster.actors.dispatch.past_failures import distrusted_workers, failed_workers
+from cluster.actors.dispatch.past_failures import failed_workers
 from cluster.actors.dispatch.queues.claims import Claim
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -264,13 +264,10 @@ class Matcher:
     def _without_resting(self, found: Found, workers: Workers) -> Workers:
         """Return the workers, without those that a rest keeps from the job."""
         head, line = found
-        if workers & self._pools.rests.workers:
-            job = self._raft.state.tables.jobs.find(head[2])
-            workers &= ~distrusted_workers(job, line.wants, self._pools, self._registry.sessions)
         resting = workers & self._pools.resting(line.key, line.wants)
         if not resting:
             return workers
-        probing = resting & self._pools.rests[line.key].probing
+        probing = resting & self._pools.rests.probing(line.key)
         if probing:
             probing &= ~self._failed_workers(head[2])
         return (workers ^ resting) | probing
@@ -554,7 +551,7 @@ class Matcher:
             if self._claims.pools:
                 equals &= ~self.kept.claimed_workers()
         equals &= ~self._pools.rests.workers
-        if first_line.key in self._pools.rests and self._is_resting(session, first_line):
+        if self._pools.rests and self._is_resting(session, first_line):
             share = 1
             equals = 0
         elif first_line.key[0] in self._ready.sticky and not self._has_rest(session):
@@ -592,6 +589,9 @@ class Matcher:
         return bool(session.bit & self._pools.rests.workers)
 
     def _is_resting(self, session: Session, line: Line) -> bool:
+        """Return whether the worker gets the line's jobs only as probes."""
+        if not self._has_rest(session):
+            return False
         return bool(session.bit & self._pools.resting(line.key, line.wants))
 
     def _prefer_own_job(
@@ -723,7 +723,7 @@ class Matcher:
         pools = self._pools
         if other.key[0] in self._ready.sticky:
             return False
-        if other.key in pools.rests and self._is_resting(session, other):
+        if pools.rests and self._is_resting(session, other):
             return False  # A probe starts alone.
         if other.keyed is not line.keyed and other.wants != line.wants:
             return False
@@ -741,7 +741,7 @@ class Matcher:
         if self._tried:
             self._tried.clear()
         self._runs_by_worker.setdefault(session, []).append(jobs)
-        if line.key in self._pools.rests and self._is_resting(session, line):
+        if self._pools.rests and self._is_resting(session, line):
             self._registry.rests.note_probe(session, line.key, ids_of(jobs)[0])
         if line.keyed is not None and (wants := line.wants) is not None and wants.resources:
             self.resources.take(session, wants, ids_of(jobs))

@@ -49,9 +49,12 @@ class RestGate:
 class RestGates(dict[tuple[str, str], RestGate]):
     """The gates by queue and task. `workers` includes all workers that rest from any task."""
 
-    workers: Workers = 0
-    peers: Workers = 0  # The peers of all gates, unless they rest themselves.
-    failing_others: Workers = 0  # While they rested, they have kept failing other tasks too.
+    def __init__(self) -> None:
+        self.workers: Workers = 0
+        self.peers: Workers = 0  # The peers of all gates, unless they rest themselves.
+        # By queue and task, the resting workers that have completed it during their rest.
+        self.proven: dict[tuple[str, str], Workers] = {}
+        self.probing_others: Workers = 0  # Each may take one job of a task that it has not proven.
 
     def put(self, lane: tuple[str, str], gate: RestGate) -> None:
         """Replace a gate. Call `recount` after a series of changes."""
@@ -60,9 +63,23 @@ class RestGates(dict[tuple[str, str], RestGate]):
         else:
             self.pop(lane, None)
 
-    def depends_on_job(self, lane: tuple[str, str]) -> bool:
-        """Return whether a resting worker may take some new jobs of the task, but not all."""
-        return bool(self.workers & self.failing_others or (lane in self and self[lane].probing))
+    def workers_of(self, lane: tuple[str, str]) -> Workers:
+        return self[lane].workers if lane in self else 0
+
+    def _unproven(self, lane: tuple[str, str]) -> Workers:
+        return self.workers & ~self.workers_of(lane) & ~self.proven.get(lane, 0)
+
+    def resting(self, lane: tuple[str, str], suitable: Workers) -> Workers:
+        """Return the workers that get a job only as a probe, given all workers that it fits."""
+        workers = self[lane].resting(suitable) if lane in self else 0
+        if suitable & self.peers:
+            workers |= suitable & self._unproven(lane)
+        return workers
+
+    def probing(self, lane: tuple[str, str]) -> Workers:
+        """Return the workers that may take a probe of the task now."""
+        workers = self[lane].probing if lane in self else 0
+        return workers | (self.probing_others & self._unproven(lane))
 
     def recount(self) -> None:
         self.workers = self.peers = 0
@@ -75,6 +92,8 @@ class RestGates(dict[tuple[str, str], RestGate]):
         """Forget workers that have left the index, because others will get their bits."""
         self.workers &= ~workers
         self.peers &= ~workers
-        self.failing_others &= ~workers
+        self.probing_others &= ~workers
+        for lane in self.proven:
+            self.proven[lane] &= ~workers
         for gate in self.values():
             gate.remove(workers)

@@ -9,8 +9,8 @@ the same queue and task without such a streak, can tell the two apart:
 * Without either, the worker gets jobs as usual.
 
 After each pause the worker gets one job, the *probe*. A *review* applies these rules to one task,
-and writes the result to the dispatcher's `RestGates`. All of this is in the leader's memory, so a
-new leader learns it again.
+and writes the result to the dispatcher's `RestGates`. For its other tasks, a resting worker is on
+`Probation`. All of this is in the leader's memory, so a new leader learns it again.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from cluster.actors.workers.failure_streaks import (
     Streak,
     TaskHealth,
 )
+from cluster.actors.workers.probation import Probation
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
 from cluster.machine.effects import Effects, EndedRun
@@ -72,8 +73,7 @@ class WorkerRests:
         self._tasks: dict[LaneKey, TaskHealth] = {}  # The latest failure is last.
         self._with_suspects: set[LaneKey] = set()
         self._due: dict[LaneKey, None] = {}  # The tasks that the next tick reviews.
-        # By worker id: the failures in a row of other tasks than those that the worker rests from.
-        self._other_failures: dict[int, int] = {}
+        self._probations: dict[int, Probation] = {}  # By worker id.
         self._timer: asyncio.TimerHandle | None = None
         self._reviews_left = REVIEWS_PER_TICK
         self._lookups_left = LOOKUPS_PER_TICK
@@ -83,8 +83,7 @@ class WorkerRests:
         self._tasks.clear()
         self._with_suspects.clear()
         self._due.clear()
-        self._other_failures.clear()
-        self._pools.rests.failing_others = 0
+        self._probations.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -97,14 +96,16 @@ class WorkerRests:
         now_ms = self._clock.monotonic_ms()
         jobs = self._raft.state.tables.jobs.row_of_each([error.job_id for error in errors])
         changed: dict[LaneKey, None] = {}
+        has_news = False
         for error, job in zip(errors, jobs, strict=True):
             if job is None or job.state != lifecycle.RUNNING:
                 continue
             if job.attempt != error.attempt or worker_id not in (0, job.worker_id):
                 continue
             lane = job.spec_row.lane
+            if not error.postpones and (probation := self._probations.get(job.worker_id)):
+                has_news |= probation.add_failure(lane)
             if error.retryable and not error.postpones and not error.shares_call:
-                self._count_other_failure(lane, job.worker_id)
                 health = self._watch(lane)
                 streak = health.add_failure(job.worker_id, error.error_type, job.started_ms, now_ms)
                 if streak.failures >= REST_AFTER_FAILURES:
@@ -113,17 +114,8 @@ class WorkerRests:
                 probed.probe_id = 0  # The probe has shown nothing, so another job may follow.
                 changed[lane] = None
         self._request_reviews([*changed])
-
-    def _count_other_failure(self, lane: LaneKey, worker_id: int) -> None:
-        rests = self._pools.rests
-        session = self._sessions().get(worker_id)
-        if session is None or not session.bit & rests.workers:
-            return
-        if lane in rests and session.bit & rests[lane].workers:
-            return
-        self._other_failures[worker_id] = self._other_failures.get(worker_id, 0) + 1
-        if self._other_failures[worker_id] >= REST_AFTER_FAILURES:
-            rests.failing_others |= session.bit
+        if has_news:
+            self._review_all(())
 
     def _watch(self, lane: LaneKey) -> TaskHealth:
         health = self._tasks.pop(lane, None) or TaskHealth()
@@ -141,11 +133,14 @@ class WorkerRests:
         if not tasks:
             return
         runs: dict[tuple[LaneKey, int], Run] = {}
+        has_news = False
         for entries, lazy_run in effects.jobs_finished.segments():
             # The jobs of a lazy run have the same task and worker.
             ended = [lazy_run.first()] if isinstance(lazy_run, EndedRun) else entries
             for each in ended:
                 job = each.job
+                if probation := self._probations.get(job.worker_id):
+                    has_news |= probation.add_end(job)
                 if job.spec_row.lane in tasks and job.state == lifecycle.COMPLETED:
                     runs[job.spec_row.lane, job.worker_id] = Run(job.started_ms, each.finished_ms)
         now_ms = self._clock.monotonic_ms()
@@ -153,8 +148,6 @@ class WorkerRests:
         for (lane, worker_id), run in runs.items():
             if (worker := self._raft.state.tables.workers.get(worker_id)) is None:
                 continue
-            if self._other_failures.pop(worker_id, 0) and worker_id in self._sessions():
-                self._pools.rests.failing_others &= ~self._sessions()[worker_id].bit
             health = tasks[lane]
             # A gate has a review in each tick, which is soon enough for a peer's success.
             is_news = worker_id in health.streaks or lane not in self._pools.rests
@@ -163,16 +156,23 @@ class WorkerRests:
             health.add_completion(worker_id, worker.spec.slots, run, now_ms)
         if changed:
             self._request_reviews([*changed])
+        if has_news:
+            self._review_all(())
         oldest = next(iter(tasks))
         if now_ms >= tasks[oldest].failed_ms + FORGET_AFTER_MS:
             self._forget_task(oldest)
 
     def note_probe(self, session: Session, lane: LaneKey, job_id: int) -> None:
         """Note that a resting worker has got a job."""
-        self._pools.rests[lane].probing &= ~session.bit
-        if (streak := self.streak_of(lane, session.worker_id)) is not None:
-            streak.probe_id = job_id
-            streak.probe_ms = self._clock.monotonic_ms()
+        rests = self._pools.rests
+        if (probed := self.probes_of(lane, session)) is not None:
+            probed.probe_id = job_id
+            probed.probe_ms = self._clock.monotonic_ms()
+        if isinstance(probed, Probation):
+            probed.probe_lane = lane
+            rests.probing_others &= ~session.bit
+        elif lane in rests:
+            rests[lane].probing &= ~session.bit
 
     def note_admitted(self, worker_id: int) -> None:
         """Continue the rests of a worker that has reconnected."""
@@ -180,7 +180,7 @@ class WorkerRests:
         self._request_reviews(sorted(lanes))
 
     def forget_worker(self, worker_id: int) -> None:
-        self._other_failures.pop(worker_id, None)
+        self._probations.pop(worker_id, None)
         for health in self._tasks.values():
             health.forget(worker_id)
 
@@ -190,10 +190,18 @@ class WorkerRests:
         health = self._tasks.get(lane)
         return None if health is None else health.streaks.get(worker_id)
 
+    def probes_of(self, lane: LaneKey, session: Session) -> Streak | Probation | None:
+        """Return the record that times the worker's probes of this task."""
+        if session.bit & self._pools.rests.workers_of(lane):
+            return self.streak_of(lane, session.worker_id)
+        return self._probations.get(session.worker_id)
+
     def is_probe(self, job_id: int) -> bool:
-        job = self._raft.state.tables.jobs.row(job_id)
-        streak = None if job is None else self.streak_of(job.spec_row.lane, job.worker_id)
-        return streak is not None and streak.probe_id == job_id
+        if (job := self._raft.state.tables.jobs.row(job_id)) is None:
+            return False
+        streak = self.streak_of(job.spec_row.lane, job.worker_id)
+        probation = self._probations.get(job.worker_id)
+        return any(each is not None and each.probe_id == job_id for each in (streak, probation))
 
     def failing_workers(self) -> Iterator[list[FailingWorker]]:
         """Yield for each task the workers that keep failing it, although a peer has completed it.
@@ -241,10 +249,31 @@ class WorkerRests:
         for lane in lanes:
             pools.rests.put(lane, self._review(lane))
         pools.rests.recount()
+        self._review_probations()
         # Even if a worker's gates are unchanged, another job may now be first in its line.
         if free := rested & pools.free:
             pools.newly_free.update(dict.fromkeys(pools.sessions(free)))
             self._wake_dispatcher()
+
+    def _review_probations(self) -> None:
+        now_ms = self._clock.monotonic_ms()
+        rests = self._pools.rests
+        sessions = self._sessions()
+        rests.probing_others = 0
+        rests.proven.clear()
+        for worker_id, probation in list(self._probations.items()):
+            session = sessions.get(worker_id)
+            if session is None or not session.bit:
+                continue  # The worker may reconnect.
+            if not session.bit & rests.workers:
+                del self._probations[worker_id]
+                continue
+            for lane in probation.proven:
+                rests.proven[lane] = rests.proven.get(lane, 0) | session.bit
+            if probation.probe_id and not self._is_probed(session, probation, now_ms):
+                probation.begin_pause(now_ms)
+            if not probation.probe_id and now_ms >= probation.pause_end_ms:
+                rests.probing_others |= session.bit
 
     def _review(self, lane: LaneKey) -> RestGate:
         now_ms = self._clock.monotonic_ms()
@@ -279,6 +308,8 @@ class WorkerRests:
                 gate.slowed.workers |= session.bit
                 gate.slowed.peers = runners
                 streak.follow_failures(SHORT_PAUSE_MAX_MS)
+            if session.worker_id not in self._probations:
+                self._probations[session.worker_id] = Probation(streak.first_started_ms)
             if now_ms >= streak.pause_end_ms and not self._is_probed(session, streak, now_ms):
                 streak.probe_id = 0
                 gate.probing |= session.bit
@@ -318,10 +349,10 @@ class WorkerRests:
                     break
         return sum(found.values())
 
-    def _is_probed(self, session: Session, streak: Streak, now_ms: int) -> bool:
+    def _is_probed(self, session: Session, probed: Streak | Probation, now_ms: int) -> bool:
         """Return whether the probe is under way. It may have been cancelled, for example."""
-        if not streak.probe_id:
+        if not probed.probe_id:
             return False
         worker = self._raft.state.tables.workers.get(session.worker_id)
-        is_running = worker is not None and streak.probe_id in worker.running
-        return is_running or now_ms < streak.probe_ms + ASSIGNMENT_MS
+        is_running = worker is not None and probed.probe_id in worker.running
+        return is_running or now_ms < probed.probe_ms + ASSIGNMENT_MS

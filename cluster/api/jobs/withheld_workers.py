@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from cluster.actors.dispatch.past_failures import distrusted_workers
 from cluster.actors.services_for_api import Services
+from cluster.actors.workers.failure_streaks import Streak
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.job_rendering import time_field, time_text
 from cluster.machine.views import JobView
@@ -61,25 +61,23 @@ def rest_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
     resting = registry.capacity.resting(lane, view.wants)
     for session in islice(registry.capacity.sessions(resting), WORKERS_NAMED_MAX):
         worker = services.raft.state.tables.workers.get(session.worker_id)
-        streak = registry.rests.streak_of(lane, session.worker_id)
-        if worker is None or streak is None:
+        probes = registry.rests.probes_of(lane, session)
+        if worker is None or probes is None:
             continue
-        text = (
-            f"{worker_label(worker)} rests from this task after {streak.failures} failures in a "
-            f"row ({streak.error_type}), and "
-        )
-        left_ms = streak.pause_end_ms - clock.monotonic_ms()
-        if streak.probe_id:
-            yield Obstacle("worker_resting", f"{text}runs job {streak.probe_id} as a probe")
+        text = f"{worker_label(worker)} rests from "
+        if isinstance(probes, Streak):
+            text += f"this task after {probes.failures} failures in a row ({probes.error_type})"
+            probe = f"job {probes.probe_id}"
+        else:
+            text += "another task, must first show that it can complete this task"
+            probe = "one job"  # It may belong to another tenant.
+        text += ", and "
+        left_ms = probes.pause_end_ms - clock.monotonic_ms()
+        if probes.probe_id:
+            yield Obstacle("worker_resting", f"{text}runs {probe} as a probe")
         elif left_ms > 0:
             until_ms = clock.now_ms() + left_ms
             text += f"gets its next probe job at {time_text(until_ms)}"
             yield Obstacle("worker_resting", text, "passes", time_field(until_ms))
         else:
             yield Obstacle("worker_resting", f"{text}takes only one job that has not failed there")
-    job = services.raft.state.tables.jobs.find(view.id)
-    distrusted = distrusted_workers(job, view.wants, registry.capacity, registry.sessions)
-    for session in islice(registry.capacity.sessions(distrusted), WORKERS_NAMED_MAX):
-        if (worker := services.raft.state.tables.workers.get(session.worker_id)) is not None:
-            text = f"{worker_label(worker)} rests from another task and has failed further jobs"
-            yield Obstacle("worker_resting", f"{text}, so this job waits for another worker")

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from cluster.actors.workers.rests import WorkerRests
-from quorate import Batch, Scheduler, Worker
+from quorate import Batch, Context, Scheduler, Worker
 from quorate.node import Node, Settings
 from quorate.testing import free_port, simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
@@ -221,14 +221,23 @@ async def test_a_batch_call_counts_once(tmp_path: Path, protocol: str, seconds: 
         assert streak.failures == len(calls)
 
 
+KINDS: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "one_retry": {"max_retries": 1},
+    "no_retry": {"max_retries": 0},
+    "non_retryable": {"non_retryable": (ValueError, ConnectionError)},
+    "durable": {},
+    "breaker": {"breaker": 5},
+}
+
+
 async def run_backlog(
     seed: int,
     jobs: list[tuple[int, bool]],
-    retries: list[int],
+    kinds: list[str],
     fails_after: float = 0.5,
     broken_tasks: int = 100,
     interval: float = 0,
-    **options: Any,
 ) -> tuple[Counter[str], float]:
     """Runs jobs, given as a task's number and whether the input is bad, on three workers. The first
     worker fails the first `broken_tasks` tasks. Returns the outcomes of the good jobs, and the
@@ -240,13 +249,16 @@ async def run_backlog(
         worker = PROCESS.get().name
         if is_bad or (worker == "worker1" and task < broken_tasks):
             await asyncio.sleep(fails_after)
-            raise OSError
+            raise ValueError if is_bad else ConnectionError
         await asyncio.sleep(2)
         outcomes[worker] += 1
 
+    async def durable(task: int, is_bad: bool, ctx: Context) -> None:
+        await ctx.run("work", work, task, is_bad)
+
     tasks = [
-        app.task(name=f"task{number}", max_retries=each, **options)(work)
-        for number, each in enumerate(retries)
+        app.task(name=f"task{number}", **KINDS[kind])(durable if kind == "durable" else work)
+        for number, kind in enumerate(kinds)
     ]
     async with simulated(app, seed=seed, nodes=1, workers=3, slots=4) as world:
         began = world.now
@@ -273,37 +285,66 @@ async def test_a_resting_worker_fails_the_tasks_behind_the_backlog(
     tasks: int, interval: float
 ) -> None:
     jobs = backlog_and_others(tasks)
-    outcomes, _ = await run_backlog(0, jobs, [3] * (tasks + 1), interval=interval)
+    outcomes, _ = await run_backlog(0, jobs, ["plain"] * (tasks + 1), interval=interval)
     assert not outcomes["dead"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tasks", "interval"), [(15, 0.5), (1, 0)])
-async def test_few_jobs_without_retries_die_behind_the_backlog(tasks: int, interval: float) -> None:
+@pytest.mark.parametrize("kind", ["no_retry", "non_retryable", "durable"])
+async def test_only_probes_die_behind_the_backlog(kind: str, tasks: int, interval: float) -> None:
     jobs = backlog_and_others(tasks)
-    outcomes, _ = await run_backlog(0, jobs, [3] + [0] * tasks, interval=interval)
-    assert outcomes["dead"] <= 12  # Two rounds of the worker's slots, and a few probes.
+    outcomes, _ = await run_backlog(0, jobs, ["plain"] + [kind] * tasks, interval=interval)
+    assert outcomes["dead"] <= 4
 
 
 @pytest.mark.slow
-async def test_a_worker_that_fails_one_task_runs_the_jobs_behind_the_backlog() -> None:
-    outcomes, _ = await run_backlog(0, backlog_and_others(1), [3, 0], broken_tasks=1)
-    assert (outcomes["worker1"], outcomes["dead"]) == (30, 0)
+async def test_a_resting_worker_opens_no_breaker_of_another_task() -> None:
+    jobs = [(0, False)] * 150 + backlog_and_others(1)
+    outcomes, seconds = await run_backlog(0, jobs, ["plain", "breaker"])
+    _, seconds_without_breaker = await run_backlog(0, jobs, ["plain", "plain"])
+    assert not outcomes["dead"]
+    assert seconds < 1.05 * seconds_without_breaker
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["no_retry", "durable"])
+async def test_a_worker_that_fails_one_task_runs_the_jobs_behind_the_backlog(kind: str) -> None:
+    """The backlog lasts for 38 seconds, in which four slots can run 76 jobs."""
+    jobs = [(0, False)] * 150 + [(1 + number % 2, False) for number in range(64)]
+    outcomes, _ = await run_backlog(0, jobs, ["plain", kind, kind], broken_tasks=1)
+    assert outcomes["worker1"] >= 60
+    assert not outcomes["dead"]
+
+
+@pytest.mark.slow
+async def test_parents_that_wait_get_their_children_during_a_rest() -> None:
+    app = shop(0)
+
+    @app.task()
+    async def parent() -> None:
+        await (await app.submit("notify")).result()
+
+    async with simulated(app, nodes=1, workers=2, slots=4) as world:
+        await submit(app, 0, ["export"] * 20 + ["parent"] * 6)
+        await world.settle()
+    assert statuses(world) == {"completed": 32}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", first(2, range(50)))
 async def test_rests_add_no_dead_letters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(seed)
-    retries = [rng.choice([1, 3]) for _ in range(rng.choice([2, 4, 20]))]
+    kinds = [rng.choice(["plain", "one_retry"])]
+    kinds += rng.choices([*KINDS], k=rng.choice([1, 3, 19]))
     tasks = [0] * rng.choice([10, 60, 150])
-    tasks += [rng.randrange(1, len(retries)) for _ in range(rng.choice([5, 30, 60]))]
+    tasks += [rng.randrange(1, len(kinds)) for _ in range(rng.choice([5, 30, 60]))]
     if rng.random() < 0.3:
         rng.shuffle(tasks)
     bad_share = rng.choice([0, 0.05, 0.3])
     jobs = [(task, rng.random() < bad_share) for task in tasks]
     fails_after = rng.choice([0.01, 0.5, 2])
-    with_rests, _ = await run_backlog(seed, jobs, retries, fails_after)
+    with_rests, _ = await run_backlog(seed, jobs, kinds, fails_after)
     monkeypatch.setattr(WorkerRests, "note_failures", lambda *_: None)
-    without_rests, _ = await run_backlog(seed, jobs, retries, fails_after)
+    without_rests, _ = await run_backlog(seed, jobs, kinds, fails_after)
     assert with_rests["dead"] <= without_rests["dead"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -235,15 +236,16 @@ async def test_a_rest_ends_when_its_witness_leaves() -> None:
         assert len(broken.running) == 5
 
 
+@pytest.mark.parametrize("task", ["work", "other"])
 @virtual
-async def test_a_worker_gets_the_jobs_that_no_witness_fits() -> None:
+async def test_a_worker_gets_the_jobs_that_no_witness_fits(task: str) -> None:
     async with leader() as rig:
         peer = await join(rig, 1)
         await submit(rig, 50)
         broken = await join(rig, 5, zone="eu")
         await broken.fail()
         await peer.complete_one()
-        first = await submit(rig, 3, keys=KeySet((), Wants(requires=(("zone", "eu"),))))
+        first = await submit(rig, 3, task, KeySet((), Wants(requires=(("zone", "eu"),))))
         assert [*broken.running] == [first, first + 1, first + 2]
 
 
@@ -255,9 +257,55 @@ async def test_a_resting_worker_gets_only_other_tasks(backlog: int, fast_paths: 
         broken, _ = await broken_and_peer(rig, backlog)
         await submit(rig, 3)
         first = await submit(rig, 3, "other")
-        assert [*broken.running] == [first, first + 1, first + 2]
+        assert [*broken.running] == [first]
         await broken.complete_one()
-        assert len(broken.running) == 2
+        assert [*broken.running] == [first + 1, first + 2]
+        await submit(rig, 2, "other")
+        assert len(broken.running) == 4
+
+
+@pytest.mark.parametrize("options", [{}, {"retryable": False}, {"postpones": True}])
+@virtual
+async def test_pauses_grow_between_the_probes_of_other_tasks(options: dict[str, bool]) -> None:
+    async with leader() as rig:
+        broken, peer = await broken_and_peer(rig)
+        completing = asyncio.create_task(keep_completing(peer))
+        await submit(rig, 20, "other")
+        started_s = []
+        for _ in range(120):
+            await asyncio.sleep(0.25)
+            for job_id in broken.running:
+                is_other = rig.raft.state.tables.jobs.row(job_id).spec_row.lane != LANE
+                started_s += [asyncio.get_running_loop().time()] * is_other
+                await broken.fail([job_id], **(options if is_other else {}))
+        pauses_s = [later - earlier for earlier, later in pairwise(started_s)]
+        assert pauses_s == pytest.approx([2, 5, 17], abs=0.75)
+        completing.cancel()
+
+
+@virtual
+async def test_a_failure_of_a_completed_task_brings_back_the_probes() -> None:
+    async with leader() as rig:
+        broken, _ = await broken_and_peer(rig, 6)
+        await submit(rig, 20, "other")
+        await broken.complete_one()
+        assert len(broken.running) == 5
+        await broken.fail(retryable=False)
+        assert len(broken.running) == 1
+
+
+@virtual
+async def test_a_job_that_started_before_the_failures_frees_no_other_task() -> None:
+    async with leader() as rig:
+        await join(rig, 1)
+        await submit(rig, 1)
+        broken = await join(rig, 6)
+        await submit(rig, 1, "other")
+        await submit(rig, 5)
+        await broken.fail([*broken.running][1:])
+        await broken.complete_one()
+        await submit(rig, 5, "other")
+        assert len(broken.running) == 1
 
 
 @pytest.mark.parametrize("fast_paths", [True, False])
