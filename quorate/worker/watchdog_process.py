@@ -293,6 +293,14 @@ def _send(
         return False
 
 
+def _read_rest(pipe: int) -> bytes:
+    """Returns what is left in the pipe. A fork of the worker may keep the pipe open."""
+    rest = b""
+    while select.select([pipe], (), (), 0)[0] and (data := os.read(pipe, READ_BYTES)):
+        rest += data
+    return rest
+
+
 def main() -> None:
     """Watches the worker until it dies or closes the pipe."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -322,6 +330,7 @@ def main() -> None:
         watched.hand_over()
         watched.end_with_late_call()
         watched.kill_if_blocked()
+    watched.take(_read_rest(pipe))  # The worker may have died before its last lines were read.
     watched.wait_for_forks()
     watched.end_commands()
     watched.report_exit()

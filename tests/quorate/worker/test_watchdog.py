@@ -178,6 +178,33 @@ def test_after_the_worker_only_its_own_processes_are_ended(host: Host, has_left:
     assert [message for _, message in host.requests] == ([] if has_left else [{"has_exited": True}])
 
 
+@pytest.mark.parametrize("has_left", [False, True])
+@pytest.mark.parametrize("is_pipe_inherited", [False, True])
+def test_the_watchdog_reads_the_messages_of_a_worker_that_has_already_died(
+    monkeypatch: pytest.MonkeyPatch, has_left: bool, is_pipe_inherited: bool
+) -> None:
+    reading, writing = os.pipe()
+    for message in (REGISTRATION, {"groups": [60]}, {"has_left": has_left}):
+        os.write(writing, json.dumps(message).encode() + b"\n")
+    if not is_pipe_inherited:
+        os.close(writing)
+    send, kill = Mock(return_value=True), Mock(side_effect=ProcessLookupError)
+    with os.fdopen(reading) as stdin:
+        program = SimpleNamespace(argv=["", str(os.getppid() + 1), MARK, "-1"], stdin=stdin)
+        monkeypatch.setattr(watchdog_process, "sys", program)
+        monkeypatch.setattr(watchdog_process, "signal", Mock())
+        monkeypatch.setattr(watchdog_process, "_send", send)
+        monkeypatch.setattr(watchdog_process, "_list_folder", lambda _: [])
+        monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=ProcessLookupError), raising=False)
+        monkeypatch.setattr(os, "kill", kill)
+        watchdog_process.main()
+    if is_pipe_inherited:
+        os.close(writing)
+    assert [call.args[0] for call in kill.call_args_list] == [-60]
+    reports = [call.args[2] for call in send.call_args_list]
+    assert reports == ([] if has_left else [{"has_exited": True}])
+
+
 # -- the worker's side ---------------------------------------------------------------------------
 
 
