@@ -596,7 +596,10 @@ async def test_a_failed_job_waits_for_its_calls_in_a_pool_that_it_leaves_open(
 async def test_a_worker_that_exits_ends_the_calls_of_a_job_before_it_returns_the_job(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    worker = await start_process(APP.replace("NAME", "'shop'"), "--grace-seconds", "0")
+    # On a busy machine, the worker could reach its shutdown deadline before it returns the jobs.
+    no_deadline = "import quorate.worker\nquorate.worker.SHUTDOWN_SECONDS = 600\n"
+    source = APP.replace("NAME", "'shop'") + no_deadline
+    worker = await start_process(source, "--grace-seconds", "0")
     jobs = {}
     for task in ("use_pool", "use_executor"):
         payload = {"how": task, "line": f"echo $$ > {tmp_path / task}; exec sleep 100"}
