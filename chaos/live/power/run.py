@@ -167,7 +167,9 @@ class Lives:
             self._report.faults += asker.unexpected
             await cluster.stop()
         disks = self._until(self._log.now())
-        for name in self._machines:
+        # A removed node ends abruptly, so its last operation can be missing from the log.
+        _, members = self._operations.members[-1]
+        for name in [*sorted(members.sure), SHELF, OPERATOR]:
             missed = disks.differences(name, self._disks / name)
             self._report.faults += [f"the log of operations is wrong: {name}: {m}" for m in missed]
 
