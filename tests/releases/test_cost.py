@@ -11,7 +11,7 @@ from bench import release_cost
 from bench.release_cost import NODE_CALLS, WORKLOADS
 from tests.releases import RELEASES, ROOT, unpack
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.real, pytest.mark.nightly]
 
 SOURCE = ("cluster", "quorate")
 WASTE = """
