@@ -24,8 +24,15 @@ Quorate = Callable[[str], Awaitable[tuple[int, str]]]
 
 
 @pytest.fixture
-async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
-    async with running_shop(tmp_path, "c2", "c3", is_sharded=False) as running:
+def has_workers() -> bool:
+    return True
+
+
+@pytest.fixture
+async def shop(tmp_path: Path, has_workers: bool) -> AsyncIterator[Shop]:
+    async with running_shop(
+        tmp_path, "c2", "c3", is_sharded=False, has_workers=has_workers
+    ) as running:
         yield running
 
 
@@ -424,6 +431,8 @@ async def test_a_sharded_client_warns_that_a_secret_changes_only_in_home(
     assert "only in the cell home" in caplog.text
 
 
+# A worker of the lost cell would reconnect at any moment, and deploy its release to the new one.
+@pytest.mark.parametrize("has_workers", [False])
 async def test_an_empty_cluster_replaces_a_cell_at_its_address_and_is_told_what_it_lacks(
     shop: Shop, quorate: Quorate
 ) -> None:
