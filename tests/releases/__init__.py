@@ -17,6 +17,7 @@ RELEASES = {
     "0.4.0": "e3faf8d12",
     "0.5.0": "d43703f3c",
     "0.6.0": "1c82d4ab8",
+    "0.7.0": "e31f9795e",
 }
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
 
