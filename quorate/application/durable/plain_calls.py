@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from weakref import WeakKeyDictionary
 from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable
-from ...clients.values.codec import StrictOnly, Unusable
+from ...clients.values.codec import Unusable
 from ...clients.values.markers import needs_markers
 from ...errors import NonRetryable
 from ...utils.coroutine_marks import MaybeAsync
