@@ -26,7 +26,7 @@ import aiohttp
 
 from chaos.live.processes import LocalCluster, shown_key
 from quorate import Client, Unavailable
-from quorate.resources.events import events_in
+from quorate.clients.resources.job_progress_stream import events_in
 
 APP = "chaos.live.programs.chat_tasks:app"
 WORDS_PER_SECOND = 50.0

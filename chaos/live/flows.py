@@ -34,7 +34,7 @@ from chaos.live.programs.flow_tasks import (
 )
 from chaos.live.programs.flow_tasks import load as load_rows
 from quorate import Client, Handle
-from quorate.resources.workflows import Run, WorkflowView
+from quorate.clients.resources.workflows import Run, WorkflowView
 
 APP = "chaos.live.programs.flow_tasks:app"
 PATIENCE = 1_200.0

@@ -22,8 +22,8 @@ from typing import Any, Self
 
 import aiohttp
 
-from quorate import children
-from quorate.children import Launch, Process, stop_children
+from quorate.utils import child_processes as children
+from quorate.utils.child_processes import Launch, Process, stop_children
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 180.0  # many processes may share a slow machine

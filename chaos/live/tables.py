@@ -27,9 +27,10 @@ from typing import Any
 
 from chaos.live.databases import PostgreSQL
 from chaos.live.processes import ROOT
-from quorate.context import CURRENT, Context, Port
-from quorate.tables import copy, writing
-from quorate.tables.places import open_store
+from quorate.application.context import CURRENT, Context, Port
+from quorate.contrib.tables import target_writer as writing
+from quorate.contrib.tables.table_urls import open_store
+from quorate.tables import copy
 
 TARGETS = ("duckdb", "postgresql", "sqlite")
 SECONDS_OF = {

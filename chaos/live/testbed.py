@@ -23,7 +23,7 @@ from chaos.live.network.sockets import holds, inode_of
 from chaos.live.processes import LocalCluster, NodeAddress
 from chaos.live.scenario import ClusterPart
 from cluster.vitals.memory import CGROUPS
-from quorate.drill.journal import JOURNAL_VARIABLE
+from quorate.contrib.drill.worker_attempt_log import JOURNAL_VARIABLE
 
 TASKS = "chaos.live.programs.tasks:app"
 PROGRAM = Path(__file__).parent / "programs" / "faulty_node.py"

@@ -17,7 +17,7 @@ from chaos.live.judge.totals import outcome, silence_ms
 from chaos.live.processes import NODE
 from chaos.live.scenario import ClusterPart
 from chaos.live.testbed import PROGRAM, RUNS, arena
-from quorate.drill import journal
+from quorate.contrib.drill import worker_attempt_log as journal
 
 # Default settings, except for frequent snapshots, which let a killed node restart quickly.
 FLAGS = ["--snapshot-journal-mb", "2"]

@@ -11,7 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
-from quorate.drill.journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 NEVER = 1 << 62
 CLOCK_MS = 50  # tolerance for rounding and scheduling delays between processes on one machine

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.live.processes import LocalCluster
-from quorate.children import stop_children
+from quorate.utils.child_processes import stop_children
 
 APP = "chaos.live.programs.function_tasks:app"
 TAKEN = ("reserve", "notify", "pack", "ship")

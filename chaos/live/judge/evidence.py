@@ -13,7 +13,7 @@ from chaos.live.clients.request_log import Told
 from chaos.live.judge.health import listed
 from chaos.live.judge.history import History, Omission, Recurrence, Row
 from chaos.live.processes import LocalCluster, NodeChild
-from quorate.drill import journal
+from quorate.contrib.drill import worker_attempt_log as journal
 
 AT_ONCE = 8  # concurrent requests to the cluster
 OMITTED = ("missed", "skipped", "merged")

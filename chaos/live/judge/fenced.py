@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import combinations
 
 from chaos.live.judge.history import Fault, History
-from quorate.drill.journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 RULE = "fenced"
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from chaos.live.clients.request_log import Act, Cut, Submission, Told, Version
 from chaos.live.judge.history import ENDED, Fault
 from chaos.live.judge.observed_state import Seen
-from quorate.drill.journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 
 class Life:

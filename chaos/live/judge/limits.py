@@ -8,7 +8,7 @@ from heapq import heappop, heappush
 from math import inf
 
 from chaos.live.judge.history import Fault, History
-from quorate.drill.journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 RULE = "limits"
 

@@ -19,8 +19,8 @@ from uuid import uuid4
 import quorate.outbox.claims as claims_module
 import quorate.outbox.relay as relay_module
 from quorate.cli import main
-from quorate.outbox.claims import ClaimedBatch, RowClaimer
-from quorate.outbox.table import TABLE
+from quorate.contrib.outbox.row_claims import ClaimedBatch, RowClaimer
+from quorate.contrib.outbox.table import TABLE
 
 ORDERS_VARIABLE = "QUORATE_OUTBOX_ORDERS"
 MUTANT_VARIABLE = "QUORATE_OUTBOX_MUTANT"

@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from chaos.live.outbox import plan
-from quorate.drill.journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 Key = tuple[int, int]  # (order number, part number)
 TIME_MS = 250  # tolerance for the replicated clock and the duration of a submission

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.live.outbox.plan import NOTES
 from quorate import Context, Scheduler
-from quorate.drill.journal import log_attempt_event
+from quorate.contrib.drill.worker_attempt_log import log_attempt_event
 
 app = Scheduler(name="shipping")
 

@@ -18,8 +18,8 @@ from chaos.live.outbox.judge import Evidence, latencies_ms, summary
 from chaos.live.outbox.relays import Relays
 from chaos.live.outbox.stores import OUTBOX, Store, store
 from chaos.live.processes import Child, LocalCluster
-from quorate.drill import journal
-from quorate.drill.journal import JOURNAL_VARIABLE
+from quorate.contrib.drill import worker_attempt_log as journal
+from quorate.contrib.drill.worker_attempt_log import JOURNAL_VARIABLE
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "faulty_node.py"
 FLAGS = ["--snapshot-journal-mb", "1", "--worker-ttl-seconds", "3"]

@@ -15,7 +15,7 @@ from chaos.live.power.fork_server import ForkServer
 from chaos.live.power.responses import Operations
 from chaos.live.processes import LocalCluster
 from quorate import QuorateError
-from quorate.resources.backups import verify_backup
+from quorate.clients.resources.backups import verify_backup
 
 PATIENCE_S = 30.0  # nodes may fetch from each other what they lack
 ALONE_S = 1.0

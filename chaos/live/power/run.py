@@ -32,7 +32,7 @@ from chaos.live.power.responses import Members, Moment, Operations, moments
 from chaos.live.power.scrubs import Scrub
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from chaos.live.testbed import TASKS
-from quorate.drill.journal import JOURNAL_VARIABLE
+from quorate.contrib.drill.worker_attempt_log import JOURNAL_VARIABLE
 
 FLAGS = ["--snapshot-journal-mb", "1", "--worker-ttl-seconds", "5", "--backup-keep", "3"]
 FLAGS += ["--backup-every-seconds", "3"]

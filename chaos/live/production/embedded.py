@@ -26,7 +26,7 @@ from chaos.live.processes import LocalCluster, loopback_places
 from chaos.live.production import ledger
 from chaos.live.production.certificates import Certificates
 from chaos.live.production.embedded_service import PATIENCE_S, Service
-from quorate.children import stop_children
+from quorate.utils.child_processes import stop_children
 
 CUSTOMERS = 2
 PAUSE_S = 0.4  # The mean time between two orders of a customer.

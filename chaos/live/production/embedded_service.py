@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import aiohttp
 
 from chaos.live.processes import NodeAddress, NodeChild, free_ports
-from quorate.children import Process
+from quorate.utils.child_processes import Process
 
 PROCESSES = 2
 PATIENCE_S = 120

@@ -24,7 +24,7 @@ from chaos.live.production.certificates import Certificates
 from chaos.live.production.installation import shipped_settings
 from chaos.live.production.ledger import Ledger
 from quorate import Client
-from quorate.children import Process, stop_children
+from quorate.utils.child_processes import Process, stop_children
 from quorate.wire.tenants import Quotas
 
 # The shop's `Scheduler`: with a name, with `strict=True` as in 0.3.0, or plain as in 0.2.0.

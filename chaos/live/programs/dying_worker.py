@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from quorate.cli import main
-from quorate.large_outputs import LargeOutputStore
+from quorate.clients.large_outputs import LargeOutputStore
 
 DEATHS_VARIABLE = "QUORATE_DEATHS"
 CHANCE = 0.3

@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 
 from chaos.live.programs.tasks import WORK_S
-from quorate.drill.journal import log_attempt_event
+from quorate.contrib.drill.worker_attempt_log import log_attempt_event
 
 LATE_S = (4.0, 4.5, 5.0, 5.5)  # past the TTL, while another worker runs the next attempt
 WAIT_S = 1.0

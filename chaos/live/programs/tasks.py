@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from quorate import Context, Scheduler
-from quorate.drill.journal import log_attempt_event
+from quorate.contrib.drill.worker_attempt_log import log_attempt_event
 
 app = Scheduler(name="chaos")
 WORK_S = 0.005

@@ -18,7 +18,7 @@ from typing import Any
 
 from chaos.live.processes import NodeChild
 from chaos.live.regions.world import CommandError, World
-from quorate.contrib.drill.jobs import statuses
+from quorate.contrib.drill.submit_and_sample_jobs import statuses
 
 Figures = dict[str, float]
 LIMITS = {"switchover_pause_s": 3.0, "resumed_after_s": 30.0}

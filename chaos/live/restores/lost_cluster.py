@@ -22,8 +22,8 @@ from chaos.live.restores.record import Record
 from chaos.live.scenario import load
 from chaos.live.testbed import RUNS, TASKS
 from quorate import Client
-from quorate.drill import journal
-from quorate.drill.journal import JOURNAL_VARIABLE
+from quorate.contrib.drill import worker_attempt_log as journal
+from quorate.contrib.drill.worker_attempt_log import JOURNAL_VARIABLE
 from quorate.errors import QuorateError
 
 # Small journals, so that snapshots are taken, sent and installed all the time.

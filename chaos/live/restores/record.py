@@ -17,7 +17,7 @@ import msgspec
 
 from chaos.live.clients.request_log import Told
 from chaos.live.judge.history import Fault
-from quorate.drill import journal
+from quorate.contrib.drill import worker_attempt_log as journal
 
 TOLD = "told.json"
 

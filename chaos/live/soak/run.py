@@ -19,7 +19,7 @@ from chaos.live.processes import LocalCluster, NodeChild
 from chaos.live.scenario import ClusterPart
 from chaos.live.soak.sample import take, write_head, write_row
 from chaos.live.testbed import RUNS, arena
-from quorate.drill import journal
+from quorate.contrib.drill import worker_attempt_log as journal
 
 # Keys expire and snapshots are taken often enough for both to be steady after a minute.
 FLAGS = ["--idempotency-ttl-seconds", "60"]

@@ -17,9 +17,11 @@ from urllib.parse import urlsplit
 import pytest
 from consensus_helpers import until
 
+from quorate.contrib.outbox import database_drivers as databases
+from quorate.contrib.outbox import relay_connection
 from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import RowClaimer
-from quorate.outbox import Relay, databases, relay_connection
+from quorate.outbox import Relay
 
 pytestmark = pytest.mark.real
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)

@@ -10,7 +10,9 @@ import pytest
 
 from quorate import PayloadTooLarge, Unavailable
 from quorate.clients.transport import Transport
-from quorate.outbox import Relay, claims, relay, relay_connection
+from quorate.contrib.outbox import relay, relay_connection
+from quorate.contrib.outbox import row_claims as claims
+from quorate.outbox import Relay
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 

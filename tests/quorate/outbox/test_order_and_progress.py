@@ -14,10 +14,12 @@ from consensus_helpers import until
 
 from quorate import Client, Scheduler, Unavailable
 from quorate.clients.transport import Transport
+from quorate.contrib.outbox import relay, relay_connection
+from quorate.contrib.outbox import row_claims as claims
 from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import Outcome, RowClaimer
 from quorate.errors import error_from_problem
-from quorate.outbox import Relay, claims, relay, relay_connection
+from quorate.outbox import Relay
 
 pytestmark = pytest.mark.counts_work
 

@@ -11,9 +11,11 @@ import pytest
 from consensus_helpers import until
 
 from quorate import Scheduler
+from quorate.contrib.outbox import relay
+from quorate.contrib.outbox import row_claims as claims
 from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.table import create_table
-from quorate.outbox import Relay, claims, relay
+from quorate.outbox import Relay
 from quorate.testing import local_node
 
 if TYPE_CHECKING:

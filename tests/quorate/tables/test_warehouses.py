@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from tables_rig import Shop
 
+from quorate.contrib.tables import target_writer as writing
 from quorate.contrib.tables.table_urls import open_store
-from quorate.tables import CSV, LoadRefused, copy, writing
+from quorate.tables import CSV, LoadRefused, copy
 
 if TYPE_CHECKING:
     from chaos.live.databases import Database

@@ -15,16 +15,16 @@ from django.utils import timezone
 from shop_settings import OURS
 
 from quorate import Unavailable, Worker
-from quorate.django import app as project
-from quorate.django.calls import job_priority
-from quorate.django.tasks_api import (
+from quorate.clients.sync import LoopThread
+from quorate.contrib.django.django_tasks_imports import (
     InvalidTaskBackend,
     TaskResultDoesNotExist,
     TaskResultStatus,
     signal,
     task_backends,
 )
-from quorate.sync import LoopThread
+from quorate.contrib.django.task_payloads_and_discovery import job_priority
+from quorate.django import app as project
 
 from .elsewhere import double
 from .tasks import count, fail, greet, odd
