@@ -67,10 +67,10 @@ HOUR_MS = 3_600_000
 class Run:
     """A state with one worker, and the log that has led to that state."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int = HIGHEST_LEVEL) -> None:
         self.state = State()
         self.log: list[bytes] = []
-        self.tell(c.RaiseLevel(HIGHEST_LEVEL))
+        self.tell(c.RaiseLevel(level))
         self.tell(c.RegisterWorker(WorkerSpec("w", 99, ("*",), (), {ONCE_LABEL: '["once"]'})))
 
     def tell(self, *commands: c.Command) -> Any:
@@ -83,6 +83,10 @@ class Run:
             assert not getattr(result, "refused", ()), (commands, result)
             assert not any(getattr(result, "codes", ())), (commands, result)
         return results[0]
+
+    def wait_until(self, now_ms: int) -> None:
+        self.log.append(c.encode_batch(c.Batch(1, now_ms, [])))
+        book(self.state, self.log[-1])
 
     def start(self, job_id: int) -> int:
         self.tell(c.AssignJobs(WORKER_ID, [job_id]))

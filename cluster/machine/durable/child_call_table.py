@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.snapshot_record_splitting import (
     DictRecords,
@@ -63,6 +63,11 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     must_finish: bool = False
     public_job: int = 0
     unique_key: str = ""
+
+    def always_continues(self, level: int) -> bool:
+        """Return whether a retry of the caller continues the failed job and its keys, even if all
+        its effects are known. Below level 18, that needs a caller in an application."""
+        return self.is_named or level >= LEVEL_18
 
     def mark_of_result(self, level: int) -> int:
         return UNDOABLE_MARK if self.undo is not None and level >= LEVEL_15 else 0

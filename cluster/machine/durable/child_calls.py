@@ -205,7 +205,8 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
         ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
         child_function = durable_functions(state).find(job.id) or next(ended, None)
         is_unsettled = child_function is None or child_function.has_used_key()
-        keeps_keys = kind == ENDED or called.is_named or called.public_job or is_unsettled
+        continues = called.always_continues(state.level)
+        keeps_keys = kind == ENDED or continues or called.public_job or is_unsettled
         if called.is_own and keeps_keys:
             remember_call(function, called, job, child_function)
     mark = called.mark_of_result(state.level) if kind == ENDED else 0
