@@ -57,15 +57,9 @@ def own_certificate(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
 
 
 @pytest.fixture
-def app_name(request: pytest.FixtureRequest) -> str | None:
-    """The name of `app` and `cluster.app`. They have none if the test has the marker `unnamed`."""
-    return None if request.node.get_closest_marker("unnamed") else "shop"
-
-
-@pytest.fixture
-def cluster(app_name: str | None) -> ObservedCluster:
+def cluster() -> ObservedCluster:
     """The simulated cluster. Decorate the test with `observed_nodes.simulation`."""
-    return ObservedCluster(app_name)
+    return ObservedCluster()
 
 
 @pytest.fixture
@@ -83,8 +77,8 @@ async def observed(tmp_path: Path) -> AsyncIterator[ObservedNode]:
 
 
 @pytest.fixture
-async def app(observed: ObservedNode, app_name: str | None) -> AsyncIterator[Scheduler]:
-    scheduler = Scheduler(observed.urls, name=app_name, retry_seconds=5)
+async def app(observed: ObservedNode) -> AsyncIterator[Scheduler]:
+    scheduler = Scheduler(observed.urls, name="shop", retry_seconds=5)
     yield scheduler
     await scheduler.close()
 

@@ -284,9 +284,9 @@ class ObservedCluster(Observer):
 
     world: World
 
-    def __init__(self, app_name: str | None) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.app = Scheduler(name=app_name, retry_seconds=5)
+        self.app = Scheduler(name="shop", retry_seconds=5)
         self._workers: list[ObservedWorker] = []
 
     @asynccontextmanager

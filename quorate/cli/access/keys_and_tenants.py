@@ -8,18 +8,15 @@ from argparse import Namespace
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...errors import NotFound
 from ...wire.api_keys import ROLES
 from ..command_helpers import (
     Printer,
     add_client_command,
     add_yes_option,
-    is_interactive,
     item_printer,
     table_printer,
     text_printer,
     to_dicts,
-    wait_for_abort,
 )
 from ..options import Subparsers, UsageError, add_subcommand, parse_size_flag, seconds, with_client
 from ..output import complain, json_choice, print_done, print_item
@@ -286,39 +283,15 @@ def run_encrypt(args: Namespace) -> int:
 def run_delete(args: Namespace) -> int:
     """Runs `quorate access delete`."""
     name = args.tenant
-
-    def delete(*, must_exist: bool) -> None:
-        with_client(args, lambda client: client.access._delete_tenant(name, must_exist=must_exist))
-
+    with_client(args, lambda client: client.access.delete_tenant(name))
     message = (
         f"tenant {name} is deleted: if its payloads were encrypted, remove its "
-        "line from encryption_key_file, so that they cannot be recovered from a backup. From "
-        "feature level 16 on, the nodes scrub their disks (`quorate cluster scrub`), which "
-        "shortens how far back `quorate bisect` reaches"
+        "line from encryption_key_file, so that they cannot be recovered from a backup. The nodes "
+        "now scrub their disks (`quorate cluster scrub`), which shortens how far back "
+        "`quorate bisect` reaches"
     )
-    try:
-        delete(must_exist=True)
-    except NotFound as error:
-        if error.code != "unknown_tenant":
-            raise
-        what = f"the dead letters, finished jobs and settings of {name}.*"
-        queues = with_client(args, lambda client: _queues_with_dead_letters(client, f"{name}."))
-        including = queues and f", including the dead letters of {', '.join(queues)}"
-        complain(f"no tenant is named {name}, so this command deletes {what}{including or ''}")
-        if is_interactive(args) and not wait_for_abort(f"delete {what}"):
-            print("nothing was changed")
-            return 1
-        delete(must_exist=False)
-        message = f"{what} are deleted"
     print_done(args, message, {"name": name, "deleted": True})
     return 0
-
-
-async def _queues_with_dead_letters(client: Client, prefix: str) -> list[str]:
-    """Returns the queues of the largest groups of dead letters, which are enough for a warning."""
-    groups = await client.transport.json("GET", "/v1/dlq/groups", params={"limit": 500})
-    queues = {queue for group in groups["items"] for queue in group["queues"]}
-    return sorted(each for each in queues if each.startswith(prefix))
 
 
 def run_rotate(args: Namespace) -> int:

@@ -13,9 +13,9 @@ from quorate.testing import local_node
 
 
 @pytest.fixture
-async def app(app_name: str | None) -> AsyncIterator[Scheduler]:
+async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, name=app_name, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         yield scheduler
         await scheduler.close()
 
@@ -65,7 +65,6 @@ async def test_a_batch_and_its_views(app: Scheduler) -> None:
     assert "completed" in events
 
 
-@pytest.mark.unnamed  # the old VERSIONED_CODE: anybody may delete the schedule
 async def test_declared_schedules_survive_being_declared_again(app: Scheduler) -> None:
     ran = asyncio.Event()
 
@@ -80,8 +79,6 @@ async def test_declared_schedules_survive_being_declared_again(app: Scheduler) -
         before = await app.client.schedules.get("often")
         (after,) = await app.sync_schedules()
         assert after.run_count >= before.run_count >= 1
-    await app.client.schedules.delete("often")
-    assert list(await app.client.schedules.list()) == []
 
 
 async def test_a_stopping_worker_returns_jobs_without_a_failure(app: Scheduler) -> None:

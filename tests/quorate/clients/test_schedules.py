@@ -194,7 +194,6 @@ async def test_all_pages_are_listed(observed: ObservedNode, app: Scheduler) -> N
     assert len(observed.requests) == 5 + 3
 
 
-@pytest.mark.parametrize("app_name", ["shop", None])
 async def test_declared_schedules_are_stored_once_and_follow_the_code(
     observed: ObservedNode, app: Scheduler
 ) -> None:

@@ -1,0 +1,40 @@
+"""Tests that commands send the headers without which a node of release 0.7.0 gives their requests
+another meaning."""
+
+from __future__ import annotations
+
+import pytest
+from canned_node import CannedNode
+from cli_runner import typed
+
+KEYS = "keys-per-queue,expired-keys,waits-in-tenant"
+
+
+@pytest.mark.parametrize(
+    ("command", "route", "meaning", "strict"),
+    [
+        ("submit t --key k", "POST jobs", KEYS, None),
+        ("jobs list --name t --key k", "GET jobs", KEYS, None),
+        ("access delete red", "DELETE tenants/red", "existing-tenant", None),
+        (
+            "schedules backfill s --from 2030-01-01 --to 2030-01-05",
+            "POST schedules/s/backfill",
+            KEYS,
+            "true",
+        ),
+        ("schedules dates s", "GET schedules/s/dates", None, "true"),
+        ("workflows mark 7 a completed", "POST workflows/7/mark", KEYS, "true"),
+    ],
+)
+async def test_a_command_states_the_meaning(
+    canned: CannedNode,
+    capsys: pytest.CaptureFixture[str],
+    command: str,
+    route: str,
+    meaning: str | None,
+    strict: str | None,
+) -> None:
+    await typed(capsys, canned.url, *command.split())
+    (request,) = canned.to(route)
+    assert request.headers.get("X-Quorate-Meaning") == meaning
+    assert request.headers.get("X-Quorate-Strict") == strict
