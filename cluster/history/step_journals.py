@@ -316,8 +316,8 @@ def erase_tenant(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int)
 
 # -- encoding --------------------------------------------------------------------------------------
 # A journal may have 64 MiB, so a large one is encoded and decoded one record at a time. The stored
-# form is one `Function` as MessagePack in one zlib stream, which earlier releases decode whole. The
-# decoder relies on the order of the first fields of `Function` and of `Record`.
+# form is one `Function` as MessagePack in one zlib stream. The decoder relies on the order of the
+# first fields of `Function` and of `Record`.
 
 COMPRESSION_LEVEL = 1  # zlib level; the data is mostly text, and some is encrypted
 WHOLE_BYTES_MAX = 1 << 20  # A journal up to this size is encoded and decoded at once.

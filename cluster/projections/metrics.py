@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
 from itertools import groupby
 from typing import TYPE_CHECKING
@@ -188,14 +188,14 @@ class Metrics:
         )
         for unlabelled in self._unlabelled:
             for name, value in unlabelled().items():
-                yield from gauges(name, value)
+                yield _described_gauge(name, value)
         for name, help_text, label, samples in self._labelled:
             family = gauge(name, help_text, labels=[label])
             for label_value, value in sorted(samples().items()):
                 family.add_metric([label_value], value)
             yield family
         for name, value in self._node_gauges().items():
-            yield from gauges(f"quorate_{name}", value)
+            yield _described_gauge(f"quorate_{name}", value)
 
     def _state_metrics(self, state: State) -> Iterable[Metric]:
         yield from _counters(views.totals(state))
@@ -273,59 +273,28 @@ def _size(queue: QueueView) -> int:
     return queue.scheduled + queue.ready + queue.retrying + queue.running
 
 
-# -- gauge help and aliases ------------------------------------------------------------------------
-# Help texts for a node's gauges, and clearer aliases for some of their names.
-#
-# An exported name is never removed, because users may have alerts on it.
+# -- gauge help --------------------------------------------------------------------------------------
 
-# Maps the original name to its alias and their shared help text.
-GAUGE_ALIASES = {
-    "keeper_backups_written": (
-        "quorate_backups_written",
-        "Full backups that this node has written",
-    ),
-    "keeper_backups_failed": (
-        "quorate_backups_failed",
-        "Full backups that this node could not write",
-    ),
-    "keeper_log_entries_kept": (
-        "quorate_backup_log_entries_written",
-        "Log entries that this node has archived with the backups",
-    ),
-    "keeper_log_entries_left_out": (
-        "quorate_backup_log_entries_dropped",
-        "Log entries missing from this node's backups because they could not be written in time",
-    ),
-    "keeper_log_entries_waiting": (
-        "quorate_backup_log_entries_waiting",
-        "Log entries waiting to be archived with the backups",
-    ),
-    "keeper_newest_backup_index": (
-        "quorate_newest_backup_index",
-        "Log index of the newest full backup that this node knows of",
-    ),
-    "keeper_newest_backup_age_seconds": (
-        "quorate_newest_backup_age_seconds",
-        "Age of the newest full backup that this node knows of",
-    ),
-    "keeper_shelf_refused": (
-        "quorate_backup_place_refused",
-        "1 if a backup location holds another cluster's backups, so none are written there",
-    ),
-    "keeper_store_files_sent": (
-        "quorate_backup_store_files_sent",
-        "Files that this node has sent to backup_store",
-    ),
-    "keeper_store_failures": (
-        "quorate_backup_store_failures",
-        "Attempts to send backups to backup_store that failed",
-    ),
-    "quorate_fast_lane_submissions": (
-        "quorate_fast_path_submissions",
-        "Submissions that this node handled on the fast path, without its HTTP framework",
-    ),
-}
 GAUGE_HELP = {
+    "quorate_backups_written": "Full backups that this node has written",
+    "quorate_backups_failed": "Full backups that this node could not write",
+    "quorate_backup_log_entries_written": (
+        "Log entries that this node has archived with the backups"
+    ),
+    "quorate_backup_log_entries_dropped": (
+        "Log entries missing from this node's backups because they could not be written in time"
+    ),
+    "quorate_backup_log_entries_waiting": "Log entries waiting to be archived with the backups",
+    "quorate_newest_backup_index": "Log index of the newest full backup that this node knows of",
+    "quorate_newest_backup_age_seconds": "Age of the newest full backup that this node knows of",
+    "quorate_backup_place_refused": (
+        "1 if a backup location holds another cluster's backups, so none are written there"
+    ),
+    "quorate_backup_store_files_sent": "Files that this node has sent to backup_store",
+    "quorate_backup_store_failures": "Attempts to send backups to backup_store that failed",
+    "quorate_fast_path_submissions": (
+        "Submissions that this node handled on the fast path, without its HTTP framework"
+    ),
     "clock_refused": "1 if this node's system clock jumped and the node is ignoring it",
     "clock_replicated_ahead_seconds": "How far the cluster's time is ahead of this node's clock",
     "clock_releases_differ": "1 if members compute schedules with different time zone data",
@@ -444,9 +413,5 @@ GAUGE_HELP = {
 }
 
 
-def gauges(name: str, value: float) -> Iterator[Metric]:
-    """Yields the gauge under its original name and under its alias, if it has one."""
-    alias, text = GAUGE_ALIASES.get(name, ("", GAUGE_HELP.get(name, f"This node's {name}")))
-    yield gauge(name, text, value)
-    if alias:
-        yield gauge(alias, text, value)
+def _described_gauge(name: str, value: float) -> Metric:
+    return gauge(name, GAUGE_HELP.get(name, f"This node's {name}"), value)

@@ -1,4 +1,4 @@
-"""Compares stored work with the versions of named applications, and tracks their workers.
+"""Compares stored work with the versions of applications, and tracks their workers.
 
 Every report on stored work walks it with `stored_work.stored_work`, and asks `fit_verdicts.Judge`
 whether a release fits it. The reports differ only in the releases that they ask about:

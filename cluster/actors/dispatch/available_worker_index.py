@@ -22,7 +22,6 @@ from cluster.machine.workers.job_requirements import Labels, Wants
 from cluster.machine.workers.release_restrictions import Code, code_of
 from cluster.machine.workers.worker_sets import Workers, WorkerSets, positions_of, resources_of
 from cluster.policy.dispatch.rendezvous_hashing import Rendezvous
-from quorate.wire.frames import TURNS_LABEL
 from quorate.wire.parsing.worker_price_label import PREEMPTIBLE_LABEL
 
 if TYPE_CHECKING:
@@ -197,7 +196,7 @@ class DispatchPools(WorkerSets):
         parts: dict[tuple[WorkerGroup, ...], list[str]] = {}
         for queue in queues:
             parts.setdefault(tuple(self._groups_by_queue.get(queue, ())), []).append(queue)
-        takes_turns = TURNS_LABEL in spec.labels and (len(queues) > 1 or ANY_QUEUE in queues)
+        takes_turns = len(queues) > 1 or ANY_QUEUE in queues
         fleet = next((groups[0].fleet for groups in parts if groups), min(queues, default=""))
         traits = fleet, takes_turns, CELERY_LABEL in spec.labels, PREEMPTIBLE in spec.labels.items()
         code = code_of(spec.labels)

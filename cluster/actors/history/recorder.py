@@ -4,9 +4,9 @@ The history's own thread does the encoding and writing. The log is truncated onl
 that the history has flushed, so a finished job is always in one of the two. If a snapshot replaces
 entries that this node never applied, the history records a gap.
 
-The recorder also erases the history of tenants that were deleted below feature level 16. It finds
-them in the audit trail, so this works even if the node was down during the deletion. Later
-deletions are the work of `ErasureFollower`. After a split, each side erases the other's.
+The recorder also erases the history of tenants that an earlier release deleted without recording an
+erasure. It finds them in the audit trail, so this works even if the node was down during the
+deletion. `ErasureFollower` handles other deletions. After a split, each side erases the other's.
 """
 
 from __future__ import annotations

@@ -123,9 +123,9 @@ class BackupScheduler(Actor):
             (
                 "backups_written",
                 "backups_failed",
-                "log_entries_kept",
-                "log_entries_left_out",
-                "store_failures",
+                "backup_log_entries_written",
+                "backup_log_entries_dropped",
+                "backup_store_failures",
             ),
             0,
         )
@@ -152,7 +152,7 @@ class BackupScheduler(Actor):
         self._entries_bytes += len(entry)
         self._last_buffered = index
         if self._entries_bytes > WAITING_BYTES_MAX:
-            self.counts["log_entries_left_out"] += len(self._entries)
+            self.counts["backup_log_entries_dropped"] += len(self._entries)
             self._entries, self._entries_bytes = [], 0
             self._gap_at = index if self._has_archived else 0
 
@@ -163,12 +163,14 @@ class BackupScheduler(Actor):
     def gauges(self) -> dict[str, float]:
         """Return the backup gauges for `/metrics`."""
         return {
-            **{f"keeper_{name}": float(count) for name, count in self.counts.items()},
-            "keeper_newest_backup_index": self.newest_index,
-            "keeper_newest_backup_age_seconds": self._age_s(),
-            "keeper_log_entries_waiting": len(self._entries),
-            "keeper_shelf_refused": any(claim.refusal for claim in self._claims.values()),
-            "keeper_store_files_sent": float(self._copies.sent_total if self._copies else 0),
+            **{f"quorate_{name}": float(count) for name, count in self.counts.items()},
+            "quorate_newest_backup_index": self.newest_index,
+            "quorate_newest_backup_age_seconds": self._age_s(),
+            "quorate_backup_log_entries_waiting": len(self._entries),
+            "quorate_backup_place_refused": any(claim.refusal for claim in self._claims.values()),
+            "quorate_backup_store_files_sent": float(
+                self._copies.sent_total if self._copies else 0
+            ),
             "backup_failing_seconds": self._failing_s(),
         }
 
@@ -398,7 +400,7 @@ class BackupScheduler(Actor):
         self._problems.resolve("log")
         self._has_archived = True
         self._last_archived = entries[-1][0]
-        self.counts["log_entries_kept"] += len(entries)
+        self.counts["backup_log_entries_written"] += len(entries)
 
     async def _detect_gap(self, backup_folder: BackupFolder, first: int) -> None:
         """Detect a gap between the archived log and entry `first`. Raises OSError.
@@ -574,7 +576,7 @@ class BackupScheduler(Actor):
             self._problems.resolve("sending")
         except Exception as error:  # Each storage library raises its own exceptions.
             self._is_connected = False
-            self.counts["store_failures"] += 1
+            self.counts["backup_store_failures"] += 1
             store = mask_url_credentials(self._policy.store)
             self._problems.record(
                 "sending",

@@ -159,7 +159,7 @@ class Scrubber(Actor):
             self._started_for_erasure_s = self._started_s
 
     def _has_new_erasure(self) -> bool:
-        """Below feature level 17, a request that matched nothing is stored as an empty erasure."""
+        """Earlier releases stored a request that matched nothing as an empty erasure."""
         table = erasures(self._raft.state)
         clean_to = self._log_scrub.reports.clean_to
         if clean_to < table.evicted_to:

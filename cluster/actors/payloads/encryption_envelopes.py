@@ -44,8 +44,8 @@ MARK, LITERAL_MARK = b"qbox-", rb"qbox\u002d"  # In JSON, both spell the same st
 VALUE, PART, OPENING, TEXT = b"v", b"p", b"o", b"t"
 # The bytes of JSON syntax before and after each kind of envelope.
 SYNTAX_BYTES = {VALUE: (1, 1), PART: (2, 2), OPENING: (2, 4), TEXT: (0, 0)}
-SHARED = "+shared"  # It follows the tenant in a shared envelope, from feature level 15 on.
-CHILD = "+child"  # It may precede SHARED, from feature level 16 on.
+SHARED = "+shared"  # It follows the tenant in a shared envelope.
+CHILD = "+child"  # It may precede SHARED.
 KEY_DELETED_TEXT = b"(encrypted with a key that was deleted)"
 TRUNCATED_TEXT = b"(encrypted)"
 CIPHERTEXT_CHARS_MIN = 44  # A nonce, a tag and one byte in base64. Anything shorter is no envelope.

@@ -30,7 +30,6 @@ class Growth(NamedTuple):
 # The reasons why a command is never refused:
 NOTHING = "It deletes rows, or changes them without making them larger."
 PROGRESS = "It advances accepted work, which was charged at its admission or has its own limit."
-FILTERED = "The worker registry leaves out the items that `RoomGate.fits_checkpoint` refuses."
 ATTACHMENT = "It belongs to another command, which is admitted or refused for both."
 UPKEEP = "The cluster needs it to run jobs, to alert or to be repaired, and its table is bounded."
 WORKERS = "A full node needs workers to drain. Their table has no limit, but drops lost workers."
@@ -174,7 +173,7 @@ GROWTH: dict[str, Growth | str] = {
     "RetryWorkflow": Growth("jobs", is_essential=True),
     "RevokeKey": NOTHING,
     "RotateKey": NOTHING,
-    "SaveCheckpoints": FILTERED,
+    "SaveCheckpoints": PROGRESS,
     "SendEvent": Growth("events"),
     "SendMessage": Growth("mailboxes"),
     "SetAlert": Growth("definitions"),

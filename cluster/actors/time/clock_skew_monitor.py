@@ -43,7 +43,7 @@ class ClockAnswer(msgspec.Struct, frozen=True, kw_only=True):
 
     `now_ms` is the time that the node uses. `releases` names the library versions with which it
     computes schedules. `host` identifies its machine, and `trust` rates how steady its clock has
-    been. Older releases omit the last fields.
+    been.
     """
 
     node_id: str

@@ -23,7 +23,6 @@ from cluster.clock import Clock
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.capability_labels import ASSUMED_PYTHON, LACKS_ALL_REPORTS, UNDECLARED
 from cluster.raft_state import RaftState
-from quorate.wire.frames import AWAITED_LABEL
 from quorate.wire.frames.from_node import Assignment
 
 POLL_BYTES_MAX = 4 << 20  # limits the payloads and checkpoints in one response
@@ -31,6 +30,11 @@ DROPPED_TEXT = (
     "the worker was given this attempt, but neither reported its end nor listed it in its "
     "heartbeats: look for a refused report in the worker's log"
 )
+
+
+def is_stored_without_speaks(labels: Collection[str]) -> bool:
+    """Return whether an earlier release registered this worker without knowing its capabilities."""
+    return UNDECLARED in labels or ASSUMED_PYTHON in labels
 
 
 class HeartbeatResponse(NamedTuple):
@@ -118,14 +122,10 @@ class PollSink:
         return any((job.job_id, job.attempt) == attempt for job in self.jobs)
 
     def known_to_worker(self, labels: Collection[str]) -> set[tuple[int, int]]:
-        """Return the attempts that a worker with these labels may have run, even if it omits them.
-
-        A worker without `speaks` may follow release 0.2.0, in which a lost poll response used no
-        retry. Only its own list shows that it has received an attempt."""
-        if LACKS_ALL_REPORTS in labels:
+        """Return the attempts that a worker with these labels may have run, even if it omits
+        them."""
+        if LACKS_ALL_REPORTS in labels or is_stored_without_speaks(labels):
             return self.listed.union(self.fetched_ms)
-        if UNDECLARED in labels or ASSUMED_PYTHON in labels:
-            return self.listed
         return set()  # The worker has promised to report every attempt that it starts.
 
     def wake(self) -> None:
@@ -323,7 +323,7 @@ class PollingWorkers:
         if not isinstance(sink, PollSink):
             sink = PollSink()
             sink.is_new_leader = True
-            sink.needs_heartbeat = AWAITED_LABEL in row.spec.labels and bool(row.running)
+            sink.needs_heartbeat = bool(row.running)
             self._registry.connect(session, sink)
         session.polls = True
         session.draining = row.draining

@@ -1,8 +1,4 @@
-"""Turns the capabilities in a worker's registration into labels (see `capability_labels`).
-
-Workers that were written for release 0.2.0 state no capabilities. The Python workers among them
-have all capabilities, and are recognised here. The others are labelled `UNDECLARED`.
-"""
+"""Turns the capabilities in a worker's registration into labels (see `capability_labels`)."""
 
 from __future__ import annotations
 
@@ -10,53 +6,44 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.machine.workers.capability_labels import (
-    ASSUMED_PYTHON,
-    CELERY_LABEL,
-    PREFIX,
-    UNDECLARED,
-    VALUE,
-    version_label,
-)
+from cluster.api.errors import ProblemError
+from cluster.api.workers.frame_codec import BadFrame
+from cluster.machine.workers.capability_labels import CELERY_LABEL, PREFIX, VALUE, version_label
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.frames import (
-    ALL_REPORTS,
-    AWAITED_LABEL,
-    BROKER,
-    SECRETS,
-    STORED,
-    TURNS_LABEL,
-    WHOLE_LOGS,
-)
-from quorate.wire.parsing.trace_ids import TRACES
-from quorate.wire.workers import BUILT_IN_TASKS
+from quorate.wire.frames import ALL_REPORTS, BROKER, SECRETS, STORED
 
 if TYPE_CHECKING:
     from quorate.wire.frames.from_worker import Offer
     from quorate.wire.workers import WorkerRequest
 
-CAPABILITIES = frozenset((SECRETS, STORED, ALL_REPORTS))
-# No label for ALL_REPORTS: in release 0.2.0, a lost poll response used no retry.
-UNDECLARED_LABELS = dict.fromkeys((PREFIX + SECRETS, PREFIX + STORED, UNDECLARED), VALUE)
-
 
 def stream_worker_labels(offer: Offer) -> dict[str, str]:
-    labels = _with_version(offer.labels)
+    """Raises BadFrame if the worker lists no capabilities."""
+    if not offer.speaks:
+        raise BadFrame(_missing_speaks_text(f'["{ALL_REPORTS}"]'))
+    labels = _with_version(offer.labels) | _lacking((SECRETS, STORED), offer.speaks)
     if BROKER in offer.speaks:
-        labels = labels | dict.fromkeys((CELERY_LABEL, TURNS_LABEL, AWAITED_LABEL), VALUE)
-    if WHOLE_LOGS in offer.speaks and TRACES in offer.speaks:
-        return labels
-    if CAPABILITIES.isdisjoint(offer.speaks):
-        return labels | UNDECLARED_LABELS
-    return labels | _lacking((SECRETS, STORED), offer.speaks)
+        labels[CELERY_LABEL] = VALUE
+    return labels
 
 
 def polling_worker_labels(request: WorkerRequest) -> dict[str, str]:
-    labels = _with_version(request.labels)
-    if request.speaks is not None:
-        return labels | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
-    is_python = not BUILT_IN_TASKS.isdisjoint(request.tasks)
-    return labels | ({ASSUMED_PYTHON: VALUE} if is_python else UNDECLARED_LABELS)
+    """Raises ProblemError if the worker does not state its capabilities."""
+    if request.speaks is None:
+        raise missing_speaks()
+    return _with_version(request.labels) | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
+
+
+def missing_speaks() -> ProblemError:
+    """Returns the refusal of a polling worker that has not stated its capabilities."""
+    return ProblemError("validation", _missing_speaks_text("[]"), pointer="/speaks")
+
+
+def _missing_speaks_text(example: str) -> str:
+    return (
+        f'a worker must list its capabilities when it registers: send "speaks": {example}, and add '
+        f'"{SECRETS}" or "{STORED}" if the worker resolves those references (docs/use/protocol.md)'
+    )
 
 
 def _with_version(labels: dict[str, str]) -> dict[str, str]:

@@ -1,5 +1,5 @@
 """Decodes and encodes the frames of the worker stream on the leader. It enforces size limits,
-splits large frames, and adapts frames for workers of older releases."""
+splits large frames, and adapts frames to a worker's capabilities."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 
 from cluster.actors.workers.connection_types import AttemptError
 from quorate.wire import decoders
-from quorate.wire.frames import Attempt, encode
+from quorate.wire.frames import WAKING, Attempt, encode
 from quorate.wire.frames.from_node import Assignment, Drain, Heartbeat, HomogeneousJobs, Registered
 from quorate.wire.frames.from_worker import (
     KNOWN,
@@ -209,11 +209,11 @@ def _without_trailing_defaults(row: Assignment) -> Assignment | tuple[Any, ...]:
 
 
 def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:
-    """Builds a `Failed` frame that postpones these jobs on behalf of a worker that is too old to
+    """Builds a `Failed` frame that postpones these jobs on behalf of a worker that cannot
     resume them, so that another worker can take them."""
     message = (
-        f"worker w{worker_id} cannot resume this job from its saved progress, because its "
-        "Quorate release is too old: upgrade the worker to the release of the nodes"
+        f"worker w{worker_id} cannot resume this job from its saved progress, because it does "
+        f'not list "{WAKING}" in `speaks`: start a Python worker for the task'
     )
     return Failed(
         PARTIAL_SEQ,

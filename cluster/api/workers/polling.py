@@ -16,6 +16,7 @@ from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.actors.workers.long_polls import is_stored_without_speaks
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_this_cell, served_queues
 from cluster.api.access.role_permissions import REPORT, WORK
@@ -33,7 +34,7 @@ from cluster.api.jobs.lookup_and_listing import (
     unknown_job,
 )
 from cluster.api.jobs.output_limits import TOO_LARGE, OutputChecker
-from cluster.api.workers.capabilities import polling_worker_labels
+from cluster.api.workers.capabilities import missing_speaks, polling_worker_labels
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, truncate_log
 from cluster.api.workers.list_and_drain_routes import unknown_worker, visible_worker_id
 from cluster.api.workers.record_cpu_and_memory import propose_final_measurement
@@ -154,6 +155,9 @@ def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
 )
 async def poll(call: ApiRequest[PollRequest, Query]) -> PollAnswer:
     worker_id = visible_worker_id(call)
+    row = call.services.raft.state.tables.workers.get(worker_id)
+    if row is not None and is_stored_without_speaks(row.spec.labels):
+        raise missing_speaks()  # The worker can still finish the jobs that it has.
     try:
         wait_s = max(call.body.wait, POLL_SECONDS_MIN)
         on_client_disconnect(call.request, partial(call.services.polls.wake, worker_id))
@@ -435,7 +439,7 @@ async def add_pieces(call: ApiRequest[PiecesRequest, Query]) -> PiecesAnswer:
 async def release(call: ApiRequest[ReleaseRequest, Query]) -> None:
     worker_id, job_id, attempt = identify_report(call)
     propose_final_measurement(call.services, worker_id, job_id, attempt, call.body)
-    refused = await call.services.registry.hand_back(worker_id, [job_id], [attempt])
+    refused = await call.services.registry.release(worker_id, [job_id], [attempt])
     require_current_attempt(call.services, job_id, refused)
 
 

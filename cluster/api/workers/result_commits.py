@@ -241,7 +241,7 @@ class ResultCommitter:
         if errors:
             return await registry.fail(worker_id, errors)
         if released:
-            return await registry.hand_back(
+            return await registry.release(
                 worker_id, [h.job_id for h in released], [h.attempt for h in released]
             )
         successes = _merge_successes(frames)

@@ -112,11 +112,8 @@ class ChunkInserter:
             job_index.write_times(self._db, self._times)
         extra_sql, arguments = "", [self._last_chunk_id, self._span_max]
         if complete_to is not None:
-            extra_sql = (
-                ", index_last = max(index_last, ?), index_known = max(index_last, ?),"
-                " complete_to = max(complete_to, ?)"
-            )
-            arguments += [index_last, index_last, complete_to]
+            extra_sql = ", index_last = max(index_last, ?), complete_to = max(complete_to, ?)"
+            arguments += [index_last, complete_to]
         self._db.execute(
             f"UPDATE progress SET chunk_last = ?, span_max = max(span_max, ?){extra_sql}", arguments
         )

@@ -38,9 +38,8 @@ class TransferMessage(msgspec.Struct, array_like=True, frozen=True):
     """The history rows after (`index`, `after_id`) through (`next_index`, `next_after_id`).
 
     `chunks` are (format, blob). The sender may have pruned jobs that finished before
-    `kept_from_ms`. `steps` are the step journals of the rows' durable functions, which earlier
-    releases neither send nor read. Nor do they know `dropped`, which is what the sender dropped for
-    space.
+    `kept_from_ms`. `steps` are the step journals of the rows' durable functions. `dropped` is what
+    the sender dropped for space.
     """
 
     index: int

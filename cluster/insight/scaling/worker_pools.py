@@ -211,7 +211,7 @@ def build_pools(state: State, relevant_labels: Set[str], now_ms: int) -> Yieldin
 # workers are grouped by their queues and tasks.
 #
 # The replicated state remembers departed workers by label and queues. This module joins those
-# entries when they are read, so the stored data is the same at every feature level.
+# entries when they are read.
 
 # Workers that left within this time of a pool's last worker were stopped together with it.
 STOPPED_TOGETHER_MS = 60_000

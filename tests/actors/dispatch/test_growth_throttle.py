@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.deployed_graphs import MissingStepMonitor
+from cluster.actors.dispatch.missing_step_timeout import MissingStepMonitor
 from cluster.actors.dispatch.queues import lanes
 from cluster.actors.storage import account, space_duties
 from cluster.actors.storage.account import StorageAccount

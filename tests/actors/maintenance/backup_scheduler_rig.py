@@ -142,7 +142,7 @@ class Rig:
 
     @property
     def refused(self) -> float:
-        return self.backup_scheduler.gauges()["keeper_shelf_refused"]
+        return self.backup_scheduler.gauges()["quorate_backup_place_refused"]
 
 
 async def lived(root: Path, entries: int = 50, folders: str = "abc", store: str = "") -> Rig:

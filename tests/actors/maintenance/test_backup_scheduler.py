@@ -280,18 +280,18 @@ async def test_a_store_outage_is_counted_logged_and_retried(
     rig.raft.apply(1)
     await rig.sent()
     await rig.sent()
-    assert rig.backup_scheduler.counts["store_failures"] == 2
+    assert rig.backup_scheduler.counts["backup_store_failures"] == 2
     assert caplog.text.count("remote://(hidden)@host/backups timed out") == 1
     assert "PASSWORD" not in caplog.text and "Basic" not in caplog.text
     Remote.is_up = True
     await rig.sent()
-    assert rig.backup_scheduler.gauges()["keeper_store_files_sent"] == 1
+    assert rig.backup_scheduler.gauges()["quorate_backup_store_files_sent"] == 1
     Remote.connections[-1].is_open = False
     rig.raft.apply(1)
     await rig.sent()
     await rig.sent()
-    assert rig.backup_scheduler.counts["store_failures"] == 3
-    assert rig.backup_scheduler.gauges()["keeper_store_files_sent"] == 2
+    assert rig.backup_scheduler.counts["backup_store_failures"] == 3
+    assert rig.backup_scheduler.gauges()["quorate_backup_store_files_sent"] == 2
 
 
 async def test_a_written_backup_passes_verification(tmp_path: Path) -> None:

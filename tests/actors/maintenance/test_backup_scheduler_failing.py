@@ -43,7 +43,7 @@ def failing_s(rig: Rig) -> float:
 
 
 def age_s(rig: Rig) -> float:
-    return rig.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"]
+    return rig.backup_scheduler.gauges()["quorate_newest_backup_age_seconds"]
 
 
 @pytest.mark.parametrize("leads", [True, False])

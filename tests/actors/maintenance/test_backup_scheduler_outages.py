@@ -63,7 +63,7 @@ async def test_a_backup_from_the_future_stops_no_others(tmp_path: Path) -> None:
         await rig.turn()
     assert [full.index for full in rig.backup_folder.full_backups()] == [31]
     assert rig.backup_scheduler.counts["backups_written"] == 2
-    assert 0 <= rig.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] < 10**6
+    assert 0 <= rig.backup_scheduler.gauges()["quorate_newest_backup_age_seconds"] < 10**6
 
 
 async def test_a_former_leader_reports_the_age_of_the_new_leaders_backup(
@@ -74,11 +74,11 @@ async def test_a_former_leader_reports_the_age_of_the_new_leaders_backup(
     before.raft.is_leader, now.raft.is_leader = False, True
     for rig in (before, now):
         cast(SimClock, rig.backup_scheduler._clock).jump(10**9)
-    assert before.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] >= 10**6
+    assert before.backup_scheduler.gauges()["quorate_newest_backup_age_seconds"] >= 10**6
     await now.turn()
     await before.turn()
-    assert before.backup_scheduler.gauges()["keeper_newest_backup_index"] == 51
-    assert before.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] < 10**6
+    assert before.backup_scheduler.gauges()["quorate_newest_backup_index"] == 51
+    assert before.backup_scheduler.gauges()["quorate_newest_backup_age_seconds"] < 10**6
 
 
 async def test_old_local_backups_are_not_mistaken_for_the_newest(tmp_path: Path) -> None:
@@ -93,13 +93,13 @@ async def test_old_local_backups_are_not_mistaken_for_the_newest(tmp_path: Path)
     again = Rig(tmp_path / "before", 60, "abc", STORE)
     cast(SimClock, again.backup_scheduler._clock).jump(10**9)
     await again.turn()
-    assert again.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] == -1, (
+    assert again.backup_scheduler.gauges()["quorate_newest_backup_age_seconds"] == -1, (
         "not known yet"
     )
     assert again.backup_scheduler._upload_task is not None
     await again.backup_scheduler._upload_task
     await again.turn()
-    assert again.backup_scheduler.gauges()["keeper_newest_backup_index"] == 60
+    assert again.backup_scheduler.gauges()["quorate_newest_backup_index"] == 60
     fsspec.filesystem("memory").store.clear()
 
 
@@ -173,7 +173,7 @@ async def test_entries_applied_during_a_full_backup_are_archived(
     for count in range(1, 4):
         rig.raft.apply(1)
         async with asyncio.timeout(60):
-            while rig.backup_scheduler.counts["log_entries_kept"] < count:  # noqa: ASYNC110
+            while rig.backup_scheduler.counts["backup_log_entries_written"] < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
     assert not turn.done()
     goes_on.set()
@@ -191,7 +191,7 @@ async def test_entries_replayed_after_a_restart_are_not_a_gap(
     again.raft.apply(9)
     again.raft.is_leader = True
     await again.turn()
-    assert again.backup_scheduler.counts["log_entries_left_out"] > 0
+    assert again.backup_scheduler.counts["backup_log_entries_dropped"] > 0
     assert again.backup_scheduler.counts["backups_written"] == 0
 
 
