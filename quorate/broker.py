@@ -1,10 +1,6 @@
-"""The public import path of `quorate.contrib.broker`."""
+"""Import this module to make `quorate://` a broker and a result backend of Celery.
 
-from typing import TYPE_CHECKING
+The code is in `quorate.contrib.broker`.
+"""
 
-from quorate import aliases as _aliases
-
-if TYPE_CHECKING:
-    from quorate.contrib.broker import *  # noqa: F403
-
-_aliases.redirect(__name__)
+import quorate.contrib.broker  # noqa: F401

@@ -1,10 +1,39 @@
-"""The public import path of `quorate.contrib.outbox`."""
+"""The transactional outbox. The code is in `quorate.contrib.outbox`.
 
-from typing import TYPE_CHECKING
+Names are imported lazily, because `outbox_table` needs SQLAlchemy.
+"""
 
-from quorate import aliases as _aliases
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from quorate.contrib import outbox as _implementation
+
+__all__ = [
+    "NotSubmitted",
+    "OutboxMissing",
+    "Relay",
+    "Written",
+    "outbox_table",
+    "submit",
+    "submit_sync",
+    "table_sql",
+]
 
 if TYPE_CHECKING:
-    from quorate.contrib.outbox import *  # noqa: F403
+    from quorate.contrib.outbox import (
+        NotSubmitted,
+        OutboxMissing,
+        Relay,
+        Written,
+        outbox_table,
+        submit,
+        submit_sync,
+        table_sql,
+    )
+else:
 
-_aliases.redirect(__name__)
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(_implementation, name)

@@ -1,10 +1,23 @@
-"""The public import path of `quorate.contrib.sensors`."""
+"""Tasks that wait for a condition. The code is in `quorate.contrib.sensors`."""
 
-from typing import TYPE_CHECKING
+from quorate.contrib.sensors import (
+    NotReady,
+    Sensor,
+    SensorTimeout,
+    file,
+    http,
+    previous_run,
+    schedule_run,
+    sql,
+)
 
-from quorate import aliases as _aliases
-
-if TYPE_CHECKING:
-    from quorate.contrib.sensors import *  # noqa: F403
-
-_aliases.redirect(__name__)
+__all__ = [
+    "NotReady",
+    "Sensor",
+    "SensorTimeout",
+    "file",
+    "http",
+    "previous_run",
+    "schedule_run",
+    "sql",
+]

@@ -44,7 +44,7 @@ def missing_files(wheel: Path) -> list[str]:
         packed = set(archive.namelist())
     wanted = (
         path.relative_to(ROOT).as_posix()
-        for package in ("quorate", "quorate-stubs", "cluster")
+        for package in ("quorate", "cluster")
         for path in (ROOT / package).rglob("*")
         if path.is_file() and "__pycache__" not in path.parts and not path.name.startswith(".")
     )

@@ -32,12 +32,14 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 # The names in `__all__` of these modules are public.
 PUBLIC_MODULES = (
     "quorate",
-    "quorate.celery",
-    "quorate.celery.exceptions",
     "quorate.cli",
     "quorate.django",
     "quorate.executors",
     "quorate.extend",
+    "quorate.integrations.logging",
+    "quorate.integrations.opentelemetry",
+    "quorate.integrations.prometheus",
+    "quorate.integrations.sentry",
     "quorate.node",
     "quorate.outbox",
     "quorate.sensors",
@@ -87,7 +89,7 @@ def resources() -> Iterator[tuple[str, type]]:
 def contents() -> dict[str, dict[str, Any]]:
     """Returns the classes and functions of each page, by their headings."""
     quorate = import_module("quorate")
-    app = quorate.Scheduler()
+    app = quorate.Scheduler(name="example")
     exported = named(" ".join(name for name in quorate.__all__ if not name.startswith("_")))
     return {
         "tasks": {

@@ -1,10 +1,1 @@
-"""The public import path of `quorate.contrib.integrations`."""
-
-from typing import TYPE_CHECKING
-
-from quorate import aliases as _aliases
-
-if TYPE_CHECKING:
-    from quorate.contrib.integrations import *  # noqa: F403
-
-_aliases.redirect(__name__)
+"""Observability integrations: Sentry, OpenTelemetry, Prometheus, `logging` and structlog."""

@@ -1,10 +1,5 @@
-"""The public import path of `quorate.contrib.integrations.logging`."""
+"""Job fields in log records. The code is in `quorate.contrib.integrations.logging`."""
 
-from typing import TYPE_CHECKING
+from quorate.contrib.integrations.logging import JobFields, job_fields
 
-from quorate import aliases as _aliases
-
-if TYPE_CHECKING:
-    from quorate.contrib.integrations.logging import *  # noqa: F403
-
-_aliases.redirect(__name__)
+__all__ = ["JobFields", "job_fields"]

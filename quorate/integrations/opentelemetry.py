@@ -1,10 +1,5 @@
-"""The public import path of `quorate.contrib.integrations.opentelemetry`."""
+"""Traces of jobs. The code is in `quorate.contrib.integrations.opentelemetry`."""
 
-from typing import TYPE_CHECKING
+from quorate.contrib.integrations.opentelemetry import instrument
 
-from quorate import aliases as _aliases
-
-if TYPE_CHECKING:
-    from quorate.contrib.integrations.opentelemetry import *  # noqa: F403
-
-_aliases.redirect(__name__)
+__all__ = ["instrument"]

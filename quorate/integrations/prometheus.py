@@ -1,10 +1,5 @@
-"""The public import path of `quorate.contrib.integrations.prometheus`."""
+"""A worker's metrics. The code is in `quorate.contrib.integrations.prometheus`."""
 
-from typing import TYPE_CHECKING
+from quorate.contrib.integrations.prometheus import instrument
 
-from quorate import aliases as _aliases
-
-if TYPE_CHECKING:
-    from quorate.contrib.integrations.prometheus import *  # noqa: F403
-
-_aliases.redirect(__name__)
+__all__ = ["instrument"]

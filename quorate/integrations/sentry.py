@@ -1,10 +1,5 @@
-"""The public import path of `quorate.contrib.integrations.sentry`."""
+"""Reports jobs to Sentry. The code is in `quorate.contrib.integrations.sentry`."""
 
-from typing import TYPE_CHECKING
+from quorate.contrib.integrations.sentry import QuorateIntegration, monitor
 
-from quorate import aliases as _aliases
-
-if TYPE_CHECKING:
-    from quorate.contrib.integrations.sentry import *  # noqa: F403
-
-_aliases.redirect(__name__)
+__all__ = ["QuorateIntegration", "monitor"]

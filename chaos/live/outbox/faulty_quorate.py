@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-import quorate.outbox.claims as claims_module
-import quorate.outbox.relay as relay_module
+import quorate.contrib.outbox.relay as relay_module
+import quorate.contrib.outbox.row_claims as claims_module
 from quorate.cli import main
 from quorate.contrib.outbox.row_claims import ClaimedBatch, RowClaimer
 from quorate.contrib.outbox.table import TABLE

@@ -25,7 +25,7 @@ if not TYPE_CHECKING:  # With `__getattr__`, a type checker would accept misspel
 
     def __getattr__(name: str) -> Any:
         if name not in _MODULE_BY_NAME:
-            raise AttributeError(f"module 'quorate.django' has no attribute {name!r}")
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
 
 

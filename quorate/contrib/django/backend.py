@@ -205,7 +205,7 @@ class TaskBackend(BaseTaskBackend):
                     id="quorate.E001",
                 )
             ]
-        if not apps.is_installed("quorate.django"):
+        if not apps.is_installed("quorate.contrib.django"):
             hint = "Add 'quorate.django' to INSTALLED_APPS; its migration creates the table."
             return [
                 checks.Error(

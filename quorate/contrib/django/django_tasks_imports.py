@@ -22,8 +22,8 @@ class _PlaceholderMeta(type):
 
 
 class Nothing(Exception, metaclass=_PlaceholderMeta):
-    """The placeholder for every name if neither package is installed. A project may use only Celery
-    or Quorate tasks."""
+    """The placeholder for every name if neither package is installed. A project may use only the
+    tasks of a Scheduler."""
 
     @staticmethod
     def all() -> list[Any]:

@@ -11,7 +11,7 @@ class Job(models.Model):
     id = models.BigIntegerField(primary_key=True)
 
     class Meta:
-        app_label = "quorate"  # Django cannot derive it: the app's name is an alias.
+        app_label = "quorate"
         managed = False
         default_permissions = ("view", "change")
         verbose_name = "job"

@@ -11,7 +11,6 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.utils import timezone
 
-from ...aliases import stored_name
 from ...application.context import Context
 from ...errors import NonRetryable, QuorateError, RetryLater
 from ...extend import short_traceback
@@ -110,7 +109,7 @@ class Attempt:
         if not isinstance(error, (Exception, SystemExit)) or isinstance(error, RetryLater):
             return False
         error_class = type(error)
-        path = f"{stored_name(error_class.__module__)}.{error_class.__qualname__}"
+        path = f"{error_class.__module__}.{error_class.__qualname__}"
         task_error = TaskError(exception_class_path=path, traceback=short_traceback(error) + "\n")
         self.result.errors.append(task_error)
         is_final = self._is_last_attempt or isinstance(error, self._non_retryable)

@@ -63,7 +63,7 @@ def read(raw: bytes) -> Any:
         return _Reader().value(raw)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         raise ValueError(
-            f"the data cannot be read as pickled schedules of APScheduler or Celery beat: {error!r}"
+            f"the data cannot be read as pickled schedules of APScheduler: {error!r}"
         ) from None
 
 

@@ -33,7 +33,7 @@ if not TYPE_CHECKING:  # With `__getattr__`, a type checker would accept misspel
 
     def __getattr__(name: str) -> Any:
         if name not in _MODULE_BY_NAME:
-            raise AttributeError(f"module 'quorate.outbox' has no attribute {name!r}")
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         value = getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
         globals()[name] = value
         return value

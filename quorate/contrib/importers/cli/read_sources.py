@@ -9,7 +9,7 @@ import shutil
 import socket
 import sys
 from argparse import Namespace
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -20,15 +20,13 @@ from ....errors import QuorateError
 from ....extend import UsageError, mask_urls
 from ....wire.parsing.cron.zones import load_zone
 from ....wire.parsing.text_encodings import decode_text
-from .. import apscheduler, celery_beat, crontab, dkron, kubernetes
+from .. import apscheduler, crontab, dkron, kubernetes
 from .. import yaml_documents as documents
 from ..import_plan import ImportEntry
 
 STANDARD_INPUT = "standard input"
 SQLITE_MAGIC = b"SQLite format 3\0"
 JOBS = "apscheduler_jobs"
-BEAT_PREFIX = "django_celery_beat_"
-MODELS = ("periodictask", "crontabschedule", "intervalschedule", "clockedschedule", "solarschedule")
 ZONEINFO = "zoneinfo/"
 _YAML = re.compile(r"""^[ -]*["']?(apiVersion|kind|items)["']?[ \t]*:""", re.MULTILINE)
 _SYSTEMD = re.compile(r"^\[(Unit|Timer|Service)\]\s*$", re.MULTILINE)
@@ -76,14 +74,11 @@ def of_text(args: Namespace, place: str, text: str) -> SourceReadResult:
         value = parsed[0].value
         if isinstance(value, dict) and "scheduler_version" in value:
             return SourceReadResult(apscheduler.read_export(text), "jobs of APScheduler")
-        if isinstance(value, list) and all(isinstance(e, dict) and "model" in e for e in value):
-            tables = celery_beat.tables_of_fixture(value)
-            return SourceReadResult(celery_beat.read_models(tables, zone), note)
     except (KeyError, RecursionError, TypeError, ValueError) as error:
         raise UsageError(f"the schedules in {place} cannot be read: {error}") from error
     raise UsageError(
-        f"{place} is JSON, but not an export of Kubernetes, Dkron, APScheduler or "
-        "django-celery-beat. For Quorate's own schedules, use `quorate schedules apply --file`"
+        f"{place} is JSON, but not an export of Kubernetes, Dkron or APScheduler. "
+        "For Quorate's own schedules, use `quorate schedules apply --file`"
     )
 
 
@@ -154,35 +149,16 @@ def machine_zone() -> tuple[str, str]:
     return names.pop(), " and ".join(zone_by_setting)
 
 
-def of_file(args: Namespace, path: Path, raw: bytes) -> SourceReadResult | None:
-    """Reads a SQLite database or the file of Celery beat. Returns None for any other file."""
-    if raw.startswith(SQLITE_MAGIC):
-        import sqlite3
+def of_sqlite(path: Path) -> SourceReadResult:
+    """Reads the jobs of APScheduler in a SQLite database."""
+    import sqlite3
 
-        uri = f"file:{quote(str(path.absolute()))}?mode=ro"
-        with closing(sqlite3.connect(uri, uri=True)) as connection:
-            return _read_tables(args, str(path), connection)
-    if not is_shelf(path):
-        return None
-    import dbm
-
-    try:
-        with dbm.open(str(path), "r") as shelf:
-            stored: dict[Any, bytes] = {name: shelf[name] for name in shelf.keys()}  # noqa: SIM118
-        return SourceReadResult(
-            celery_beat.read_shelf(stored, args.timezone or "UTC"), "the file of Celery beat"
-        )
-    except (*dbm.error, KeyError, TypeError, ValueError) as error:
-        raise UsageError(f"{path} is not a readable Celery beat file: {error}") from error
+    uri = f"file:{quote(str(path.absolute()))}?mode=ro"
+    with closing(sqlite3.connect(uri, uri=True)) as connection:
+        return _read_table(str(path), connection)
 
 
-def is_shelf(path: Path) -> bool:
-    import dbm
-
-    return bool(dbm.whichdb(str(path)))
-
-
-def of_database(args: Namespace, address: str) -> tuple[str, SourceReadResult]:
+def of_database(address: str) -> tuple[str, SourceReadResult]:
     """Returns the URL without its password, and the entries in the database."""
     from ...outbox.database_drivers import database_at
 
@@ -194,50 +170,29 @@ def of_database(args: Namespace, address: str) -> tuple[str, SourceReadResult]:
     except Exception as error:  # The driver is optional, so its exceptions cannot be named.
         raise UsageError(f"cannot open the database {mask_urls(address)}: {error}") from error
     with closing(connection):
-        return database.shown, _read_tables(args, database.shown, connection)
+        return database.shown, _read_table(database.shown, connection)
 
 
-def _read_tables(args: Namespace, location: str, connection: Any) -> SourceReadResult:
-    """Reads the table of APScheduler, or else the tables of django-celery-beat."""
-    jobs = _rows(connection, JOBS)
-    if not isinstance(jobs, str):
-        try:
-            states = [bytes(row["job_state"]) for row in jobs]
-            return SourceReadResult(apscheduler.read_rows(states), f"table {JOBS}")
-        except (KeyError, TypeError, ValueError) as error:
-            raise UsageError(f"the table {JOBS} in {location} cannot be read: {error}") from error
-    rows_by_table = {name: _rows(connection, BEAT_PREFIX + name) for name in MODELS}
-    tasks = rows_by_table["periodictask"]
-    if isinstance(tasks, str):
-        raise UsageError(
-            f"the database {location} has no readable table of APScheduler ({JOBS}: {jobs}) or of "
-            f"django-celery-beat ({BEAT_PREFIX}periodictask: {tasks})"
-        )
-    tables = {}
-    for name, rows in rows_by_table.items():
-        # Older versions of django-celery-beat lack some tables, and then no task refers to them.
-        column = name.removesuffix("schedule") + "_id"
-        if isinstance(rows, str) and any(task.get(column) is not None for task in tasks):
-            raise UsageError(f"the table {BEAT_PREFIX}{name} in {location} cannot be read: {rows}")
-        tables[name] = {} if isinstance(rows, str) else {row["id"]: row for row in rows}
-    zone = args.timezone or "UTC"
-    return SourceReadResult(celery_beat.read_models(tables, zone), "tables of django-celery-beat")
-
-
-def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | str:
-    """Returns the rows of a table as dicts, or the database's error message if the query fails."""
+def _read_table(location: str, connection: Any) -> SourceReadResult:
+    """Reads the table in which APScheduler stores its jobs."""
     cursor = connection.cursor()
     try:
-        cursor.execute(f"SELECT * FROM {table} ORDER BY id")
+        cursor.execute(f"SELECT job_state FROM {JOBS} ORDER BY id")
         rows = cursor.fetchall()
     except Exception as error:  # The driver is optional, so its exceptions cannot be named.
-        return str(error).partition("\n")[0]
-    names = [column[0] for column in cursor.description]
-    return [dict(zip(names, row, strict=True)) for row in rows]
+        reason = str(error).partition("\n")[0]
+        raise UsageError(
+            f"the database {location} has no readable table of APScheduler ({JOBS}: {reason})"
+        ) from error
+    try:
+        states = [bytes(state) for (state,) in rows]
+        return SourceReadResult(apscheduler.read_rows(states), f"table {JOBS}")
+    except (KeyError, TypeError, ValueError) as error:
+        raise UsageError(f"the table {JOBS} in {location} cannot be read: {error}") from error
 
 
 def of_program(spec: str) -> SourceReadResult:
-    """Reads the APScheduler scheduler or Celery application at `module:name`."""
+    """Reads the APScheduler scheduler at `module:name`."""
     from ....extend import load_module
 
     module, name = load_module(spec)
@@ -249,14 +204,7 @@ def of_program(spec: str) -> SourceReadResult:
         )
     if hasattr(target, "get_jobs"):
         return SourceReadResult(apscheduler.from_scheduler(target), "jobs of APScheduler")
-    if hasattr(getattr(target, "conf", None), "beat_schedule"):
-        try:
-            return SourceReadResult(celery_beat.from_app(target), "beat_schedule of Celery")
-        except ImportError as error:
-            raise UsageError(
-                f"a task module of the Celery application {spec} cannot be imported: {error}"
-            ) from error
-    raise UsageError(f"{spec} is neither an APScheduler scheduler nor a Celery application")
+    raise UsageError(f"{spec} is not an APScheduler scheduler")
 
 
 # -- source arguments ------------------------------------------------------------------------------
@@ -309,7 +257,7 @@ def _read_source(args: Namespace, location: str) -> ImportSource:
         return _build_source(STANDARD_INPUT, [(STANDARD_INPUT, read)])
     path = Path(location)
     if "://" in location:
-        masked_url, read = of_database(args, location)
+        masked_url, read = of_database(location)
         return _build_source(masked_url, [(masked_url, read)])
     if _PROGRAM.fullmatch(location) and not path.exists():
         return _build_source(location, [(location, of_program(location))])
@@ -350,10 +298,8 @@ def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
 
 
 def _read_file(args: Namespace, path: Path) -> SourceReadResult:
-    """Reads a source file. Some dbm implementations add a suffix to the file name, so the path may
-    not exist."""
-    raw = b"" if not path.exists() and is_shelf(path) else path.read_bytes()
-    return of_file(args, path, raw) or _read_text(args, str(path), raw)
+    raw = path.read_bytes()
+    return of_sqlite(path) if raw.startswith(SQLITE_MAGIC) else _read_text(args, str(path), raw)
 
 
 def _read_text(args: Namespace, location: str, raw: bytes) -> SourceReadResult:

@@ -1,1 +1,0 @@
-from quorate.application.batch_task_option import *

@@ -1,3 +1,0 @@
-from quorate.application.workflow_functions import *
-
-Output = StepOutput

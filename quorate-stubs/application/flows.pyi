@@ -1,5 +1,0 @@
-from quorate.application.workflow_functions import *
-
-Pause = WaitStep
-Whole = SubWorkflowStep
-Step = TaskStep

@@ -1,1 +1,0 @@
-from quorate.application.lifecycle_hooks import *

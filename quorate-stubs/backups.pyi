@@ -1,3 +1,0 @@
-from quorate.clients.resources.backups import *
-
-check = verify_backup

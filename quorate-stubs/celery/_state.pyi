@@ -1,1 +1,0 @@
-from quorate.contrib.celery._state import *

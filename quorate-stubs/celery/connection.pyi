@@ -1,1 +1,0 @@
-from quorate.contrib.celery.broker_connection_shim import *

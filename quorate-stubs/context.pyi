@@ -1,2 +1,0 @@
-from quorate.application.context import *
-from quorate.application.context import Port as Port

@@ -1,1 +1,0 @@
-from quorate.clients.resources.debug import *

@@ -1,1 +1,0 @@
-from quorate.worker.embedding import *

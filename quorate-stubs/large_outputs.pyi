@@ -1,3 +1,0 @@
-from quorate.clients.large_outputs import *
-
-LargeOutputs = LargeOutputStore

@@ -1,3 +1,0 @@
-from quorate.wire.parsing.timestamps import *
-
-parse_moment = parse_timestamp

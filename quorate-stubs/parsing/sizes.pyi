@@ -1,1 +1,0 @@
-from quorate.wire.parsing.sizes import *

@@ -1,3 +1,0 @@
-from quorate.wire.parsing.booleans import *
-
-parse_switch = parse_boolean

@@ -1,3 +1,0 @@
-from quorate.clients.resources.audit_verification import *
-
-faults = find_audit_problems

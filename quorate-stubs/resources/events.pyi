@@ -1,1 +1,0 @@
-from quorate.clients.resources.job_progress_stream import *

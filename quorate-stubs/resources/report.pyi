@@ -1,1 +1,0 @@
-from quorate.clients.resources.outcome_and_cost_report import *

@@ -1,3 +1,0 @@
-from quorate.clients.schedule_options import *
-
-ranges = time_range_fields

@@ -1,1 +1,0 @@
-from quorate.contrib.tables.load_runner import *

@@ -1,1 +1,0 @@
-from quorate.application.tasks import *

@@ -1,1 +1,0 @@
-from quorate.wire.outcome_and_cost_report import *

@@ -1,0 +1,1 @@
+"""The program that runs a task's function on an external engine."""
