@@ -1,9 +1,9 @@
 """Writes the job history into a backup, and restores it from there.
 
 The history part starts with an empty record, followed by chunks in their stored format. Nodes
-exchange the same chunks, so all later releases can read them. Until the feature level is raised, an
-earlier release may have to read the backup, so the part then holds single jobs, newest first. The
-steps of finished durable functions are a separate part, which earlier releases ignore.
+exchange the same chunks, so all later releases can read them. In backups of earlier releases, the
+part can hold single jobs instead, newest first. The steps of finished durable functions are a
+separate part.
 """
 
 from __future__ import annotations
@@ -17,16 +17,14 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
 import msgspec
 
 from cluster.history import History, step_journals
-from cluster.history.background_writer import ID_MAX
 from cluster.history.job_rows_to_records import FinishedBatch, from_history_record, rows_of_entry
-from cluster.history.record_types import FinishedJob, HistoryError, HistoryQuery
+from cluster.history.record_types import FinishedJob, HistoryError
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.step_journals import BYTES_32, EMPTY_BYTES, StoredSteps
 from cluster.history.transfer.file_to_file_copy import (
@@ -77,7 +75,6 @@ class FrozenHistory:
     """
 
     def __init__(self, history: History, index: int) -> None:
-        self._history = history
         self._index = index
         self._lock = threading.Lock()
         self._is_open = True
@@ -104,28 +101,13 @@ class FrozenHistory:
             return query(self._store)
 
     def stored_chunks(self) -> Iterator[bytes]:
-        """Yield the history part in its current format."""
+        """Yield the history part."""
         yield LENGTH.pack(0)
         last: int | None = 0
         while last is not None:
             last, chunks = self._read(partial(read_chunk_copies, after=last, index=self._index))
             if chunks:
                 yield b"".join(map(_with_length, chunks))
-
-    def single_jobs(self) -> Iterator[bytes]:
-        """Yield the history part in the format of earlier releases."""
-        jobs = self._jobs()
-        while rows := [*islice(jobs, ROWS_PER_CHUNK)]:
-            yield _with_length(_encode(rows))
-
-    def _jobs(self) -> Iterator[FinishedJob]:
-        before_id: int | None = ID_MAX
-        read_page = partial(HistoryDatabase.page, query=HistoryQuery(), limit=ROWS_PER_CHUNK)
-        while before_id is not None:
-            rows, before_id = self._read(partial(read_page, before_id=before_id))
-            yield from (
-                row for row in rows if row.index <= self._index and self._history.visible(row)
-            )
 
     def steps(self) -> Iterator[bytes]:
         """Yield the part with the steps of finished durable functions. It may be empty."""

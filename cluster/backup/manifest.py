@@ -11,7 +11,7 @@ FORMAT = 1
 MANIFEST = "manifest.json"
 STATE = "state.snap"
 HISTORY = "history.mp"
-STEPS = "steps.mp"  # Steps of finished durable functions; earlier releases ignore this part.
+STEPS = "steps.mp"  # The steps of finished durable functions. A backup may lack this part.
 CHECK = re.compile(rb'"check": "[0-9a-f]{64}"')
 NO_CHECK = b'"check": ""'
 

@@ -9,14 +9,13 @@ import enum
 import logging
 import os
 import threading
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 MIB = 1 << 20
 # Prefixes of the reason text of a refused proposal. Callers match on them.
-TAKES_TURNS = "snapshot_turns"  # The key in `meta` of a release that takes snapshots in turn.
 DISK_FULL = "disk full"
 BUSY = "too much is waiting"
 
@@ -159,12 +158,7 @@ class DetectsDivergence(Protocol):
 
 @runtime_checkable
 class KnowsRegions(Protocol):
-    """A state machine that tells consensus whether regions may be used, and which nodes only copy
-    the log.
-    """
-
-    def allows_regions(self) -> bool:
-        """Return whether configurations may have a `RegionLayout`."""
+    """A state machine that tells consensus which nodes only copy the log."""
 
     def guests(self) -> tuple[str, ...]:
         """Return the nodes that join as learners only in order to start another cluster."""
@@ -304,6 +298,10 @@ class ConsensusConfig:
     accepted_secret: str | None = field(default=None, kw_only=True)  # while the secret changes
     tls: TlsFiles | None = None
     meta: dict[str, str] = field(default_factory=dict)
+    # Decides by a peer's `meta` whether its release is too old to connect.
+    is_too_old: Callable[[Mapping[str, str]], bool] = field(
+        default=lambda meta: False, kw_only=True
+    )
     join: bool = False  # an empty node that waits to be added to a running cluster
     fsync: bool = True
     fast_paths: bool = True  # If False, every message causes a full run.
@@ -352,3 +350,5 @@ class PeerStatus:
     standing: str = "voter"  # or joining, or learner
     disk_full: bool = False  # The peer reports a full disk; only the leader knows this.
     refusal: str = ""  # Why the last connection to the peer was refused, for a message.
+    # The peer was too old to connect when it was last dialed, or has not been dialed yet.
+    may_be_too_old: bool = False

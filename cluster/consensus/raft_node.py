@@ -345,7 +345,7 @@ class Consensus:
         )
         core.on_diverged = folder.mark_diverged
         self._attach_fencing(core, identity, folder)
-        core.regions.placement.meta_of = core.health.meta_of = self._mesh.meta
+        core.regions.placement.meta_of = self._mesh.meta
         if isinstance(self._machine, KnowsRegions):
             core.regions.attach_machine(self._machine)
         self._mesh.reason_to_refuse, self._mesh.note, self._mesh.arrived = (
@@ -369,9 +369,7 @@ class Consensus:
             core.append_handler, self._machine, self._receiver, store, core.member_tracker
         )
         core.enable_snapshots(store, installer)
-        self._snapshotter = Snapshotter(
-            core, self._machine, store, self._disk, self._host, meta_of=self._mesh.meta
-        )
+        self._snapshotter = Snapshotter(core, self._machine, store, self._disk, self._host)
         installer.on_installed = self._snapshotter.record_newest
         installer.run_in_background = lambda job: self._track_task(
             asyncio.ensure_future(self._host.offload(job))
@@ -380,7 +378,7 @@ class Consensus:
         if snapshot is not None:
             self._snapshotter.record_newest(snapshot)
         self._log_scrub = LogScrub(
-            reports=ScrubReports(core, self._mesh.meta),
+            reports=ScrubReports(core),
             core=core,
             host=self._host,
             disk=self._disk,
@@ -499,6 +497,7 @@ class Consensus:
                 standing.get(peer, "voter"),
                 core.space.is_peer_full(peer),
                 explain_refusal(self._counters, peer),
+                mesh.may_be_too_old(peer),
             )
             for peer in core.member_tracker.others
         ]

@@ -9,10 +9,7 @@ from functools import cache
 from typing import Any
 
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
-from cluster.consensus.members.member_health import REPORTS_HEALTH
 from cluster.consensus.members.regions_and_generations import generation_of
-from cluster.consensus.members.scrub_reports import REPORTS_SCRUBS
-from cluster.consensus.public_types import TAKES_TURNS
 from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
@@ -26,6 +23,8 @@ LOG_MEMORY_DIVISOR = (
 LOG_GROWTH_DIVISOR = 12  # A leader waits 1.5 times as long for a snapshot, which gives that 1/8.
 LOG_VOLUME_DIVISOR = 32
 MERGES = "merges"  # In a node's metadata, its `merge_protocol`.
+# A node of 0.7.0 sends these kinds of messages only to a peer whose metadata names them.
+KNOWN_MESSAGES = {"snapshot_turns": "1", "health_reports": "1", "scrub_reports": "1"}
 REPLAY_S = 2.0  # A longer replay of the log is worth an interim snapshot.
 
 
@@ -125,9 +124,7 @@ def consensus_config(
             "name": settings.name,
             **({"tls": "1"} if settings.http_tls_cert is not None else {}),
             **({MERGES: merge_protocol()} if settings.fast_paths else {}),
-            TAKES_TURNS: "1",
-            REPORTS_HEALTH: "1",
-            REPORTS_SCRUBS: "1",
+            **KNOWN_MESSAGES,
             **support.meta(),
             **_region_meta(settings),
         },

@@ -7,6 +7,7 @@ not support. This file lets the release refuse to start before it reads or chang
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 from zlib import crc32
 
@@ -14,7 +15,11 @@ import msgspec
 
 from cluster.consensus.log.data_folder_lock_and_checks import JOURNAL_FOLDER
 from cluster.consensus.log.file_system_interface import OS_FILES, write_atomically
-from cluster.machine.feature_level_support import LevelSupport, unsupported_level_reason
+from cluster.machine.feature_level_support import (
+    OLDEST_SERVED_LEVEL,
+    LevelSupport,
+    unsupported_level_reason,
+)
 
 FILE = "feature-level.json"
 ADVICE = "move it away and start the node again, because the log also records the feature level"
@@ -32,7 +37,7 @@ class _Note(msgspec.Struct):
 
     level: int = 0
     born: int = 0
-    check: int | None = None  # Checksum; None in files written at feature level 4.
+    check: int | None = None  # Checksum; None in the oldest release's files.
 
     def sum(self) -> int:
         return crc32(f"{self.level} {self.born}".encode())
@@ -77,6 +82,14 @@ class FeatureLevelFile:
     def support(self, held: int) -> LevelSupport:
         return LevelSupport(self._highest, held=held, born=self._contents.born)
 
+    def is_peer_too_old(self, meta: Mapping[str, str]) -> bool:
+        """Return whether this node must not connect to a peer that announces `meta`. The last
+        release is too old only for a folder that it has left below OLDEST_SERVED_LEVEL."""
+        support = LevelSupport.read(meta)
+        if support is None or support.highest < OLDEST_SERVED_LEVEL:
+            return True
+        return support.serves_older_levels and 0 < self._contents.level < OLDEST_SERVED_LEVEL
+
     def missed_cap_reason(self, level: int, held: int) -> str:
         """Return why a founder must stop if the cluster has started above its cap without it, or
         "". An established member may have a cap below the level, which only prevents a raise."""
@@ -89,7 +102,9 @@ class FeatureLevelFile:
         )
 
     def record_level(self, level: int) -> None:
-        if level > self._contents.level:
+        """Record a level that the node serves. A node that joins a cluster also replays lower
+        ones, which would make it refuse peers of the last release."""
+        if level >= OLDEST_SERVED_LEVEL and level > self._contents.level:
             self._contents.level = level
             self.write()
 

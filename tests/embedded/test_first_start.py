@@ -12,7 +12,7 @@ import pytest
 from region_site import until
 
 from cluster.api.nodes.health import failing_checks
-from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate import Client
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
@@ -132,17 +132,10 @@ async def test_a_cap_below_the_level_does_not_stop_an_established_member(
     assert await founders.level() == HIGHEST_LEVEL
 
 
-@pytest.mark.slow
-async def test_a_cluster_that_has_served_at_the_base_level_waits_for_all_and_warns(
-    founders: Founders,
+async def test_a_cap_below_the_served_levels_is_refused_before_anything_is_written(
+    tmp_path: Path,
 ) -> None:
-    for number in (0, 1):
-        await founders.start(number, feature_level_max=BASE_LEVEL)
-    assert await founders.level() == BASE_LEVEL
-    for number in (0, 1):
-        await founders.start(number)
-    assert await founders.level() == BASE_LEVEL
-    warnings = " ".join((await founders.client.cluster())["warnings"])
-    assert f"{founders.addresses[2]} is not connected: start it, or remove it" in warnings
-    late = await founders.start(2)
-    await until(lambda: late.raft.feature_level == HIGHEST_LEVEL)
+    node = Node(Settings(data=tmp_path / "data", feature_level_max=OLDEST_SERVED_LEVEL - 1))
+    with pytest.raises(NodeStartError, match=r"Remove that setting.*stop every node"):
+        await node.start()
+    assert not (tmp_path / "data").exists()

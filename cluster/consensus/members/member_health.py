@@ -12,7 +12,7 @@ must store, and a successor is of no use unless a majority reaches its API.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
@@ -21,7 +21,6 @@ from cluster.consensus.pysyncobj_patches import now
 
 logger = logging.getLogger("quorate.consensus.health")
 
-REPORTS_HEALTH = "health_reports"  # The key in `meta` of a release that knows `HealthReport`.
 LAG = "lag"  # The check of a node that does not apply its log.
 API_REACH = "api_reach"
 DISK_ROOM = "disk_room"
@@ -48,7 +47,6 @@ class MemberHealth(RaftComponent):
     def __init__(self, dependencies: RaftDependencies, match_index: Callable[[str], int]) -> None:
         super().__init__(dependencies)
         self.run_checks: Callable[[], HealthReport] | None = None
-        self.meta_of: Callable[[str], Mapping[str, str]] = lambda peer: {}
         self.own = HEALTHY
         self._match_index = match_index
         self._checked_at = -CHECK_INTERVAL_S
@@ -65,8 +63,7 @@ class MemberHealth(RaftComponent):
         self.own = self.run_checks()
         for peer in self._member_tracker.others:
             news = self._network.epoch(peer), self.own
-            is_wanted = self._sent.get(peer) != news and REPORTS_HEALTH in self.meta_of(peer)
-            if is_wanted and self._network.send(peer, self.own):
+            if self._sent.get(peer) != news and self._network.send(peer, self.own):
                 self._sent[peer] = news
         return True
 
@@ -74,7 +71,7 @@ class MemberHealth(RaftComponent):
         self._received[peer] = self._network.epoch(peer), message
 
     def report_of(self, peer: str) -> HealthReport | None:
-        """Return None for a peer that is not connected, or whose release sends no reports."""
+        """Return None for a peer that is not connected, or has not reported yet."""
         epoch, report = self._received.get(peer, (0, None))
         return report if epoch == self._network.epoch(peer) else None
 
@@ -121,10 +118,10 @@ class MemberHealth(RaftComponent):
         disk is nearly full counts, because `full_voters` stops a successor from filling it."""
 
         def has_room(peer: str) -> bool:
-            if (report := self.report_of(peer)) is not None:
-                marginal = () if check == DISK_ROOM else report.marginal
-                return check not in (*report.suspect, *marginal) and not report.is_unsettled
-            return bool(self._network.epoch(peer)) and REPORTS_HEALTH not in self.meta_of(peer)
+            if (report := self.report_of(peer)) is None:
+                return False
+            marginal = () if check == DISK_ROOM else report.marginal
+            return check not in (*report.suspect, *marginal) and not report.is_unsettled
 
         return self._member_tracker.is_majority({*filter(has_room, self._member_tracker.voters)})
 

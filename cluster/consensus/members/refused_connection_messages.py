@@ -15,6 +15,7 @@ from .incarnation import OTHER_INCARNATION
 logger = logging.getLogger("quorate.consensus.mesh")
 
 COPIED_FOLDER = "copied_folder"
+TOO_OLD = "too_old"
 
 EXPLANATIONS = {
     "bad_proof": "it has another cluster secret",
@@ -31,6 +32,11 @@ EXPLANATIONS = {
         "data folder and --join"
     ),
     "other_protocol": "its release speaks another protocol",
+    TOO_OLD: (
+        "its release or the cluster's feature level is too old for a rolling upgrade: take a "
+        "backup, stop every node, standby and cell, install this release on all of them, and "
+        'start them again (docs/run/upgrade.md, "From an older release")'
+    ),
     "wrong_member": "another member answers at its address",
     "this_node_itself": "its address leads back to this node: correct the list of members",
     "same_id_twice": "two running processes claim this node id: stop one of them",

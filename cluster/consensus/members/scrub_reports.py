@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from cluster.consensus.network.message_format import ScrubQuery, ScrubReport
 from cluster.consensus.raft_protocol import RaftCore
 
-REPORTS_SCRUBS = "scrub_reports"  # The key in `meta` of a release that knows `ScrubQuery`.
 ANSWER_S = 2.0
 
 
 class ScrubReports:
     """Answers the peers' queries from its public attributes, which the node's scrubber sets."""
 
-    def __init__(self, core: RaftCore, meta_of: Callable[[str], Mapping[str, str]]) -> None:
+    def __init__(self, core: RaftCore) -> None:
         self.clean_to = 0
         self.requests_clean_to = 0
         self.clean_ms = 0
@@ -23,7 +22,6 @@ class ScrubReports:
         self.has_turn = False
         self.propose_entry: Callable[[], None] = lambda: None
         self._core = core
-        self._meta_of = meta_of
         self._last_query = 0
         self._awaited: dict[tuple[str, int], asyncio.Future[ScrubReport]] = {}
         core.events.handlers |= {ScrubQuery: self._on_query, ScrubReport: self._on_report}
@@ -47,7 +45,7 @@ class ScrubReports:
         query = ScrubQuery(self._last_query)
         answers = {}
         for peer in self._core.member_tracker.others:
-            if self._send(peer, query):
+            if self._core.network.send(peer, query):
                 answers[peer] = asyncio.get_running_loop().create_future()
                 self._awaited[peer, query.number] = answers[peer]
         try:
@@ -63,10 +61,7 @@ class ScrubReports:
         if self._core.engine.is_leader:
             self.propose_entry()
         elif (leader := self._core.engine.leader()) is not None:
-            self._send(leader, ScrubQuery(0, wants_entry=True))
-
-    def _send(self, peer: str, query: ScrubQuery) -> bool:
-        return REPORTS_SCRUBS in self._meta_of(peer) and self._core.network.send(peer, query)
+            self._core.network.send(leader, ScrubQuery(0, wants_entry=True))
 
     def _on_query(self, peer: str, query: ScrubQuery) -> None:
         if query.wants_entry:

@@ -146,8 +146,7 @@ class NoSpace(msgspec.Struct, tag=30, array_like=True, frozen=True):
     term: Natural
 
 
-# The next three messages belong to `snapshots/turns.py`. They are sent only to a peer whose `meta`
-# has TAKES_TURNS.
+# The next three messages belong to `snapshots/turns.py`.
 
 
 class TurnRequest(msgspec.Struct, tag=31, array_like=True, frozen=True):

@@ -40,8 +40,8 @@ SURVEYS_PER_LEASE = 10
 SWITCHOVER_LAG_MAX_S = 5.0
 STRETCHED_REGIONS = 3
 NO_REGIONS = (
-    "the cluster has recorded no regions: set `region` on every node, wait until the standby has "
-    "caught up, and check with `quorate cluster upgrade` that the feature level is at least 12"
+    "the cluster has recorded no regions: set `region` on every node, and wait until the standby "
+    "has caught up"
 )
 
 LAG_SAMPLES_MAX = 4096
@@ -51,8 +51,7 @@ class RegionCoordinator(RaftComponent):
     """Coordinates one node's multi-region features: standby lag, switchover, the lease, failover
     and fencing.
 
-    The owner sets `is_layout_allowed`, which says whether all members understand a `RegionLayout`,
-    and `leadership_blocker`, the reason why this node could not do a leader's work.
+    The owner sets `leadership_blocker`, the reason why this node could not do a leader's work.
     """
 
     def __init__(
@@ -67,7 +66,6 @@ class RegionCoordinator(RaftComponent):
         self._membership = membership
         self._replicator = replicator
         self._has_region = REGION in dependencies.config.meta
-        self.is_layout_allowed: Callable[[], bool] = lambda: False
         self.leadership_blocker = ""
         self.lag = LagTracker(dependencies, replicator)
         self.lease = StandbyLease(dependencies, election)
@@ -89,9 +87,7 @@ class RegionCoordinator(RaftComponent):
         }
 
     def attach_machine(self, machine: KnowsRegions) -> None:
-        """Let the state machine decide whether a `RegionLayout` is allowed, and who its guests
-        are."""
-        self.is_layout_allowed = machine.allows_regions
+        """Let the state machine decide who the guests are."""
         self.placement.named_guests = machine.guests
 
     @property
@@ -130,8 +126,7 @@ class RegionCoordinator(RaftComponent):
         if not self._engine.is_leader:
             return None
         self.lag.sample()
-        if self.is_layout_allowed():
-            self.placement.step()
+        self.placement.step()
         if self._member_tracker.current.layout is not None:
             self._survey_if_due()
         return self.placement.successor()

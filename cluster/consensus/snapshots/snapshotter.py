@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -74,10 +73,8 @@ class Snapshotter:
         store: SnapshotStore,
         disk: Disk,
         host: RaftHost,
-        *,
-        meta_of: Callable[[str], Mapping[str, str]] = lambda peer: {},
     ) -> None:
-        self.turns = SnapshotTurns(core, machine, meta_of)
+        self.turns = SnapshotTurns(core, machine)
         self._core = core
         self._machine = machine
         self._store = store

@@ -15,13 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 from cluster.consensus.log.journal import ENTRY_OVERHEAD_BYTES
 from cluster.consensus.network.message_format import SnapshotStatus, TurnGrant, TurnRequest
 from cluster.consensus.public_types import (
-    TAKES_TURNS,
     PauseRisk,
     PausesForSnapshots,
     ReplicatedMachine,
@@ -47,15 +46,9 @@ IDLE = SnapshotStatus()
 class SnapshotTurns:
     """One node's side of the rules above, and what it knows of the others' snapshots."""
 
-    def __init__(
-        self,
-        core: RaftCore,
-        machine: ReplicatedMachine,
-        meta_of: Callable[[str], Mapping[str, str]],
-    ) -> None:
+    def __init__(self, core: RaftCore, machine: ReplicatedMachine) -> None:
         self._core = core
         self._machine = machine if isinstance(machine, PausesForSnapshots) else None
-        self._meta_of = meta_of
         self._ticket = 0  # 0 unless this node wants or has the turn. The lowest ticket goes first.
         self._highest_ticket = 0
         self._grants: set[str] = set()
@@ -120,9 +113,7 @@ class SnapshotTurns:
             await asyncio.sleep(POLL_S)
 
     def _reachable(self, peers: tuple[str, ...]) -> list[str]:
-        """Return the connected peers whose release knows this module's messages."""
-        epoch_of = self._core.network.epoch
-        return [peer for peer in peers if epoch_of(peer) and TAKES_TURNS in self._meta_of(peer)]
+        return [peer for peer in peers if self._core.network.epoch(peer)]
 
     def _on_request(self, peer: str, message: TurnRequest) -> None:
         core = self._core
