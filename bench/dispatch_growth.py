@@ -1,6 +1,6 @@
 """The workloads with which `bench.growth` measures the cost of a job, from submission to result.
 
-Workers take turns between their queues, like those of a named application. A backlog keeps its
+Workers take turns between their queues. A backlog keeps its
 size, because each finished job is replaced by one of its kind.
 """
 
@@ -19,7 +19,6 @@ from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, meets_requirements
-from quorate.wire.frames import TURNS_LABEL
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 RELEASE = Wants(requires=((RELEASE_LABEL, "v2"),))
@@ -97,7 +96,7 @@ class Workload:
         tasks = tuple(f"t{n}" for n in range(shape.tasks))
         for n in range(shape.workers):
             queues = ("q0", f"h{n}") if shape.has_private_queues else ("*",)
-            labels = {"host": f"h{n}", TURNS_LABEL: "true", **LABELS[2 * n // shape.workers]}
+            labels = {"host": f"h{n}", **LABELS[2 * n // shape.workers]}
             spec = WorkerSpec(f"h{n}", 1, queues, tasks, labels)
             worker_id, _ = await leader.registry.register(spec, 0, [], self)
             leader.registry.grant(worker_id, 1)

@@ -46,7 +46,7 @@ SAMPLE_SECONDS = 0.003
 SHOWN = 10  # This many of the slowest requests are listed, even if they are within the limit.
 CREATED = 201
 QUIET_SECONDS = 2.0  # After this time, a frame counts as handled.
-REGISTER = msgspec.msgpack.encode(["register", {"tasks": ["t"]}])
+REGISTER = msgspec.msgpack.encode(["register", {"tasks": ["t"], "speaks": ["all_reports"]}])
 
 
 class Watch:

@@ -24,7 +24,7 @@ from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import SetLimit
-from quorate.testing.simulation.clock import SimClock
+from quorate.testing.simulation.node_clock import SimClock
 
 KEY = "customer"
 BATCH = 1_000

@@ -34,7 +34,7 @@ from bench.spread import STEADY
 from bench.usage import usage_of
 from chaos.live.processes import START_S, WORKER, Child, LocalCluster
 from quorate import Client, QuorateError
-from quorate.children import stop_children
+from quorate.utils.child_processes import stop_children
 from quorate.wire.shards import bucket_of
 
 VALUES = [f"customer{number}" for number in range(5_000)]

@@ -11,9 +11,9 @@ from bench.micro import replay
 from bench.micro.timing import Step, Work
 from bench.tasks import app, noop
 from quorate import Client
-from quorate.requests import job_request
-from quorate.transport import Response
-from quorate.wire.many_jobs import TAKES_COMPACT_BATCH, TAKES_HEADER
+from quorate.clients.job_request_builder import job_request
+from quorate.clients.transport import Response
+from quorate.wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER
 
 PAYLOAD = replay.PAYLOAD.decode()
 

@@ -11,7 +11,7 @@ from cluster.api.jobs.many.batch_body import DecodedBatch, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.settings import Settings
-from quorate.wire.many_jobs import COMPACT_BATCH_PREFIX
+from quorate.wire.bulk_operations import COMPACT_BATCH_PREFIX
 
 NAMES = [f"noop{n}" for n in range(BATCH)]
 

@@ -19,7 +19,7 @@ from cluster.consensus.network.message_format import (
 from cluster.machine.commands import encode_batch
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import HomogeneousJobs
-from quorate.worker import frames as worker_frames
+from quorate.worker import frame_decoding
 
 FRAMES = 200
 
@@ -100,7 +100,7 @@ def _jobs_out(jobs: int) -> Work:
 
 def _jobs_in(jobs: int) -> Work:
     encoded = [encode(batch) for batch in _columns(jobs)]
-    return lambda: [worker_frames.decode_frame(frame) for frame in encoded]
+    return lambda: [frame_decoding.decode_frame(frame) for frame in encoded]
 
 
 def _results_out(jobs: int) -> Work:

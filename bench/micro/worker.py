@@ -11,12 +11,12 @@ import msgspec
 from bench.micro import replay
 from bench.micro.timing import Step, Work
 from bench.tasks import app
-from quorate.connection.credentials import Credentials
+from quorate.clients.connection.credentials import Credentials
 from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Begun, HomogeneousJobs, Saved
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
-from quorate.worker.steps import StepLink
+from quorate.worker.step_store import StepLink
 
 FUNCTIONS = 100
 decode = msgspec.msgpack.decode

@@ -24,7 +24,7 @@ from bench.peers.catalogue import ROOT
 from bench.peers.processes import Process
 from chaos.live.processes import LocalCluster, loopback_places
 from quorate import Client
-from quorate.wire.keys import Role
+from quorate.wire.api_keys import Role
 from quorate.wire.tenants import Quotas
 
 START_S = 60.0

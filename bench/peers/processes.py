@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from quorate.children import ChildProcess
+from quorate.utils.child_processes import ChildProcess
 
 STOP_S = 15.0
 ORDER_S = 60.0  # The timeout of one command to a client.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from bench import policy
 from bench.harness import Result, Scale, quantile
-from quorate.testing.simulation.loop import run_virtual
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 SLOTS = 100
 ROUNDS = 2

@@ -60,7 +60,15 @@ async def report_jobs(
         ) as socket,
     ):
         for frame in (
-            ("register", {"slots": SLOTS, "queues": ["failing"], "tasks": ["order"]}),
+            (
+                "register",
+                {
+                    "slots": SLOTS,
+                    "queues": ["failing"],
+                    "tasks": ["order"],
+                    "speaks": ["all_reports"],
+                },
+            ),
             ("credit", SLOTS),
         ):
             await socket.send_bytes(msgpack.encode(frame))

@@ -25,7 +25,7 @@ from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from quorate.testing.simulation.cluster import Cluster
-from quorate.testing.simulation.ledger import SimRaftGroup
+from quorate.testing.simulation.replicated_log import SimRaftGroup
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
 MIDNIGHT_MS = 20_255 * DAY_S * 1_000

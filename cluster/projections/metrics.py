@@ -273,7 +273,7 @@ def _size(queue: QueueView) -> int:
     return queue.scheduled + queue.ready + queue.retrying + queue.running
 
 
-# -- gauge help --------------------------------------------------------------------------------------
+# -- gauge help ------------------------------------------------------------------------------------
 
 GAUGE_HELP = {
     "quorate_backups_written": "Full backups that this node has written",

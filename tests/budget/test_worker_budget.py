@@ -24,7 +24,7 @@ from quorate.worker.watchdog import ThreadCalls
 GROUP = 4
 ROUNDS = 10
 PAYLOAD = b'{"order":7,"email":"ann@example.org","items":[{"sku":"s1","n":2}]}'
-app = Scheduler("http://127.0.0.1:1")
+app = Scheduler("http://127.0.0.1:1", name="budget")
 
 
 @app.task()

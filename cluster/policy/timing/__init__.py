@@ -24,5 +24,4 @@ from cluster.policy.timing.schedule_time_windows import OFF_PEAK
 from cluster.policy.timing.skip_or_move_on_holidays import Calendars
 from cluster.policy.timing.trigger_times import next_every_ms
 from quorate.wire.parsing.cron.errors import TimingError
-from quorate.wire.parsing.cron.fields import needs_feature_level_5
 from quorate.wire.parsing.cron.zones import TIMING_VERSIONS, format_zoned_time

@@ -8,7 +8,14 @@ from aiohttp import WSMsgType
 
 from quorate.wire.frames import SUBPROTOCOL
 
-OFFER = {"name": "w", "slots": 4, "queues": ["default"], "tasks": ["t"], "labels": {"zone": "a"}}
+OFFER = {
+    "name": "w",
+    "slots": 4,
+    "queues": ["default"],
+    "tasks": ["t"],
+    "labels": {"zone": "a"},
+    "speaks": ["all_reports"],
+}
 
 
 class Link:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 from timing_helpers import NO_CALENDARS, at, cron, shown
 
-from cluster.policy.timing import TimingError, needs_feature_level_5, validate_plan
+from cluster.policy.timing import TimingError, validate_plan
 from cluster.policy.timing.plan_in_english import describe_plan
 
 
@@ -76,10 +76,3 @@ def test_a_refusal_names_the_field(expression: str, parts: list[str]) -> None:
 )
 def test_an_expression_in_english(expression: str, sentence: str) -> None:
     assert sentence in describe_plan(cron(expression))
-
-
-def test_syntax_that_older_releases_cannot_read_is_detected() -> None:
-    new = ("0 0 0 * * * 2027", "0 0 0 * * * *", "0 0 * * fri#l", "0 0 1 * +MON")
-    old = ("* * * * *", "0 * * * * *", "@daily", "0 0 L * 5L", "0 0 * * 5#2", "")
-    assert all(map(needs_feature_level_5, new))
-    assert not any(map(needs_feature_level_5, old))
