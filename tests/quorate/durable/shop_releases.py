@@ -20,8 +20,8 @@ class Shop:
 
     job: Any
 
-    def __init__(self, site: Site, name: str | None) -> None:
-        self.site, self.name, self.jobs = site, name, site.client.jobs
+    def __init__(self, site: Site) -> None:
+        self.site, self.jobs = site, site.client.jobs
         self.done: list[Any] = []
         self.keys: dict[Any, list[str]] = {}
         self.options: dict[str, Any] = {}  # Of the task.
@@ -41,7 +41,7 @@ class Shop:
         return await current().receive(name, **{"timeout": "1d", **options})
 
     def app(self, function: Any) -> Scheduler:
-        app = Scheduler(self.site.url, name=self.name, strict=True)
+        app = Scheduler(self.site.url, name="shop")
         self.site._stack.push_async_callback(app.close)
         app.task(name="order", **self.options)(function)
         return app
@@ -95,10 +95,10 @@ async def start(shop: Shop, order: Any, child: Any) -> Any:
 
 
 @asynccontextmanager
-async def open_shop(name: str | None, **settings: Any) -> AsyncIterator[Shop]:
+async def open_shop(**settings: Any) -> AsyncIterator[Shop]:
     with patch.object(Store, "suspend_timeouts", SuspendTimeouts(0.2, 0.05, 0.5)):
         async with local_node(**settings) as url, AsyncExitStack() as stack:
-            shop = Shop(Site(url, stack), name)
+            shop = Shop(Site(url, stack))
             try:
                 yield shop
             finally:

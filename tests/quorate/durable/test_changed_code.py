@@ -42,7 +42,7 @@ async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
 
 @pytest.fixture
 async def named() -> AsyncIterator[Shop]:
-    async with open_shop("shop") as found:
+    async with open_shop() as found:
         yield found
 
 

@@ -169,7 +169,7 @@ async def check_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     loop: Any = asyncio.get_running_loop()
     with ExitStack() as stack:
         _seed_randomness(stack, loop.turns, seed)
-        async with open_shop("shop") as shop:
+        async with open_shop() as shop:
             shop.options = {**functions.RETRY}
             world = World(shop, seed)
             await world.run()

@@ -30,7 +30,7 @@ async def submit(shop: Shop, count: int) -> None:
 
 
 async def test_new_and_waiting_functions_move_to_the_current_release() -> None:
-    async with open_shop("shop") as shop:
+    async with open_shop() as shop:
         await shop.add(order_of(shop, "v1", "paid"))
         await submit(shop, 4)
         await shop.add(order_of(shop, "v2", "paid", "disputed"))
@@ -41,7 +41,7 @@ async def test_new_and_waiting_functions_move_to_the_current_release() -> None:
 
 
 async def test_a_function_that_needs_the_earlier_release_is_tried_only_once() -> None:
-    async with open_shop("shop") as shop:
+    async with open_shop() as shop:
         await shop.begin(order_of(shop, "v1", "paid"))
         await shop.add(order_of(shop, "v2", "paid", first_step="other"))
         await asyncio.sleep(200)

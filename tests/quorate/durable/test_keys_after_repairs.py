@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    async with open_shop("shop") as found:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 
@@ -790,7 +790,7 @@ async def test_a_renamed_call_keeps_its_keys_if_names_are_encrypted(tmp_path: Pa
     key_file = tmp_path / "keys"
     key_file.write_text(f"default={'ab' * 32}\n")
     key_file.chmod(0o600)
-    async with open_shop("shop", encryption_key_file=key_file) as shop:
+    async with open_shop(encryption_key_file=key_file) as shop:
         shop.options = {"max_retries": 0}
         await shop.site.client.access.encrypt("default")
         await test_a_renamed_call_keeps_its_keys(shop, ("pay", "payment"), "child")

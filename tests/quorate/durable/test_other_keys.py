@@ -122,10 +122,10 @@ async def test_a_new_payload_leaves_one_charge_with_a_random_key(
     tmp_path: Path, level: int, has_undo: bool
 ) -> None:
     node = {"data": tmp_path, "listen": f"127.0.0.1:{free_port()}"}
-    async with open_shop("shop", **node, feature_level_max=level) as old:
+    async with open_shop(**node, feature_level_max=level) as old:
         order = with_random_key(old, has_undo=has_undo)
         await old.begin(order, payload="bad")
-    async with open_shop("shop", **node) as shop:
+    async with open_shop(**node) as shop:
         shop.job = (await start(shop, order, check)).handle(old.job.id)
         await asyncio.sleep(5)
         await shop.retry(payload="home")
@@ -165,7 +165,7 @@ async def test_a_failed_call_counts_as_saved_work(change: str) -> None:
             name = "pay"
         await ctx.call(name, "child")
 
-    async with open_shop("shop") as shop:
+    async with open_shop() as shop:
         shop.job = await (await start(shop, order, pay)).submit("order", "charge")
         await asyncio.sleep(2)
         await shop.retry(payload="pay" if change == "payload" else None)

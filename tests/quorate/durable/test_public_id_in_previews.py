@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    async with open_shop("shop") as found:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 
@@ -253,7 +253,7 @@ async def test_so_does_that_of_an_ordinary_task(shop: Shop) -> None:
 
 
 async def test_below_the_level_the_preview_stays_as_it_was() -> None:
-    async with open_shop("shop", feature_level_max=16) as shop:
+    async with open_shop(feature_level_max=16) as shop:
         shop.options = {"max_retries": 0}
         await begin_refunded_order(shop, "public_id")
         preview = await preview_of(shop, failed_steps="repeat")

@@ -30,7 +30,7 @@ BAD = {"address": "bad", "number": 1}
 
 @pytest.fixture
 async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    async with open_shop("shop", **getattr(request, "param", {})) as found:
+    async with open_shop(**getattr(request, "param", {})) as found:
         found.options = {"max_retries": 0}
         yield found
 

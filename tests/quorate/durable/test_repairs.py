@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    async with open_shop("shop") as found:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 

@@ -225,12 +225,12 @@ async def test_several_calls_keep_their_keys_through_restarts(
     key_file.write_text(f"default={'ab' * 32}\n")
     key_file.chmod(0o600)
     node["encryption_key_file"] = key_file
-    async with open_shop("shop", **node) as shop:
+    async with open_shop(**node) as shop:
         if is_encrypted:
             await shop.site.client.access.encrypt("default")
         job = await (await start(shop, order, charge)).submit("order", "bad")
         await asyncio.sleep(5)
-    async with open_shop("shop", **node) as shop:
+    async with open_shop(**node) as shop:
         shop.job = (await start(shop, order, charge)).handle(job.id)
         await shop.retry(payload="home")
         await shop.job.result(timeout=20)
@@ -271,7 +271,7 @@ async def test_a_call_to_repeat_counts_as_saved_work(change: str) -> None:
         await ctx.call(name, "child")
         await ctx.run("ship", check, "bad")
 
-    async with open_shop("shop") as shop:
+    async with open_shop() as shop:
         shop.job = await (await start(shop, order, pay)).submit("order", "charge")
         await asyncio.sleep(2)
         await shop.retry(payload="pay" if change == "payload" else "charge")
@@ -327,7 +327,7 @@ def release_of_shop(shop: Shop, release: str) -> Any:
 @pytest.mark.parametrize("history", ["13 41 213", "13 13 13"])
 async def test_a_call_that_fails_after_its_rename_stays_one_call(history: str) -> None:
     """Each digit is a release that takes over the caller, and each space is a retry."""
-    async with open_shop("shop") as shop:
+    async with open_shop() as shop:
         await shop.site.start(release_of_shop(shop, "1"), release="1", queues=["pay"])
         for number, releases in enumerate(history.split()):
             if number:

@@ -510,7 +510,7 @@ async def test_the_command_line_shows_no_saved_default(
 @pytest.mark.parametrize("level", [14, 15])
 async def test_a_deferred_job_can_be_replaced_at_any_level(level: int) -> None:
     seen: list[Transfer] = []
-    async with open_shop("shop", feature_level_max=level) as shop:
+    async with open_shop(feature_level_max=level) as shop:
         await begin(shop, failing(Transfer, seen, RetryLater(60)), {}, key="rent")
         await shop.jobs.change(shop.job.id, payload={"payOn": "2001-03-01"})
         payload = {"payOn": "2001-04-15"}

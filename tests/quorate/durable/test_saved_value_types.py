@@ -23,7 +23,7 @@ SOURCES = ["step", "call", "message", "answer"]
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    async with open_shop("shop") as shop:
+    async with open_shop() as shop:
         yield shop
 
 

@@ -23,7 +23,7 @@ class Approval:
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    async with open_shop("shop") as found:
+    async with open_shop() as found:
         yield found
 
 

@@ -1,0 +1,333 @@
+"""A step whose result is refused after its effect stops its job. No undo or handler runs, the step
+is not repeated, and the job continues once the code is fixed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any, TypedDict
+from zoneinfo import ZoneInfo
+
+import pytest
+from attempts import Attempts
+from shop_releases import Shop, open_shop
+
+from quorate import Context, Scheduler, StepRefused, SyncContext, current
+from quorate.errors import QuorateError, ReplayDiverged
+from quorate.testing import eager, run_task, survives_interruptions
+from quorate.testing.memory_step_store import MemoryStepStore
+from quorate.wire.durable import MoveAnswer
+
+pytestmark = pytest.mark.slow
+
+DEPARTURE = datetime(2030, 5, 1, 9, tzinfo=UTC)
+UNANNOTATED = object()
+REFUSED = {
+    "inexact": (DEPARTURE, UNANNOTATED),
+    "misfit": ("seven", int),
+    "no JSON": (object(), UNANNOTATED),
+    "NaN": (float("nan"), float),
+    "too large": ("x" * (5 << 20), str),
+    "inexact and too large": ([DEPARTURE, "x" * (5 << 20)], UNANNOTATED),
+}
+
+
+@dataclass
+class Ticket:
+    seat: int
+    price: Decimal
+
+
+class Booking(TypedDict):
+    id: str
+    at: datetime
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
+        yield found
+
+
+def returning(shop: Shop, value: Any, returns: Any = UNANNOTATED, name: str = "book") -> Any:
+    async def step():
+        await shop.effect(name)
+        return value
+
+    if returns is not UNANNOTATED:
+        step.__annotations__["return"] = returns
+    return step
+
+
+def trip(shop: Shop, value: Any, returns: Any = UNANNOTATED) -> Any:
+    """Returns a function that compensates in every possible way, and returns what it has booked."""
+    book = returning(shop, value, returns)
+
+    async def order(ctx: Context) -> str:
+        await shop.step("charge", "refund")
+        try:
+            booked = await ctx.with_options(undo=lambda _: shop.effect("unbook")).run("book", book)
+        except BaseException:
+            await shop.step("apologise")
+            raise
+        finally:
+            await shop.step("unlock")
+        await shop.wait()
+        return repr(booked)
+
+    return order
+
+
+async def stop_reason(shop: Shop) -> str:
+    assert "it has stopped" in await shop.why()
+    return (await shop.jobs.get(shop.job.id)).error_message
+
+
+async def finish(shop: Shop) -> Any:
+    """Ends the wait in another attempt, so that the result is replayed once more."""
+    await shop.send()
+    return await shop.job.result(timeout=60)
+
+
+@pytest.mark.parametrize("kind", REFUSED)
+async def test_a_refused_result_stops_the_job_in_every_attempt(shop: Shop, kind: str) -> None:
+    await shop.begin(trip(shop, *REFUSED[kind]))
+    reason = await stop_reason(shop)
+    assert "'book'" in reason
+    await shop.deploy(trip(shop, *REFUSED[kind]))
+    job = await shop.jobs.get(shop.job.id)
+    assert job.attempt > 1 and await stop_reason(shop) == reason
+    assert shop.done == ["charge", "book"]
+
+
+@pytest.mark.parametrize(
+    ("value", "returns", "advice"),
+    [
+        (DEPARTURE, datetime, "`-> datetime`"),
+        ([Decimal(1)], list[Decimal], "`-> list[Decimal]`"),
+        ((1, "a"), tuple[int, str], "`-> tuple[int, str]`"),
+        ({1: "a"}, dict[int, str], "`-> dict[int, str]`"),
+        (Ticket(7, Decimal(3)), Ticket, "`-> Ticket`"),
+        ({"id": "b", "at": DEPARTURE}, Booking, "TypedDict(id: str, at: datetime)"),
+    ],
+)
+async def test_the_named_annotation_continues_the_job(
+    shop: Shop, value: Any, returns: Any, advice: str
+) -> None:
+    await shop.begin(trip(shop, value))
+    assert advice in await stop_reason(shop)
+    assert (await shop.check(trip(shop, value))).verdict == "stops"
+    assert (await shop.check(trip(shop, value, returns))).verdict == "resumes"
+    await shop.deploy(trip(shop, value, returns))
+    assert await finish(shop) == repr(value)
+    assert shop.done == ["charge", "book", "unlock"]
+
+
+async def test_an_annotation_that_fits_the_saved_result_continues_the_job(shop: Shop) -> None:
+    await shop.begin(trip(shop, "seven", int))
+    assert "Expected `int`, got `str`" in await stop_reason(shop)
+    await shop.deploy(trip(shop, "seven", str))
+    assert await finish(shop) == "'seven'"
+    assert shop.done == ["charge", "book", "unlock"]
+
+
+@pytest.mark.parametrize(
+    ("value", "returns", "copy"),
+    [
+        ({"at": DEPARTURE}, dict, "{'at': '2030-05-01T09:00:00Z'}"),
+        (DEPARTURE.astimezone(ZoneInfo("Europe/Paris")), datetime, "seconds=7200"),
+    ],
+)
+async def test_only_an_operator_accepts_a_changed_result(
+    shop: Shop, value: Any, returns: Any, copy: str
+) -> None:
+    await shop.begin(trip(shop, value))
+    await shop.deploy(trip(shop, value, returns))
+    assert "--accept-changes" in await stop_reason(shop)
+    await shop.retry(accept_changes=True)
+    await shop.deploy(trip(shop, value, returns))
+    assert copy in await finish(shop)
+    assert shop.done == ["charge", "book", "unlock"]
+
+
+@pytest.mark.parametrize("kind", ["no JSON", "too large"])
+async def test_only_an_operator_repeats_a_step_whose_result_is_lost(shop: Shop, kind: str) -> None:
+    await shop.begin(trip(shop, *REFUSED[kind]))
+    await shop.deploy(trip(shop, "b-1", str))
+    assert "--accept-changes" in await stop_reason(shop)
+    assert shop.done == ["charge", "book"]
+    await shop.retry(accept_changes=True)
+    assert await finish(shop) == "'b-1'"
+    assert shop.done == ["charge", "book", "book", "unlock"]
+    assert len({*shop.keys["book"]}) == 1
+
+
+async def test_code_that_needs_no_result_continues_without_a_lost_one(shop: Shop) -> None:
+    await shop.begin(trip(shop, object()))
+    assert "`-> None`" in await stop_reason(shop)
+    await shop.deploy(trip(shop, None, None))
+    assert await finish(shop) == "None"
+    assert shop.done == ["charge", "book", "unlock"]
+
+
+async def test_a_cancelled_job_undoes_the_step_once_its_result_is_readable(shop: Shop) -> None:
+    undone: list[Any] = []
+
+    def release(returns: Any) -> Any:
+        async def order(ctx: Context) -> None:
+            book = returning(shop, DEPARTURE, returns)
+            await ctx.with_options(undo=undone.append).run("book", book)
+            await shop.wait()
+
+        return order
+
+    await shop.begin(release(UNANNOTATED))
+    await shop.job.cancel()
+    await asyncio.sleep(2)
+    assert not undone
+    await shop.deploy(release(datetime))
+    assert (undone, shop.done, await shop.job.status()) == ([DEPARTURE], ["book"], "cancelled")
+
+
+async def test_steps_that_are_running_save_their_results_before_the_stop(shop: Shop) -> None:
+    def release(returns: Any) -> Any:
+        async def hotel() -> None:
+            await shop.effect("hotel")
+            await asyncio.sleep(1)
+
+        async def order(ctx: Context) -> None:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(ctx.run("hotel", hotel))
+                for name in "out", "back":
+                    group.create_task(ctx.run(name, returning(shop, DEPARTURE, returns, name)))
+
+        return order
+
+    await shop.begin(release(UNANNOTATED))
+    await stop_reason(shop)
+    await shop.deploy(release(datetime))
+    assert (sorted(shop.done), await shop.job.status()) == (["back", "hotel", "out"], "completed")
+
+
+async def test_a_timeout_around_a_step_with_an_undo_starts_no_handler(shop: Shop) -> None:
+    async def book():
+        await shop.effect("book")
+        await asyncio.sleep(1)
+        return DEPARTURE
+
+    async def order(ctx: Context) -> None:
+        try:
+            async with asyncio.timeout(0.5):
+                await ctx.with_options(undo=lambda _: shop.effect("unbook")).run("book", book)
+        except TimeoutError:
+            await shop.step("apologise")
+            raise
+
+    await shop.begin(order)
+    await shop.deploy(order)
+    assert "`-> datetime`" in await stop_reason(shop)
+    assert shop.done == ["book"]
+
+
+async def test_a_called_job_whose_result_does_not_fit_stops_its_caller(shop: Shop) -> None:
+    async def child() -> str:
+        shop.done.append("child")
+        return "seven"
+
+    async def child_of_caller() -> int:
+        raise AssertionError
+
+    declared = Scheduler(name="caller").task(name="child")(child_of_caller)
+
+    async def order(ctx: Context) -> None:
+        await shop.step("charge", "refund")
+        await ctx.call("child", declared)
+
+    app = shop.app(order)
+    app.task(name="child")(child)
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order")
+    await asyncio.sleep(3)
+    assert "'child' does not fit" in await stop_reason(shop)
+    assert shop.done == ["charge", "child"]
+
+
+async def test_a_step_that_a_retry_repeats_is_not_refused_for_its_old_result(shop: Shop) -> None:
+    def release(value: Any, returns: Any, *, fails: bool) -> Any:
+        async def order(ctx: Context) -> Any:
+            booked = await ctx.run("book", returning(shop, value, returns))
+            if fails:
+                raise ValueError("sold out")
+            await shop.wait()
+            return booked
+
+        return order
+
+    shop.options = {"max_retries": 0}
+    await shop.begin(release(DEPARTURE, UNANNOTATED, fails=True))
+    await shop.deploy(release(DEPARTURE, datetime, fails=True))
+    assert await shop.job.status() == "failed"
+    await shop.deploy(release("b-1", UNANNOTATED, fails=False))
+    await shop.retry(from_step="book")
+    assert await finish(shop) == "b-1"
+
+
+async def test_a_job_fails_if_the_refusal_cannot_be_saved_either() -> None:
+    """A stopped job is tried again, and would repeat a step of which there is no record."""
+
+    class FullStore(MemoryStepStore):
+        async def send_move(self, move: Any) -> MoveAnswer:
+            if move.kind == "completed":
+                return MoveAnswer("too_many_steps", "no room")
+            return await super().send_move(move)
+
+    async def order(ctx: Context) -> None:
+        await ctx.run("book", lambda: 1)
+
+    outcome, message = await Attempts(order, FullStore()).attempt()
+    assert outcome == "dead" and "no room" in message
+
+
+# -- plain functions and the test kit --------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["inexact", "misfit", "no JSON"])
+async def test_the_kit_reports_the_stop_of_a_plain_function(kind: str) -> None:
+    app, done = Scheduler(name="shop"), list[str]()
+    value, returns = REFUSED[kind]
+
+    def book():
+        done.append("book")
+        return value
+
+    if returns is not UNANNOTATED:
+        book.__annotations__["return"] = returns
+
+    @app.task()
+    def order(ctx: SyncContext) -> None:
+        ctx.with_options(undo=lambda _: done.append("refund")).run("charge", lambda: None)
+        try:
+            ctx.run("book", book)
+        except Exception:
+            done.append("handler")
+        finally:
+            ctx.run("unlock", done.append, "unlock")
+
+    for run in run_task, survives_interruptions:
+        with pytest.raises(ReplayDiverged, match="'book'"):
+            await run(order)
+    with eager(app), pytest.raises((QuorateError, AssertionError), match="'book'"):
+        await (await order.submit()).result()
+    assert done == ["book"] * 3
+
+
+async def test_a_direct_call_has_no_job_to_stop() -> None:
+    @Scheduler(name="shop").task()
+    async def order(ctx: Context) -> None:
+        await current().run("book", lambda: DEPARTURE)
+
+    with pytest.raises(StepRefused, match="`-> datetime`"):
+        await order()
