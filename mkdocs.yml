@@ -5,7 +5,6 @@ site_dir: build/site
 strict: true
 exclude_docs: |
   /tools/
-  /backup.md
 not_in_nav: |
   /source/
 hooks: [docs/tools/site_hooks.py]
@@ -106,7 +105,6 @@ nav:
   - Migrate:
       - move/celery.md
       - move/celery-native.md
-      - move/celery-layer.md
       - move/rq-huey-dramatiq-arq.md
       - move/django-q2-saq-taskiq.md
       - move/procrastinate.md
@@ -138,20 +136,12 @@ nav:
           - run/forecast-and-cost.md
       - Maintain:
           - run/backup.md
+          - run/upgrade.md
           - run/members.md
           - run/changing-settings.md
           - run/helm-maintenance.md
           - run/storage.md
           - run/retention.md
-      - Upgrade:
-          - run/upgrade.md
-          - run/upgrades/0.7.0.md
-          - run/upgrades/0.6.0.md
-          - run/upgrades/0.5.0.md
-          - run/upgrades/0.4.0.md
-          - run/upgrades/0.3.0.md
-          - run/upgrades/0.2.0.md
-          - run/compatibility.md
       - Grow:
           - run/scaling.md
           - run/cells.md
@@ -215,10 +205,8 @@ nav:
           - reference/regions.md
           - reference/cells.md
           - reference/shards.md
-          - reference/tenant-shards.md
       - Rules for migrations:
           - reference/celery.md
-          - reference/celery-layer.md
           - reference/airflow.md
   - Evaluate:
       - judge/performance.md

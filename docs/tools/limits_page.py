@@ -118,7 +118,7 @@ Parameters of a template | | wire.template_parameters.PARAMETERS_MAX
 Value of a secret | bytes | wire.parsing.stored_secret_references.SECRET_BYTES_MAX
 Tasks that a secret is bound to | | wire.parsing.stored_secret_references.BOUND_TASKS_MAX
 
-## Named applications
+## Applications
 Manifest of a version | bytes | wire.applications.MANIFEST_BYTES_MAX
 Schedules, rules, templates or workflows in a manifest | | wire.applications.DECLARATIONS_MAX
 Manifests of all applications | bytes | machine.applications.tables.BYTES_MAX
@@ -150,7 +150,7 @@ unlimited by default. An API key without a tenant has no default quota.
 ## Objects in a cluster
 Nodes | | cluster.consensus.members.member_list.MEMBERS_MAX
 Tenants | | machine.access.tenant_records.TENANTS_MAX
-Named applications | | machine.applications.tables.Applications.rows_max
+Applications | | machine.applications.tables.Applications.rows_max
 Declared tasks | | machine.task_declarations.Declarations.rows_max
 Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
 Circuit breakers | | machine.limits.circuit_breakers.BREAKERS_MAX

@@ -22,7 +22,7 @@ import msgspec.inspect as types
 from prometheus_client import CollectorRegistry
 
 from cluster.api.errors import KINDS
-from cluster.projections.metrics import GAUGE_ALIASES, GAUGE_HELP
+from cluster.projections.metrics import GAUGE_HELP
 from cluster.settings.file_env_and_flags import env_var_of, flag_of
 from quorate.cli.command_line import build_parser
 from quorate.cli.help_sections import by_section
@@ -247,8 +247,6 @@ async def node_families() -> list[Any]:
 def metric_row(family: Any, labels: Sequence[str]) -> tuple[str, ...]:
     name = family.name + ("_total" if family.type == "counter" else "")
     text = sentence(family.documentation)
-    if older := next((old for old, (new, _) in GAUGE_ALIASES.items() if new == name), None):
-        text += f" Also exported as `{older}`."
     if labels:
         text += f" Labels: {', '.join(f'`{label}`' for label in labels)}."
     return f"`{name}`", f"*{family.type.capitalize()}.* {text}"
@@ -259,7 +257,6 @@ def metrics() -> Iterator[str]:
     rows = [
         metric_row(family, getattr(family, "_labelnames", ()))
         for family in asyncio.run(node_families())
-        if family.name not in GAUGE_ALIASES
     ]
     for tls in ("quorate_http_tls_days_left", "quorate_raft_tls_days_left"):  # only with TLS
         rows.append((f"`{tls}`", f"*Gauge.* {sentence(GAUGE_HELP[tls])}"))

@@ -51,7 +51,7 @@ BLOCK = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 ADDRESS = re.compile(r"\b(?!sqlite|duckdb)\w+://|localhost|\d+\.\d+\.\d+\.\d+")
-APPLICATION = re.compile(r"(quorate\.)?Scheduler\((name=.\w+.)?\)|\w+\.workflow\(")
+APPLICATION = re.compile(r"(quorate\.)?Scheduler\(name=.\w+.\)|\w+\.workflow\(")
 AWAIT = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
 DEFINITIONS = (ast.Import, ast.ImportFrom, ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 IMPORTABLE = {"quorate", "msgspec", *sys.stdlib_module_names}
@@ -172,7 +172,7 @@ def names_in(example: Example, names: dict[str, Any]) -> dict[str, Any]:
 
 def name_faults(page: Path) -> Iterator[str]:
     """Syntax errors, and the names and keyword arguments that Quorate does not have."""
-    app = quorate.Scheduler()
+    app = quorate.Scheduler(name="shop")
     names: dict[str, Any] = {
         "quorate": quorate, "app": app, "ctx": quorate.Context, "client": app.client,
     }  # fmt: skip
@@ -258,7 +258,8 @@ class PageRun:
         sys.path.insert(0, str(Path.cwd()))
         self.names: dict[str, Any] = vars(sys.modules.setdefault("page", ModuleType("page")))
         self.names |= {name: getattr(quorate, name) for name in quorate.__all__}
-        self.names |= {"quorate": quorate, "app": quorate.Scheduler(), "Any": typing.Any}
+        self.names |= {"quorate": quorate, "Any": typing.Any}
+        self.names["app"] = quorate.Scheduler(name="shop")
         self.incomplete: set[str] = set()  # Functions that use a name which is not defined.
         self.has_stubs = False  # A task whose body is `...` has no useful result.
 
@@ -285,7 +286,7 @@ class PageRun:
             # A page may show a second version of a task. That version needs a new application.
             if "app" not in free_names(statement):
                 raise
-            self.names["app"] = quorate.Scheduler()
+            self.names["app"] = quorate.Scheduler(name="shop")
             self.execute(statement)
 
     @contextlib.contextmanager

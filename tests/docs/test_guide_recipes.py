@@ -168,7 +168,7 @@ async def test_a_retry_waits_for_the_larger_worker() -> None:
 async def test_schedules_pass_their_arguments() -> None:
     page = load("schedules")
     monday = datetime(2026, 1, 5, 5, 55, tzinfo=UTC)
-    async with simulated(quorate.Scheduler(), start=monday) as world:
+    async with simulated(quorate.Scheduler(name="shop"), start=monday) as world:
         page.app.use_nodes(world.cluster.urls)
         await page.app.client.calendars.create("de-by", ["2026-02-25"])
         async with worker(world, page):

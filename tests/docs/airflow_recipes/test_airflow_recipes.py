@@ -322,7 +322,7 @@ def described(result: list[Any]) -> str:
 @pytest.mark.slow
 async def test_the_page_lists_exactly_the_differences_from_airflow(folder: Path) -> None:
     async with local_node() as url, asyncio.timeout(120):
-        app = Scheduler(url, strict=True)
+        app = Scheduler(url, name="recipes")
         recipes = [
             DatedRecipe(app, number) if name in DATED else Recipe(app, number, folder)
             for number, (name, _) in enumerate(CASES)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.named_resources import (
     Delete,
     NamedTable,
@@ -43,4 +43,4 @@ def snippets(state: State) -> Snippets:
     return state.tables[Snippets]
 
 
-RESOURCE_TYPE = named_resource_type("snippet", LEVEL_17, Snippets, PutSnippet, DeleteSnippet)
+RESOURCE_TYPE = named_resource_type("snippet", LEVEL_18, Snippets, PutSnippet, DeleteSnippet)
