@@ -518,7 +518,7 @@ def preparation(batches: int = 10) -> Iterator[Ask]:
     yield Ask("a calendar", "POST", "/v1/calendars", calendar)
     costly = {"name": "t", "id": "costly", "schedule": "* * * * * *", "calendars": ["full"]}
     yield Ask("a schedule", "POST", "/v1/schedules", msgspec.json.encode(costly))
-    worker = {"tasks": ["t"], "slots": 10_000}
+    worker = {"tasks": ["t"], "slots": 10_000, "speaks": []}
     yield Ask("a worker", "POST", "/v1/workers", msgspec.json.encode(worker))
 
 

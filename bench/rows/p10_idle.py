@@ -137,7 +137,13 @@ class Crowd:
 
     async def _live(self, url: str, registered: asyncio.Semaphore) -> None:
         async with self._session.ws_connect(url, protocols=(SUBPROTOCOL,)) as socket:
-            offer = {"name": "idle", "slots": 1, "queues": ["default"], "tasks": ["noop"]}
+            offer = {
+                "name": "idle",
+                "slots": 1,
+                "queues": ["default"],
+                "tasks": ["noop"],
+                "speaks": ["all_reports"],
+            }
             await socket.send_bytes(encode(("register", offer)))
             await socket.receive_bytes()
             registered.release()

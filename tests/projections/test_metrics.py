@@ -90,12 +90,10 @@ async def test_only_the_largest_queues_are_shown_and_the_rest_are_summed() -> No
     assert "jobs_pending_total 2500.0" in lines
 
 
-def test_a_renamed_gauge_is_exported_under_both_names() -> None:
-    metrics = Metrics(State, lambda: {"fast_lane_submissions": 3.0, "raft_term": 7.0})
+def test_a_gauge_of_the_node_is_exported_once_with_its_help_text() -> None:
+    metrics = Metrics(State, lambda: {"fast_path_submissions": 3.0})
     lines = metrics.render().decode().splitlines()
-    for name, value in (
-        ("quorate_fast_lane_submissions", 3.0),
-        ("quorate_fast_path_submissions", 3.0),
-        ("quorate_raft_term", 7.0),
-    ):
-        assert lines.count(f"{name} {value}") == 1
+    assert [line for line in lines if line.endswith(" 3.0")] == [
+        "quorate_fast_path_submissions 3.0"
+    ]
+    assert any(line.startswith("# HELP quorate_fast_path_submissions Submis") for line in lines)

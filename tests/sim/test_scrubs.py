@@ -30,7 +30,7 @@ from cluster.recovery.__main__ import read_losses
 from quorate import Client, Scheduler
 from quorate.cli.cluster.lost_work import failover_arguments, import_losses, unrecovered
 from quorate.clients.switchover_and_failover import fail_over
-from quorate.errors import QuorateError, ResultTimeout
+from quorate.errors import ResultTimeout
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.worker import SimulatedWorker
 
@@ -298,7 +298,7 @@ def test_log_entries_in_scratch_files_are_rewritten_and_stay_readable() -> None:
 
 def test_running_jobs_do_not_hold_up_the_scrub() -> None:
     async def story(site: Site) -> None:
-        app = Scheduler(site.home_urls, key=ADMIN)
+        app = Scheduler(site.home_urls, name="shop", key=ADMIN)
         started = []
 
         @app.task(name="hold")
@@ -343,17 +343,6 @@ def test_cancelled_jobs_in_the_middle_of_a_queue_do_not_hold_up_the_scrub() -> N
         }
 
     play(story)
-
-
-def test_below_level_16_nothing_is_scrubbed_or_reported_as_clean() -> None:
-    async def story(site: Site) -> None:
-        await site.admin.access.delete_tenant("red")
-        await asyncio.sleep(10)
-        with pytest.raises(QuorateError, match="level 16"):
-            await site.admin.members.wait_scrubbed()
-        assert all(site.traces("red", node) for node in site.nodes)
-
-    play(story, feature_level_max=15)
 
 
 async def expired_job(site: Site, pruning: list[RaftNode]) -> str:

@@ -242,7 +242,9 @@ async def fail(client: Client, name: str) -> None:
     """Submits a job of the task `name` and fails it permanently."""
     job = await client.submit(name, max_retries=0)
     call = client.transport.json
-    worker = await call("POST", "/v1/workers", {"tasks": [name], "queues": ["default"]})
+    worker = await call(
+        "POST", "/v1/workers", {"tasks": [name], "queues": ["default"], "speaks": []}
+    )
     place = f"/v1/workers/{worker['worker_id']}"
     await call("POST", f"{place}/poll", {"max": 1, "wait": 5})
     failure = {"worker_id": worker["worker_id"], "attempt": 1, "error_type": "E", "error": "no"}

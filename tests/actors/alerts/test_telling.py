@@ -14,17 +14,17 @@ from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, AlertTransition, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_8
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
 
 ALERT = Alert("full", "waiting", 1, "queue", "*", notify=("ops", "pager"))
 SUBJECTS = [f"q{number}" for number in range(7)]
 
 
-@pytest.fixture(params=[HIGHEST_LEVEL, LEVEL_8])
-def state(request: pytest.FixtureRequest) -> State:
+@pytest.fixture
+def state() -> State:
     state = State()
-    state.level = request.param
+    state.level = HIGHEST_LEVEL
     _book(
         state,
         SetChannel("ops", Channel("ops", "webhook")),
@@ -63,9 +63,6 @@ def _new(state: State, before: set[int]) -> list[str]:
 def test_a_summary_is_resolved_with_its_last_incident(state: State) -> None:
     began = turn(state, "firing", *SUBJECTS)
     assert len(began) == 2
-    if state.level < HIGHEST_LEVEL:
-        assert turn(state, "over", *SUBJECTS) == began  # older levels store no shared key
-        return
     assert turn(state, "over", *SUBJECTS[:3]) == []
     assert turn(state, "reminder", *SUBJECTS[3:]) == began
     assert turn(state, "over", *SUBJECTS[3:]) == began

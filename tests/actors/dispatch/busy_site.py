@@ -17,7 +17,6 @@ from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import Wants
-from quorate.wire.frames import TURNS_LABEL
 
 
 class Site:
@@ -69,7 +68,7 @@ class Site:
         return first
 
     async def worker(self, slots: int, *queues: str, task: str = "work") -> int:
-        labels, sink = {TURNS_LABEL: "true", "resource.gpu": "4"}, FakeSink()
+        labels, sink = {"resource.gpu": "4"}, FakeSink()
         sink.send_jobs = lambda jobs: self.running.extend(
             asyncio.create_task(self._run(worker_id, job.job_id, job.attempt))
             for job in jobs.rows()

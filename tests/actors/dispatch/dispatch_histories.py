@@ -22,7 +22,6 @@ from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from quorate.testing.simulation.virtual_time_loop import run_virtual
-from quorate.wire.frames import TURNS_LABEL
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 STEPS = 120  # They take less than the minute after which a worker is reserved for a large job.
@@ -109,7 +108,7 @@ class Referee(ReferenceDispatcher):
             for each in job.subjects()
             if self.options[each]["concurrency"] or self.options[each]["token_ms"]
         }
-        if not worker.takes_turns or self.has_weights or not limits:
+        if self.has_weights or not limits:
             return False
         queues = self.rival_queues(job, worker)
         return any(each.queue in queues and limits & {*each.subjects()} for each in others)
@@ -388,12 +387,10 @@ class History:
             rng.choice((TASKS, TASKS, TASKS[:2], TASKS[1:])),
             frozenset((name, rng.choice(values)) for name, values in LABELS.items()),
             rng.choice((0, 2, 5)),
-            rng.random() < 0.7,
         )
         if self.workers and rng.random() < self.twin_share:
             worker = Worker(*rng.choice(self.referee.workers).pool)
         labels = {**dict(sorted(worker.labels)), "resource.gpu": str(worker.gpus)}
-        labels |= {TURNS_LABEL: "true"} if worker.takes_turns else {}
         spec = WorkerSpec("w", 100, worker.queues, worker.tasks, labels)
         worker_id, self.sinks[worker_id] = await self.rig.worker(0, spec)
         self.workers[worker_id], self.started[worker_id] = worker, []

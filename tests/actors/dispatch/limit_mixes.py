@@ -20,7 +20,6 @@ from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from quorate.testing.simulation.virtual_time_loop import run_virtual
-from quorate.wire.frames import TURNS_LABEL
 
 MIXES = 500
 SECONDS = 600
@@ -152,7 +151,7 @@ class Mix:
             asyncio.create_task(self._run_job(worker_id, job.job_id, job.attempt))
             for job in jobs.rows()
         )
-        spec = WorkerSpec("w", slots, queues or ("none",), tasks, {TURNS_LABEL: "true"})
+        spec = WorkerSpec("w", slots, queues or ("none",), tasks)
         worker_id, _ = await self.rig.registry.register(spec, 0, [], sink)
         self.rig.registry.grant(worker_id, slots)
 

@@ -53,7 +53,6 @@ class Worker:
     tasks: tuple[str, ...]
     labels: frozenset
     gpus: int
-    takes_turns: bool
     credit: int = 0
     fleet: str = ""  # Workers with queues in common keep their accounts together.
     running: list[Job] = field(default_factory=list)
@@ -63,7 +62,7 @@ class Worker:
 
     @property
     def pool(self):
-        return self.queues, self.tasks, self.labels, self.gpus, self.takes_turns
+        return self.queues, self.tasks, self.labels, self.gpus
 
     def fits(self, job):
         return (
@@ -212,12 +211,9 @@ class ReferenceDispatcher:
         return self.used["queue", job.queue].virtual_time((value, self.priority(job)))
 
     def _may_take_turn(self, rival, job):
-        """A worker that goes by age or by weights may use a queue's turn for another queue."""
+        """A worker that goes by weights may use a queue's turn for another queue."""
         if self.has_weights or self.priority(rival) != self.priority(job):
             return False
-        for worker in self.workers:
-            if not worker.takes_turns and self.heads(rival, worker):
-                return False
         workers = self.best_workers(rival)
         return bool(workers) and all(self.heads(rival, each) == [rival] for each in workers)
 
@@ -258,10 +254,8 @@ class ReferenceDispatcher:
         queues, tenant = {job.queue for job in jobs}, jobs[0].tenant
         if self.has_weights:
             return self._least_used(queues, (worker.fleet, tenant), self.priority(jobs[0]))
-        if worker.takes_turns:
-            owed = self.owed[worker.pool, tenant, self.priority(jobs[0])]
-            return [queue for queue in queues if not queues & owed.get(queue, set())]
-        return [min(jobs, key=self.age).queue]
+        owed = self.owed[worker.pool, tenant, self.priority(jobs[0])]
+        return [queue for queue in queues if not queues & owed.get(queue, set())]
 
     def _next_in_queue(self, queue, jobs):
         key = self.options["queue", queue]["fair_by"]

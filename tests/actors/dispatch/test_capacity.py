@@ -227,7 +227,7 @@ async def test_a_pass_costs_the_same_however_many_queues_wait() -> None:
         one_pass()
         rig.registry.grant(session_id, 1)
         count = calls(one_pass)
-        assert found == ["q0", "q0", "q0", "q1", "q1"]
+        assert found == ["q0", "q1", "q2", "q3", "q4"]
         return count
 
     assert await cost(20) == await cost(400)

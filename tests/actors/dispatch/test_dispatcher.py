@@ -6,7 +6,7 @@ import asyncio
 
 from actor_rig import SPEC, FakeSink, Rig, virtual
 
-from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, ASSIGN_MANY_LEVEL
+from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX
 from cluster.actors.errors import Overloaded
 from cluster.consensus import ProposalOutcome
 from cluster.machine.commands import (
@@ -369,18 +369,6 @@ async def test_a_shared_assignment_whose_answer_was_lost_is_sent_if_it_committed
         await asyncio.sleep(0.1)
         assert sorted(i for sink in sinks for i in sink.ids()) == [1, 2, 3, 4]
         assert [len(sink.jobs) for sink in sinks] == [2, 2]
-
-
-@virtual
-async def test_below_its_level_each_worker_has_a_command_of_its_own() -> None:
-    rig, workers, sinks = await waiting_for_two(4, Rig(ASSIGN_MANY_LEVEL - 1))
-    rig.log.release()
-    await asyncio.sleep(0.1)
-    assert rig.log.commands()[-2:] == [
-        AssignJobs(workers[0], [1, 2]),
-        AssignJobs(workers[1], [3, 4]),
-    ]
-    assert [sink.ids() for sink in sinks] == [[1, 2], [3, 4]]
 
 
 @virtual

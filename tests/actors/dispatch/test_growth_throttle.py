@@ -15,9 +15,7 @@ from cluster.actors.storage.account import StorageAccount
 from cluster.actors.storage.space_duties import RETRIES_DIVISOR, TRICKLE_SECONDS, GrowthThrottle
 from cluster.actors.storage.state_sizes import measure_state
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.commands import CancelJobs, FailJobs, JobFailure
-from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
@@ -33,8 +31,8 @@ def small_window(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class FullRig(Rig):
-    def __init__(self, level: int = HIGHEST_LEVEL) -> None:
-        super().__init__(level)
+    def __init__(self) -> None:
+        super().__init__()
         vitals = Vitals()
         self.memory, self.account = vitals.memory, StorageAccount(self.raft, vitals, self.clock)
         self.memory.limit = RETRIES * RETRIES_DIVISOR * JOB_BYTES
@@ -72,10 +70,9 @@ class FullRig(Rig):
         return most
 
 
-@pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
 @virtual
-async def test_retries_go_before_the_backlog(level: int) -> None:
-    rig = FullRig(level)
+async def test_retries_go_before_the_backlog() -> None:
+    rig = FullRig()
     worker_id, sink = await rig.start("default")
     await rig.submit(60)
     await asyncio.sleep(1)
@@ -216,7 +213,7 @@ async def test_the_periodic_scan_of_workflows_waits_for_a_snapshot_that_lacks_me
     settings, brake = Mock(deploy_wait_seconds=60), rig.account.fork_brake
     monitor = MissingStepMonitor(rig.raft, rig.proposer, rig.clock, settings, Mock())
 
-    def note(pools: object, flow: Mock, index: int) -> None:
+    def note(flow: Mock, index: int) -> None:
         brake.is_on |= not read  # The snapshot begins during the scan.
         read.add(flow.id)
 

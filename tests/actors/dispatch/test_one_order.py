@@ -19,11 +19,10 @@ from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.capability_labels import CELERY_LABEL
 from cluster.machine.workers.job_requirements import Wants
-from quorate.wire.frames import TURNS_LABEL
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 TASKS = tuple(f"t{n}" for n in range(20))
-LABELS = {TURNS_LABEL: "true", RELEASE_LABEL: "v2", "zone": "eu", "resource.gpu": "2"}
+LABELS = {RELEASE_LABEL: "v2", "zone": "eu", "resource.gpu": "2"}
 WORKER = WorkerSpec("w", 1, ("*",), TASKS, LABELS)
 with_each_requirement = pytest.mark.parametrize(
     "wants", [REQUIREMENTS[each] for each in ("plain", "release", "requires", "resources")]

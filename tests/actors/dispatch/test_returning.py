@@ -11,7 +11,7 @@ from ready_rig import Taker
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_10
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -33,10 +33,10 @@ SETTINGS = {
 class Node:
     """A leader with one worker."""
 
-    def __init__(self, *settings: c.Command, level: int = HIGHEST_LEVEL) -> None:
+    def __init__(self, *settings: c.Command) -> None:
         self.state, self.ready, self.now_ms = State(), ReadyQueues(), 1_000
         self.taker = Taker(self.ready, self.state)
-        self.tell(c.RaiseLevel(level))
+        self.tell(c.RaiseLevel(HIGHEST_LEVEL))
         self.tell(c.RegisterWorker(WorkerSpec("host", 10_000, ("*",), ("mail",))), *settings)
 
     def tell(self, *commands: c.Command) -> Any:
@@ -76,18 +76,15 @@ class Node:
 
 
 @pytest.mark.parametrize("count", [3, 300], ids=["rows", "blocks"])
-@pytest.mark.parametrize(("level", "keeps_place"), [(HIGHEST_LEVEL, True), (LEVEL_10, False)])
-def test_jobs_of_an_undone_purge_go_before_newer_jobs(
-    count: int, level: int, keeps_place: bool
-) -> None:
-    node = Node(level=level)
+def test_jobs_of_an_undone_purge_go_before_newer_jobs(count: int) -> None:
+    node = Node()
     node.submit([0] * count)
     purged = node.ids(lifecycle.READY)
     undo_id = node.cancel(purged)
     node.submit([0] * count)
     later = node.ids(lifecycle.READY)
     node.undo(undo_id)
-    assert node.start(2 * count) == (purged + later if keeps_place else later + purged)
+    assert node.start(2 * count) == purged + later
 
 
 def test_undo_shifts_the_due_time_and_a_relative_expiry_by_the_same_amount() -> None:

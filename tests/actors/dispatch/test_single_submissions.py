@@ -11,14 +11,12 @@ from immediate_rig import free_worker, leading, work
 from cluster.actors.errors import NotLeader
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
-    AssignNew,
     CompleteJobs,
     JobGroup,
     SetLimit,
     SubmitJobs,
     decode_batch,
 )
-from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.shared_value_types import WorkerSpec
@@ -125,16 +123,6 @@ async def test_waiting_submissions_are_refused_when_leadership_ends() -> None:
         with pytest.raises(NotLeader):
             await future
     assert rig.submissions.waiting_bytes == 0
-
-
-@virtual
-async def test_a_cluster_with_older_members_assigns_each_job_by_itself() -> None:
-    rig = Rig(level=COMMAND_LEVELS[SubmitEach] - 1)
-    await rig.lead([rig.dispatcher])
-    _, sink = await free_worker(rig, 10)
-    await asyncio.gather(single(rig, "a"), single(rig, "b"))
-    assert last_entry(rig) == [SubmitJobs, AssignNew] * 2
-    assert sink.ids() == [1, 2]
 
 
 SUBMITTERS = {

@@ -13,14 +13,13 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_5
 from cluster.machine.shared_value_types import JobSpec
 
 EVERY_MS = 60_000
 
 
-async def leading(level: int = HIGHEST_LEVEL) -> Rig:
-    rig = Rig(level)
+async def leading() -> Rig:
+    rig = Rig()
     on_time = FastPathLauncher(rig.raft, rig.proposer, rig.clock, rig.immediate)
     await rig.lead(
         [
@@ -89,16 +88,6 @@ async def test_a_run_that_may_not_start_costs_no_credit() -> None:
     await asyncio.sleep(1 + 2 * EVERY_MS / 1000)
     assert is_quiet(sink, jobs=1) and rig.credit(worker_id) == 4
     assert [type(command) for command in rig.log.commands()].count(AssignRun) == 1
-
-
-@virtual
-async def test_assign_run_is_not_used_below_its_feature_level() -> None:
-    rig = await leading(LEVEL_5)
-    _, sink = await rig.worker(5)
-    await put(rig, "a")
-    assert await entries_of_the_next_second(rig) == 2
-    assert is_quiet(sink, jobs=1)
-    assert not any(isinstance(command, AssignRun) for command in rig.log.commands())
 
 
 @virtual

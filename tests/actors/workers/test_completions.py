@@ -9,7 +9,7 @@ from actor_rig import Rig, virtual
 
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers import completion_merging as completions_module
-from cluster.actors.workers.completion_merging import COMPLETE_MANY_LEVEL, CompletionReport
+from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.consensus import Role
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CompleteJobs, CompleteMany
@@ -169,16 +169,3 @@ async def test_a_report_that_cannot_be_applied_gets_an_error() -> None:
     rig.log.become(Role.FOLLOWER)
     rig.registry.completions.propose_separately([report])
     assert [type(error) for error in told] == [Overloaded, NotLeader, NotLeader]
-
-
-@virtual
-async def test_below_its_level_each_worker_has_a_command_of_its_own() -> None:
-    rig = await busy(2, Rig(COMPLETE_MANY_LEVEL - 1))
-    tasks = [complete(rig, 1, 1), complete(rig, 2, 2, 7)]
-    await asyncio.sleep(0)
-    rig.log.release()
-    assert [await task for task in tasks] == [[], [7]]
-    assert rig.log.commands()[-2:] == [
-        CompleteJobs(1, [1], [1]),
-        CompleteJobs(2, [2, 7], [1, 1]),
-    ]

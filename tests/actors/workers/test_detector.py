@@ -29,7 +29,6 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.overlap import STOP_GRACE_MS
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
-from quorate.wire.frames import AWAITED_LABEL
 
 SLACK_S = 0.3  # a round of the detector and a commit
 
@@ -487,7 +486,6 @@ async def test_a_result_that_a_stall_of_the_log_has_held_up_gets_a_new_grace_per
 
 
 RETURN_S = 20
-AWAITED = replace(SPEC, labels={AWAITED_LABEL: ""})
 
 
 async def awaited() -> tuple[Rig, int, int, int]:
@@ -497,7 +495,7 @@ async def awaited() -> tuple[Rig, int, int, int]:
         rig.raft, rig.proposer, rig.registry, rig.clock, TTL_MS, RETURN_S * 1000
     )
     await rig.lead([rig.dispatcher, detector])
-    worker_id, sink = await rig.worker(2, AWAITED)
+    worker_id, sink = await rig.worker(2)
     last_try = await rig.submit(1, JobSpec("work", max_retries=0))
     other = await rig.submit(1)
     await asyncio.sleep(TTL_MS / 1000 + SLACK_S)
@@ -529,7 +527,7 @@ async def test_a_worker_whose_process_has_exited_is_not_awaited_any_longer() -> 
 async def test_an_awaited_worker_that_returns_has_all_its_attempts_and_is_awaited_again() -> None:
     rig, worker_id, last_try, other = await awaited()
     running = [(last_try, 1), (other, 1)]
-    returned = await rig.registry.register(AWAITED, worker_id, running, FakeSink(), reclaims=True)
+    returned = await rig.registry.register(SPEC, worker_id, running, FakeSink(), reclaims=True)
     assert returned == (worker_id, [])
     assert rig.registry.held_attempts(worker_id) == dict(running)
     await asyncio.sleep(TTL_MS / 1000 + SLACK_S)

@@ -18,7 +18,6 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.machine.workers.capability_labels import LACKS_ALL_REPORTS
-from quorate.wire.frames import AWAITED_LABEL
 from quorate.wire.frames.from_node import Assignment
 
 POLLING = replace(SPEC, protocol="poll")
@@ -192,8 +191,8 @@ async def test_only_the_leader_serves_polls_and_only_those_of_polling_workers() 
 
 
 @virtual
-async def test_a_new_leader_gives_an_awaited_worker_jobs_only_after_its_heartbeat() -> None:
-    rig, polls, worker_id = await polling(**{AWAITED_LABEL: ""})
+async def test_a_new_leader_gives_a_busy_worker_jobs_only_after_its_heartbeat() -> None:
+    rig, polls, worker_id = await polling()
     first = await rig.submit(2)
     running = await fetch(polls, worker_id)
     await rig.resign()

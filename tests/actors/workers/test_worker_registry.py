@@ -335,6 +335,7 @@ async def test_jobs_that_lost_two_workers_together_are_not_all_blamed_for_it() -
         rig.proposer.tick()
         await asyncio.sleep(GRACE_MS / 1000)
         assert len(sink.jobs) == 1
+        rig.registry.note_exit(worker_id)  # Otherwise a last attempt would wait for the worker.
         await rig.registry.remove_lost(worker_id, "connection lost")
     assert not jobs
 
@@ -595,21 +596,18 @@ async def test_only_retryable_outage_errors_count_towards_a_circuit_breaker() ->
 
 
 @pytest.mark.parametrize(
-    ("level", "error_type", "max_retries", "opens", "runs_again"),
+    ("error_type", "max_retries", "opens", "runs_again"),
     [
-        (16, "HTTPError", 0, True, False),
-        (16, "HTTPError", 1, True, True),
-        (16, "RateLimitError", 0, True, True),
-        (15, "HTTPError", 0, False, False),
-        (15, "HTTPError", 1, True, True),
-        (15, "RateLimitError", 0, True, True),
+        ("HTTPError", 0, True, False),
+        ("HTTPError", 1, True, True),
+        ("RateLimitError", 0, True, True),
     ],
 )
 @virtual
 async def test_an_http_status_does_not_repeat_a_job_without_retries(
-    level: int, error_type: str, max_retries: int, opens: bool, runs_again: bool
+    error_type: str, max_retries: int, opens: bool, runs_again: bool
 ) -> None:
-    rig = Rig(level)
+    rig = Rig()
     await rig.lead([rig.dispatcher])
     await rig.proposer.propose(SetLimit("task", "work", breaker=1))
     worker_id, _, job_id = await running(rig, spec=JobSpec("work", max_retries=max_retries))
@@ -619,17 +617,16 @@ async def test_an_http_status_does_not_repeat_a_job_without_retries(
     assert (tables.jobs.get(job_id) is not None) == runs_again
 
 
-@pytest.mark.parametrize(("level", "outcome"), [(16, "released"), (15, "postponed")])
 @virtual
-async def test_a_job_can_be_handed_back_with_its_log(level: int, outcome: str) -> None:
-    rig = Rig(level)
+async def test_a_job_can_be_handed_back_with_its_log() -> None:
+    rig = Rig()
     await rig.lead([rig.dispatcher])
     worker_id, _, job_id = await running(rig, spec=JobSpec("work", max_retries=0))
     report = AttemptError(job_id, 1, "handed_back", "", log="saved", postpones=True)
     await rig.registry.fail(worker_id, [report])
     job = rig.raft.state.tables.jobs[job_id]
     (attempt,) = job.extra.attempts
-    assert (job.failures, attempt.outcome, attempt.log) == (0, outcome, "saved")
+    assert (job.failures, attempt.outcome, attempt.log) == (0, "released", "saved")
 
 
 @pytest.mark.parametrize(

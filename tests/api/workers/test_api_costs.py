@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from api_fakes import Api
 
-from cluster.machine import invariants
-from cluster.machine.feature_level_support import LEVEL_7
-
 
 async def test_a_cost_is_corrected(api: Api) -> None:
     worker = await api.worker()
@@ -21,21 +18,6 @@ async def test_a_cost_is_corrected(api: Api) -> None:
     assert [str(job.job_id) for job in await worker.take()] == [second]
     late = await api("PUT", f"/v1/jobs/{first}/used", {"used": {"api": 1}, "attempt": 9})
     assert (late.status, late.code) == (409, "stale_attempt")
-
-
-async def test_a_corrected_job_keeps_its_concurrency_place_below_level_7(
-    api: Api,
-) -> None:
-    state = api.node.raft.state
-    api.node.set_level(LEVEL_7 - 1)
-    worker = await api.worker()
-    await api("PUT", "/v1/limits/customer", {"concurrency": 1})
-    first = await api.submit(keys={"customer": "a", "api": "x"})
-    await worker.take()
-    assert (await api("PUT", f"/v1/jobs/{first}/used", {"used": {"api": 7}})).status == 204
-    invariants.check_invariants(state)
-    second = await api.submit(keys={"customer": "a", "api": "x"})
-    assert (await api.get(f"/v1/jobs/{second}"))["reason"] == "key_limit"
 
 
 async def test_jobs_are_cancelled_by_schedule_and_age(api: Api) -> None:

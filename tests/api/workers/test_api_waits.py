@@ -130,7 +130,7 @@ async def test_processes_keep_their_slots(api: Api) -> None:
     assert (await wait(api, one, job_id=child, keeps_slot=True)).status == 204  # only `other` fails
 
 
-async def test_a_worker_of_an_older_release_does_not_begin_functions_anew(
+async def test_a_worker_that_cannot_resume_functions_does_not_begin_them_anew(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream_websocket, "ELSEWHERE_MS", 10)
@@ -138,20 +138,20 @@ async def test_a_worker_of_an_older_release_does_not_begin_functions_anew(
     step = {"job_id": function, "attempt": 1, "number": 1, "kind": "completed", "name": "pay"}
     assert (await api("POST", "/v1/steps", {"moves": [step]})).status == 200
     assert (await api("DELETE", "/v1/workers/w1")).status == 204
-    async with linked(api) as old:
-        await old.register()
-        await old.send("credit", 1)
+    async with linked(api) as plain_worker:
+        await plain_worker.register()
+        await plain_worker.send("credit", 1)
         plain = await api.submit(priority=9)
-        (job,) = (await old.next())[1]
+        (job,) = (await plain_worker.next())[1]
         assert str(job[0]) == plain
         jobs = api.node.raft.state.tables.jobs
         await until(lambda: jobs.row(int(function)).state != RUNNING)
         why = (await api.get(f"/v1/jobs/{function}/why"))["explanation"]
-        assert "upgrade the worker to the release of the nodes" in why
-    async with linked(api) as new:
-        await new.register(speaks=["waking"])
-        await new.send("credit", 1)
+        assert 'does not list "waking"' in why
+    async with linked(api) as python_worker:
+        await python_worker.register(speaks=["waking"])
+        await python_worker.send("credit", 1)
         api.node.wall.advance(1_000)
         await api("POST", "/v1/events/tick", {})  # time passes with the entries of the log
-        (job,) = (await new.next())[1]
+        (job,) = (await python_worker.next())[1]
         assert (str(job[0]), job[-1]) == (function, True)

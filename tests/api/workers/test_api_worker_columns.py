@@ -20,7 +20,7 @@ async def test_similar_jobs_come_as_columns_and_the_rest_as_rows(api):
         assert await link.next() == ["jobs", [row]]
 
 
-@pytest.mark.parametrize("speaks", [[], ["columns"], ["nulls"], ["columns", "nulls"]])
+@pytest.mark.parametrize("speaks", [["all_reports"], ["columns"], ["nulls"], ["columns", "nulls"]])
 async def test_null_differs_from_no_payload_only_with_the_nulls_extension(api, speaks):
     jobs = [{"name": "t", "payload": None}, {"name": "t"}] * 4
     await api("POST", "/v1/jobs/batch", jobs)
@@ -106,7 +106,7 @@ DEEP = b"[" * 700 + b"]" * 700
 
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("at_once", [10_000, 1_000])
-@pytest.mark.parametrize("speaks", [["columns"], []])
+@pytest.mark.parametrize("speaks", [["columns"], ["all_reports"]])
 async def test_an_output_that_is_nested_too_deeply_fails_its_job_alone(
     api, monkeypatch, speaks, at_once
 ):
@@ -118,7 +118,7 @@ async def test_an_output_that_is_nested_too_deeply_fails_its_job_alone(
         await link.next()
         # Invalid JSON is shown as text, so it has no nesting depth.
         outputs = [b"[" * 400 + b"]" * 400, DEEP, b"[ " * 700 + b"x", b'"' + b"[" * 2000 + b'"']
-        if speaks:
+        if "columns" in speaks:
             await link.send("completed", 1, ids, [1] * 4, outputs)
         else:
             await link.send(

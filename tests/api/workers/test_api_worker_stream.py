@@ -119,7 +119,7 @@ async def test_cancel_and_drain_reach_the_worker(api):
         assert await link.next() == ["drain"]
 
 
-@pytest.mark.parametrize("speaks", [[], ["columns"]])
+@pytest.mark.parametrize("speaks", [["all_reports"], ["columns"]])
 async def test_jobs_that_are_large_together_come_in_frames_that_a_worker_reads(
     api, monkeypatch, speaks
 ):
