@@ -6,6 +6,7 @@ Nothing is executed or imported, so a broken module cannot hide here.
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import cache
 from importlib.util import resolve_name
@@ -19,6 +20,10 @@ CLOCKLESS = (*DETERMINISTIC, "cluster.policy", "cluster.insight.forecast.discret
 CLOCK_CALLS = {"now", "utcnow", "today"}
 IMPORT_CALLS = ("import_module", "__import__")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+
+# The packages and modules that may name a feature level that no node serves.
+READERS_OF_OLD_DATA = ("cluster.machine", "cluster.recovery")
+LEVEL_NAME = re.compile(r"\b(?:LEVEL_|[Ll]evels? )(\d+)\b|\blevel\w* ?[<>]=? ?(\d\d+)\b")
 
 
 def python_files() -> list[Path]:
@@ -64,6 +69,19 @@ def purity_faults(module: str, source: str) -> list[str]:
         ):
             faults.append(f"{module}:{node.lineno} reads a clock: take the time as an argument")
     return faults
+
+
+def old_level_faults(module: str, source: str, oldest_served: int) -> list[str]:
+    """Finds the names of feature levels up to `oldest_served`, in code, comments and messages. A
+    comparison with that level itself is always true in live code."""
+    if under(module, *READERS_OF_OLD_DATA):
+        return []
+    return [
+        f"{module}:{number} names {match[0]}: fold the branch, or move it to a reader of old data"
+        for number, line in enumerate(source.splitlines(), 1)
+        for match in LEVEL_NAME.finditer(line)
+        if 2 < int(match[1] or match[2]) <= oldest_served
+    ]
 
 
 def source_file(module: str) -> Path | None:

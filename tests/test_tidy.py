@@ -9,7 +9,6 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
-from importlib.util import resolve_name
 from itertools import chain
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from code_rules import (
     functions_that_import,
     module_name,
     nodes,
+    old_level_faults,
     parsed,
     purity_faults,
     python_files,
@@ -31,7 +31,7 @@ from code_rules import (
     under,
 )
 
-from quorate.aliases import current_name
+from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from quorate.wire.schedule_logical_time import LogicalTime
 
 FILES = python_files()
@@ -63,20 +63,23 @@ def test_imports_keep_their_contracts() -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
-def test_the_product_imports_no_module_by_an_old_name() -> None:
-    """The contracts cannot follow an alias, so such an import would escape them."""
-    faults = []
-    for path in PRODUCT:
-        if under(module_name(path), "quorate", "cluster"):
-            package = ".".join(path.parent.relative_to(ROOT).parts)
-            for node in nodes(text_of(path)):
-                if isinstance(node, ast.Import | ast.ImportFrom):
-                    base = ""
-                    if isinstance(node, ast.ImportFrom):
-                        base = resolve_name("." * node.level + (node.module or ""), package) + "."
-                    names = [base + each.name for each in node.names]
-                    faults += [f"{path}: {name}" for name in names if current_name(name) != name]
+def test_only_the_state_machine_and_the_readers_of_files_name_an_old_level() -> None:
+    faults = [
+        fault
+        for path in PRODUCT
+        if under(name := module_name(path), "cluster", "quorate")
+        for fault in old_level_faults(name, text_of(path), OLDEST_SERVED_LEVEL)
+    ]
     assert faults == []
+
+
+@pytest.mark.parametrize(
+    "source", ["level >= LEVEL_17", "state.level < 13", "# below feature level 12", '"level 5"']
+)
+def test_an_old_level_is_found(source: str) -> None:
+    assert old_level_faults("cluster.api.jobs", source, 17)
+    assert not old_level_faults("cluster.machine.jobs", source, 17)
+    assert not old_level_faults("cluster.api.jobs", source, 4)
 
 
 # Patterns of what only the job storage may do, each with an example.

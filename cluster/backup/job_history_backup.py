@@ -40,7 +40,6 @@ from cluster.utils.under_gevent import let_loop_run
 from .errors import BackupError
 from .manifest import STEPS, Manifest
 
-ROWS_PER_CHUNK = 500
 CHUNK_BYTES_MAX = 1 << 30
 BUFFER_ROWS = 5_000  # Rows buffered in memory during a restore.
 FLUSH_TIMEOUT_S = 60.0

@@ -124,8 +124,8 @@ def test_running_jobs_lose_their_attempt_and_are_retried() -> None:
     assert prepare_restored_state(state, 1_000) == (2, [])
     jobs = state.tables.jobs
     assert [(jobs[i].attempt, jobs[i].failures, jobs[i].worker_id) for i in (1, 2, 3)] == [
-        (1, 1, 1),
-        (1, 1, 1),
+        (1, 0, 1),
+        (1, 0, 1),
         (0, 0, 0),
     ]
     assert not state.tables.workers

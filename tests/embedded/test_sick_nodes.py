@@ -17,7 +17,6 @@ from region_site import Site, until
 from cluster.actors.health.checks import CHECKS
 from cluster.actors.storage.room_gate import NEW_JOBS
 from cluster.actors.time.clock_skew_monitor import PeerUnreachableError
-from cluster.consensus.members.member_health import REPORTS_HEALTH
 from cluster.consensus.network.peer_connection import PeerLink
 from cluster.consensus.public_types import SnapshotError
 from cluster.history.record_types import HistoryError
@@ -357,23 +356,6 @@ async def test_a_stopping_leader_avoids_a_sick_successor(site: Site, position: i
         await asyncio.sleep(2)
         await nodes[0].drain()
         assert nodes[0].raft.leader_id == nodes[3 - position].raft.node_id
-
-
-async def test_a_release_without_reports_counts_as_neither_sick_nor_healthier(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    configure = Node._consensus_config
-
-    def without_reports(*arguments: Any) -> Any:
-        config = configure(*arguments)
-        return replace(config, meta={k: v for k, v in config.meta.items() if k != REPORTS_HEALTH})
-
-    monkeypatch.setattr(Node, "_consensus_config", without_reports)
-    leader, *_ = await three(site)
-    assert await problems(site) == []
-    with sick(leader, "disk_room"):
-        await asyncio.sleep(10)
-        assert leader.raft.is_leader
 
 
 @pytest.mark.extended

@@ -43,6 +43,7 @@ from cluster.api.applications.plan_warnings import (
 from cluster.api.applications.shard_declarations import require_same_sharding, shard_findings
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
+from cluster.api.applications.unowned_definitions import unowned_definitions
 from cluster.api.applications.unstarted_runs import Graphs
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -120,7 +121,11 @@ async def plan_deploy(
     worker_ids = _worker_ids(state, row, current_versions(state, row.name))
     before = await read_declared(services, wire.ManifestRequest(rules=current_manifest.rules))
     require_same_sharding(services, row, request.manifest)
+    unowned, unowned_notes = await slicer.run(
+        unowned_definitions(services, version, switch.command.owned, is_first=current is None)
+    )
     warnings = [
+        *unowned,
         *schedule_warnings(state, row, changes),
         *shard_findings(services, row, request.manifest),
     ]
@@ -145,6 +150,7 @@ async def plan_deploy(
         notes.append(OTHER_SDK)
     notes += [
         *switch.warnings,
+        *unowned_notes,
         *override_notes(state, prefix_owner(row.name), tasks),
         *shared_task_warnings(state, row.name, outline),
         *removed_key_notes(state, prefix_owner(row.name), current_tasks, tasks),
@@ -246,7 +252,7 @@ def _idle_canaries(state: State, row: Application, planned: Version) -> list[Ver
 def _stopping_and_strict(
     compare: Callable[[Tasks, Tasks], Yielding[list[wire.FindingView]]], old: Tasks, new: Tasks
 ) -> Yielding[tuple[list[wire.FindingView], list[wire.FindingView]]]:
-    """A change that only exact contracts show is often harmless, and passed in 0.5.0."""
+    """A change that only exact contracts show is often harmless, so it is a strict finding."""
     found = yield from compare(old, new)
     if not found:
         return [], []

@@ -11,7 +11,7 @@ from consensus_helpers import Cluster, ListMachine, TestNode, until
 
 from cluster.consensus import ProposalOutcome
 from cluster.consensus.log.journal import ENTRY_OVERHEAD_BYTES
-from cluster.consensus.public_types import TAKES_TURNS, PauseRisk
+from cluster.consensus.public_types import PauseRisk
 from cluster.consensus.read_only_views import snapshot_statuses
 
 LOG_MEMORY_BYTES = 80_000
@@ -46,7 +46,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
     cluster.nodes = [TestNode(node.config, PausingMachine()) for node in cluster.nodes]
     for node in cluster.nodes:
         node.machine.node = node
-        node.config.meta[TAKES_TURNS] = "1"
     await cluster.start()
     await cluster.commit(b"first")
     yield cluster
@@ -127,17 +126,3 @@ async def test_no_node_waits_for_its_turn_for_ever(cluster: Cluster, cause: str)
         for _ in range(2 * LOG_MEMORY_BYTES // ENTRY_OVERHEAD_BYTES + 1):
             leader.propose(b"x")
     await until(lambda: second in paused(cluster))
-
-
-async def test_a_node_of_an_earlier_release_is_not_asked(cluster: Cluster) -> None:
-    leader = await cluster.leader()
-    new, old = cluster.followers(leader)
-    old = await cluster.restart(cluster.nodes.index(old), meta={})
-    handlers = old.consensus._core.events.handlers
-    for kind in [kind for kind in handlers if kind.__struct_config__.tag in (31, 32, 33)]:
-        del handlers[kind]
-    await until(lambda: all(peer.connected for peer in new.consensus.peers()))
-    begin_snapshot(new)
-    await until(lambda: new.machine.pause)
-    await asyncio.sleep(1)
-    assert not old.consensus._core.counters.dropped["unexpected_message"]
