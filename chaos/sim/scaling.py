@@ -29,10 +29,10 @@ from cluster.insight.scaling.recommendation_service import ScalingService
 from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from quorate.cli.cluster.actuator import PoolResizer, ResizeCommand, ScalingLimits
+from quorate.cli.cluster.autoscaler import PoolResizer, ResizeCommand, ScalingLimits
 from quorate.errors import NotFound, QuorateError, Unavailable
-from quorate.testing.simulation.clock import EPOCH_MS
 from quorate.testing.simulation.cluster import Cluster
+from quorate.testing.simulation.node_clock import EPOCH_MS
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.scaling import PoolView, ReleasedView
 

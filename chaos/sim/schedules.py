@@ -13,7 +13,7 @@ from typing import Any
 
 from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.machine.shared_value_types import OVERLAPS
-from quorate.testing.simulation.clock import EPOCH_MS
+from quorate.testing.simulation.node_clock import EPOCH_MS
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 LEAD_MS = 45_000  # A run starts this long before its zone's transition.

@@ -55,9 +55,9 @@ from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workflows import advancing as items
 from quorate.testing.simulation.cluster import Cluster, Quorum
-from quorate.testing.simulation.ledger import SimRaftGroup
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
+from quorate.testing.simulation.replicated_log import SimRaftGroup
 from quorate.wire.frames.from_node import Assignment
 
 SETTLE_S = 600.0  # Everything must finish within this time after the faults.

@@ -13,7 +13,6 @@ FROM python:3.13-slim
 
 COPY pyproject.toml README.md LICENSE /src/
 COPY quorate /src/quorate
-COPY quorate-stubs /src/quorate-stubs
 COPY cluster /src/cluster
 ARG STORE_PACKAGES=s3fs
 RUN pip install --no-cache-dir "/src[secrets,oidc,stores]" $STORE_PACKAGES \

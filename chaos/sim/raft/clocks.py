@@ -6,7 +6,7 @@ import asyncio
 from random import Random
 
 from chaos.sim.raft.loop import BEING, NodeLoop
-from quorate.testing.simulation.clock import EPOCH_MS
+from quorate.testing.simulation.node_clock import EPOCH_MS
 
 
 class NodeClock:

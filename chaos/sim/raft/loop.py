@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextvars import Context, ContextVar
 from typing import Any, Protocol
 
-from quorate.testing.simulation.loop import VirtualLoop
+from quorate.testing.simulation.virtual_time_loop import VirtualLoop
 
 
 class Clock(Protocol):

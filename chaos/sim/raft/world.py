@@ -28,7 +28,7 @@ from chaos.sim.raft.resource_checks import ResourceChecks
 from chaos.sim.raft.scripts import Scripts
 from cluster.consensus.network.message_format import RaftMessage
 from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
-from quorate.testing.simulation.loop import StuckError
+from quorate.testing.simulation.virtual_time_loop import StuckError
 
 ELECTION_MAX_S = 0.6
 LATE_S = 1.0  # The longest delay until a node notices that a deadline has passed.

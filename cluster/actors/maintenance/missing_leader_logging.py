@@ -113,7 +113,11 @@ def describe_connected_voters(raft: RaftState) -> str:
             f"{raft.node_id}"
         )
     connected = [peer.id for peer in peers if peer.connected and peer.id in voters]
-    disconnected = [peer.id for peer in peers if not peer.connected and peer.id in voters]
+    disconnected = [
+        f"{peer.id} ({peer.refusal})" if peer.refusal else peer.id
+        for peer in peers
+        if not peer.connected and peer.id in voters
+    ]
     count = len(connected) + (raft.node_id in voters)
     summary = (
         f"{count} of {len(voters)} voters are connected, and {len(voters) // 2 + 1} are needed"

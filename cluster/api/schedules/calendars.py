@@ -288,8 +288,8 @@ def _contention_error(name: str) -> ProblemError:
 )
 async def delete_calendar(call: ApiRequest[None, Query]) -> None:
     name = call.path("name")
-    found, level = _find(call.services, name), call.services.raft.feature_level
-    with audit_old_definition(lambda: encode_json(_calendar_view(found)), level):
+    found = _find(call.services, name)
+    with audit_old_definition(lambda: encode_json(_calendar_view(found))):
         result = await call.services.proposer.propose(DeleteCalendar(name))
     if result is Rejected.IN_USE:
         row = _find(call.services, name)

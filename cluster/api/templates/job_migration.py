@@ -220,7 +220,7 @@ class TemplateMigration:
         """Migrates these jobs in batches, and returns how many were changed."""
         changed = 0
         multipart_count = len(ids) if len(ids) > PART_JOBS else 0
-        with single_audit_entry(multipart_count, self._services.raft.feature_level) as report_count:
+        with single_audit_entry(multipart_count) as report_count:
             for start in range(0, len(ids), PART_JOBS):
                 if self.done.pending + self.done.replayed + changed >= JOBS_MAX:
                     self.done.more = True

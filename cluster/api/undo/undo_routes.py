@@ -136,7 +136,7 @@ async def undo(call: ApiRequest[TakeBackRequest, Query]) -> TakeBackAnswer:
     preview = await plan.preview(pages)
     if call.body.dry_run:
         return replace(await _dry_run(services, entry, pages), preview=preview)
-    with single_audit_entry(entry.jobs, services.raft.feature_level) as report_count:
+    with single_audit_entry(entry.jobs) as report_count:
         parts = BulkParts(services, PART_JOBS)
         for page_group in _group_pages(pages, parts):
             # The commands are made first, so that they are proposed in the order of their pages.

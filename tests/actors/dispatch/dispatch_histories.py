@@ -388,6 +388,7 @@ class History:
             frozenset((name, rng.choice(values)) for name, values in LABELS.items()),
             rng.choice((0, 2, 5)),
         )
+        rng.random()  # The seeds that tests name depend on the number of draws.
         if self.workers and rng.random() < self.twin_share:
             worker = Worker(*rng.choice(self.referee.workers).pool)
         labels = {**dict(sorted(worker.labels)), "resource.gpu": str(worker.gpus)}

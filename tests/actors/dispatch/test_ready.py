@@ -91,14 +91,15 @@ def key(job: Job) -> tuple[int, int]:
 
 def test_priority_comes_first_then_the_due_time_then_the_id_over_all_lanes(node: Node) -> None:
     node.submit(2, "mail", "default", 5)  # 1 2
-    node.submit(1, "report", "slow", 1)  # 3
-    node.submit(1, "mail", "slow", 5)  # 4
+    node.submit(1, "report", "default", 1)  # 3
+    node.submit(1, "report", "default", 5)  # 4
     node.submit(1, "mail", "default", 5, at_ms=2_000)  # 5
     node.submit(1, "report", "default", 5, at_ms=1_500)  # 6
     node.submit(1, "mail", "default", 1, at_ms=2_000)  # 7
     node.tell(after_ms=1_000)
-    node.submit(1, "mail", "default", 10)  # 8
-    assert node.take_ids() == [3, 7, 1, 2, 4, 6, 5, 8]
+    node.submit(1, "mail", "slow", 10)  # 8
+    node.submit(1, "mail", "slow", 2)  # 9
+    assert node.take_ids() == [3, 7, 9, 1, 2, 4, 6, 5, 8]
     assert node.take_ids() == []
 
 
@@ -127,7 +128,7 @@ def test_only_offered_lanes_are_served(node: Node) -> None:
     def served(queues: list[str], tasks: list[str]) -> list[tuple[str, str]]:
         jobs = node.taker.take(9, queues, tasks)
         node.ready.requeue(jobs)
-        return [job.spec_row.lane for job in jobs]
+        return sorted(job.spec_row.lane for job in jobs)
 
     assert served(["slow"], ["mail"]) == [("slow", "mail")]
     assert served(["*"], ["mail"]) == [("default", "mail"), ("slow", "mail")]
@@ -146,7 +147,7 @@ def test_paused_queues_and_tasks_are_not_served_until_resumed(node: Node) -> Non
         assert node.take_ids() == left
         node.ready.requeue([node.state.tables.jobs[job_id] for job_id in left])
     node.tell(SetControl("queue", "slow", paused=False))
-    assert node.take_ids() == [2, 3, 4]
+    assert node.take_ids() == [3, 4, 2]  # It is the turn of the queue `slow`.
     node.tell(SetControl("task", "report", paused=False))
     assert node.take_ids() == [5, 6]
 

@@ -89,3 +89,11 @@ async def test_leadership_lost_to_a_blocked_event_loop_logs_the_cause(
         rig.log.become(Role.FOLLOWER)
     watch.stop()
     assert len(caplog.messages) == 1
+
+
+@virtual
+async def test_the_warning_says_why_a_voter_was_refused(caplog: pytest.LogCaptureFixture) -> None:
+    rig, _ = watched()
+    rig.log.others[1] = PeerStatus("c", False, {}, 0, None, refusal="its release is too old")
+    await asyncio.sleep(GRACE_S + 0.1)
+    assert caplog.messages[0].endswith("not connected: c (its release is too old)")

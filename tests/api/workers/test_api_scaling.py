@@ -163,7 +163,7 @@ async def test_keda_finds_what_its_triggers_ask_for(api: Api) -> None:
 
 
 async def test_tenants_see_and_release_their_own_pools(tenants: Tenants) -> None:
-    offer = {"tasks": ["t"], "labels": {"pool": "gpu"}}
+    offer = {"tasks": ["t"], "labels": {"pool": "gpu"}, "speaks": []}
     for who in ("red", "blue"):
         await tenants(who, "POST", "/v1/workers", offer)
     found = (await tenants("red", "GET", "/v1/scaling")).json["items"]

@@ -71,7 +71,7 @@ async def pools_at(api: Api, at_ms: int, query: str = "") -> list[dict[str, Any]
 async def test_a_pool_at_zero_grows_just_before_the_usual_peak(
     api: Api, days_ago: tuple[int, ...]
 ) -> None:
-    offer = {"tasks": ["t"], "slots": 4}
+    offer = {"tasks": ["t"], "slots": 4, "speaks": []}
     worker_id = (await api("POST", "/v1/workers", offer)).json["worker_id"]
     await api("DELETE", f"/v1/workers/{worker_id}")
     peak_ms = (api.node.wall.now_ms() // STEP_MS + 2) * STEP_MS

@@ -12,7 +12,7 @@ from worker_stream_link import linked
 from cluster.api.workers import stream_websocket
 from cluster.machine.jobs.lifecycle import RUNNING
 
-OFFER = {"name": "sh", "slots": 9, "queues": ["default"], "tasks": ["t"]}
+OFFER = {"name": "sh", "slots": 9, "queues": ["default"], "tasks": ["t"], "speaks": []}
 
 
 async def begin(api: Api, **options: Any) -> str:

@@ -518,7 +518,7 @@ async def test_a_bug_while_results_are_committed_makes_the_worker_send_them_agai
 
 
 async def test_a_worker_cannot_take_over_the_id_of_another_tenants_worker(tenants):
-    offer = {"queues": ["default"], "tasks": ["t"]}
+    offer = {"queues": ["default"], "tasks": ["t"], "speaks": []}
     theirs = (await tenants("blue", "POST", "/v1/workers", offer)).json["worker_id"]
     async with linked(tenants.api, **tenants.keys["red"]) as link:
         own = (await link.register(worker_id=theirs))[1]

@@ -7,7 +7,14 @@ from api_fakes import until
 
 from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
 
-OFFER = {"name": "sh", "slots": 3, "queues": ["default"], "tasks": ["t"], "labels": {"os": "linux"}}
+OFFER = {
+    "name": "sh",
+    "slots": 3,
+    "queues": ["default"],
+    "tasks": ["t"],
+    "labels": {"os": "linux"},
+    "speaks": [],
+}
 
 
 async def enlist(api, **changes):

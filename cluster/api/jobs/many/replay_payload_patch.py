@@ -100,7 +100,7 @@ async def replay_merged(
     is_one_command = [*map(len, part.values())] == [len(job_ids)]
     audited_count = 0 if is_one_command else len(job_ids)
     codes: dict[int, int] = {}
-    with single_audit_entry(audited_count, services.raft.feature_level) as record_audit:
+    with single_audit_entry(audited_count) as record_audit:
         while part:
             commands = [replace(for_jobs(command, ids), changes=each) for each, ids in part.items()]
             results: list[PerJobCodes] = []
