@@ -22,7 +22,7 @@ from celery.contrib.migrate import migrate_tasks
 from celery.exceptions import ChordError
 from kombu import Connection, Exchange, Queue
 
-from quorate.contrib.broker import beat, cluster, revocations
+from quorate.contrib.broker import beat, cluster
 
 from .conftest import PATIENCE, Nodes, Project, relayed_node, until
 from .programs import running_redis
@@ -181,14 +181,6 @@ def test_a_countdown_that_is_sent_after_its_revoke_is_cancelled(
         assert notice.payload["body"] == job.payload["body"]
     elsewhere = other.send_task("echo", task_id=task_id, countdown=3_600)
     assert project.jobs(elsewhere)[0].reason == "scheduled"
-
-
-def test_a_revoke_warns_if_the_nodes_are_too_old(
-    project: Project, monkeypatch: Any, caplog: Any
-) -> None:
-    monkeypatch.setattr(revocations, "PATH", "/v1/broker/unknown")
-    project.app.control.revoke("any")
-    assert "Upgrade the nodes" in caplog.text
 
 
 def test_a_prefix_tells_a_numeric_task_id_from_a_job_id(project: Project) -> None:

@@ -38,7 +38,7 @@ from gevent import monkey; monkey.patch_all()
 import re, time, urllib.request
 from quorate import Scheduler, embedded
 
-app = Scheduler()
+app = Scheduler(name="shop")
 node = embedded(app, worker=False).start()
 try:
     print("job", app.task(name="t")(lambda text: None).submit_sync(" " * 600_000).id)

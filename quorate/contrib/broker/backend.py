@@ -154,11 +154,6 @@ class Backend(KeyValueStoreBackend):
             try:
                 return self._increment_unless_changed(key)
             except Refused as error:
-                if error.code in ("feature_level", "not_found"):  # Older nodes lack the route.
-                    raise NotImplementedError(
-                        "incr needs feature level 16: upgrade all nodes, and run "
-                        "`quorate cluster upgrade`"
-                    ) from error
                 if error.code != "version_mismatch":
                     raise exceptions.BackendStoreError(str(error)) from error
             time.sleep(random.uniform(0, tries * INCREMENT_PAUSE_SECONDS))
@@ -189,13 +184,7 @@ class Backend(KeyValueStoreBackend):
         changes = wire.RecordChanges(delete=[self.name_of(key)])
         if seconds > 0:
             changes.delete_after_seconds = min(seconds, 10 * YEAR_SECONDS)
-        try:
-            self.cluster.request("POST", "/v1/broker/records", changes)
-        except Refused as error:
-            if error.code not in ("feature_level", "validation"):  # Older nodes lack the field.
-                raise
-            logger.warning("The expiry of %r is unchanged. Upgrade the cluster: %s", key, error)
-            return False
+        self.cluster.request("POST", "/v1/broker/records", changes)
         return True
 
     # -- task states -----------------------------------------------------------------------------

@@ -5,8 +5,8 @@ reads when the entry was last sent, and sends it only if it is still due by that
 needs a current schedule file, and nothing has to fail over.
 
 Sites that share a project name themselves with `quorate_beat_site`, and each gets its own record.
-Every run is also written to the entry's common record, which is all that unnamed processes and
-release 0.4 use. Their runs count for every site, so a site can adopt a name without a duplicate.
+Every run is also written to the entry's common record, which is all that processes without a site
+use. Their runs count for every site, so a site can adopt a name without a duplicate.
 
 The job's unique key is derived from the previous run. It stops a duplicate if a process is killed
 before it has recorded its run, or is paused until its lock has expired.
@@ -96,9 +96,9 @@ class SharedSchedule:
         if self._compared.get(entry.name) == last["at"]:
             return
         self._compared[entry.name] = last["at"]
-        if "arguments" not in last:
-            _warn(entry, "with an earlier release, which records neither queue nor arguments")
-        elif last["arguments"] != digest_of_arguments(entry):
+        if "arguments" not in last:  # An earlier release stored this run.
+            return
+        if last["arguments"] != digest_of_arguments(entry):
             _warn(entry, "with other arguments")
         elif last.get("destination") != destination_of(self._scheduler.app, entry):
             _warn(entry, "to another queue")
@@ -127,7 +127,7 @@ class SharedSchedule:
         if seconds is None:
             return state
         heap = self._scheduler._heap
-        if heap and heap[0].entry is entry:  # In older releases, it would block the other entries.
+        if heap and heap[0].entry is entry:  # In older Celery, it would block the other entries.
             heapq.heapreplace(heap, heap[0]._replace(time=time.time() + seconds))
             seconds = AT_ONCE_SECONDS
         return False, seconds

@@ -213,8 +213,8 @@ def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]
 
 
 def _delay_until(eta: Any) -> dict[str, float]:
-    """Returns the job's option for an ETA, which is read as Celery's worker reads it. Older nodes
-    would refuse a `run_at` that has passed. An invalid ETA is left to the worker."""
+    """Returns the job's option for an ETA, which is read as Celery's worker reads it. An invalid
+    ETA is left to the worker."""
     try:
         seconds = (maybe_make_aware(maybe_iso8601(eta)) - datetime.now(UTC)).total_seconds()
     except (AttributeError, TypeError, ValueError, OverflowError):

@@ -58,17 +58,9 @@ def remember(cluster: Cluster, task_ids: list[str]) -> None:
 
 
 def cancel_pending(cluster: Cluster, task_ids: list[str]) -> None:
-    try:
-        for ids in _in_parts(task_ids):
-            revocation = Revocation([*map(label, ids)], cluster.prefix)
-            cluster.request("POST", PATH, revocation, wait_seconds=60)
-    except Refused as error:
-        if error.code != "not_found":  # Nodes of release 0.3.0 lack the route.
-            raise
-        logger.warning(
-            "The pending jobs of the revoked tasks were not cancelled, so a long countdown may "
-            "still run. Upgrade the nodes."
-        )
+    for ids in _in_parts(task_ids):
+        revocation = Revocation([*map(label, ids)], cluster.prefix)
+        cluster.request("POST", PATH, revocation, wait_seconds=60)
 
 
 def recently_revoked(cluster: Cluster) -> Iterator[str]:

@@ -161,15 +161,8 @@ class Channel(virtual.Channel):
         if self._declaration(queue).is_private:
             return sum(1 for _ in iter(self._open_inbox(queue).take, None))
         name = self.cluster.queue_name(queue)
-        if any(name in each["queues"] for each in messages.consumers_of(self.cluster)):
-            try:
-                return self._cancel_pending(queue, {"spare_delayed": True})
-            except Refused as error:
-                if error.code != "validation":  # Nodes of release 0.3.0 lack the option.
-                    raise
-        return self._cancel_pending(queue, {})
-
-    def _cancel_pending(self, queue: str, body: dict[str, bool]) -> int:
+        has_worker = any(name in each["queues"] for each in messages.consumers_of(self.cluster))
+        body = {"spare_delayed": has_worker}
         count, path = 0, f"{self._queue_path(queue)}/purge"
         while True:
             purged = msgspec.json.decode(self.cluster.request("POST", path, body, wait_seconds=60))

@@ -1,7 +1,9 @@
 """The Django integration: a backend for `django.tasks`, `manage.py quorate_worker`, and jobs in the
 admin.
 
-    TASKS = {"default": {"BACKEND": "quorate.django.TaskBackend"}}
+    TASKS = {
+        "default": {"BACKEND": "quorate.django.TaskBackend", "OPTIONS": {"application": "shop"}}
+    }
     INSTALLED_APPS = [..., "quorate.django"]        # for the command, the admin and the outbox
 
 `TaskBackend` submits jobs, and `app` is the application that workers run. Names are imported

@@ -42,7 +42,8 @@ class Options(Struct, frozen=True):
     * `enqueue_on_commit`: a job enqueued inside a transaction is submitted after the commit.
     * `outbox`: the alias of the database whose outbox receives the jobs.
     * `result_ttl`: how long after its end a job can be found by an id assigned in a transaction.
-    * `application`: the project's name, as in `Scheduler(name=...)`.
+    * `application`: the project's name, as in `Scheduler(name=...)`. A worker needs it, unless the
+      project has a Scheduler.
     * `job`: the default options of all jobs.
     """
 

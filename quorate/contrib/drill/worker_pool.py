@@ -45,7 +45,7 @@ class WorkerPool:
 
     async def _start(self, number: int) -> ChildProcess:
         name = f"{self._queue}-{number}"
-        argv = [sys.executable, "-m", "quorate", "worker", "quorate.contrib.drill.tasks:app"]
+        argv = [sys.executable, "-m", "quorate", "worker"]
         argv += ["--queues", self._queue, "--name", name]
         argv += ["--slots", str(SLOTS), "--grace-seconds", "1"]
         # Addresses may contain a password, and arguments are visible in the process list.
@@ -53,6 +53,7 @@ class WorkerPool:
         keys |= {"QUORATE_CELL": self._cell} if self._cell else {}
         env = clean_environment(
             **keys,
+            QUORATE_EXTENSIONS=f"{__package__}.tasks",
             **{JOURNAL_VARIABLE: str(self._attempt_log), "QUORATE_NODES": ",".join(self._nodes)},
         )
         worker = ChildProcess(name, argv, self._folder, env)

@@ -68,7 +68,6 @@ def operations(document: Mapping[str, Any], *, writes: bool) -> Iterator[Operati
             if not path.startswith("/v1/") or not (method == "get" or writes):
                 continue
             responses, name = spec["responses"], spec["operationId"]
-            # Earlier releases listed all of these, so clients may have their names configured.
             returns_json = "schema" in responses.get("200", {}).get("content", {}).get(JSON, {})
             creates_or_deletes = method != "get" and ("201" in responses or "204" in responses)
             if returns_json or (creates_or_deletes and name not in NOT_OFFERED):

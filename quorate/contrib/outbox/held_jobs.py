@@ -11,12 +11,8 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from datetime import datetime
-from time import time
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
-
-from msgspec.structs import replace
 
 from ...clients.job_request_builder import JobRequest
 from ...errors import BatchRefused, QuorateError, Unavailable
@@ -26,7 +22,6 @@ if TYPE_CHECKING:
     from ...application.app import Scheduler
 
 logger = logging.getLogger("quorate.outbox")
-CLOCK_SKEW_SECONDS = 60
 SUBMITTING_PACKAGES = ("quorate.", "django.tasks.", "django_tasks.")
 Send = Callable[[Sequence[JobRequest]], Sequence[Any]]  # It returns the handles.
 
@@ -154,7 +149,7 @@ def _submit_together(send: Send, group: Sequence[HeldJobs]) -> dict[HeldJobs, Ba
     if len(group) > 1:
         requests = [request for held in group for request in held.requests]
     try:
-        _send_even_if_late(send, requests)
+        send(requests)
     except BatchRefused as refusal:
         return _errors_by_submission(group, refusal)
     except BaseException as error:  # A cancelled commit must report its jobs, too.
@@ -175,48 +170,6 @@ def _is_refusal(error: BaseException) -> bool:
     if not isinstance(error, QuorateError) or isinstance(error, Unavailable):
         return False
     return 400 <= error.status < 500 and not error.is_repeated
-
-
-def _send_even_if_late(send: Send, requests: Sequence[JobRequest]) -> None:
-    """Sends the jobs. Nodes up to 0.5.0 refuse a `run_at` in the past, so it is left out."""
-    now = time()
-    if any(_is_due(each, now) for each in requests):
-        requests = [replace(each, run_at=None) if _is_due(each, now) else each for each in requests]
-    try:
-        send(requests)
-    except BatchRefused as refusal:
-        # The time has passed during the request, or by the node's clock.
-        late = [
-            index
-            for index, error in refusal.errors.items()
-            if getattr(error, "pointer", None) == "/run_at"
-            and _is_due(requests[index], time() + CLOCK_SKEW_SECONDS)
-        ]
-        if not late:
-            raise
-        ids, errors = _outcome_of(send, [replace(requests[index], run_at=None) for index in late])
-        for place, index in enumerate(late):
-            refusal.ids[index] = ids[place]
-            del refusal.errors[index]
-            if place in errors:
-                refusal.errors[index] = errors[place]
-        if refusal.errors:
-            raise BatchRefused(refusal.ids, refusal.errors) from None
-
-
-def _outcome_of(
-    send: Send, requests: Sequence[JobRequest]
-) -> tuple[Sequence[str | None], dict[int, QuorateError]]:
-    try:
-        return [handle.id for handle in send(requests)], {}
-    except BatchRefused as refusal:
-        return refusal.ids, refusal.errors
-    except QuorateError as error:
-        return [None] * len(requests), dict.fromkeys(range(len(requests)), error)
-
-
-def _is_due(request: JobRequest, now: float) -> bool:
-    return request.run_at is not None and datetime.fromisoformat(request.run_at).timestamp() <= now
 
 
 def _errors_by_submission(

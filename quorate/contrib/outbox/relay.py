@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 from urllib.parse import quote
 from uuid import uuid4
@@ -47,7 +47,6 @@ QUIET_SHARE = 0.1  # The polling pause is this share of the idle time.
 POLL_SECONDS = 5.0  # Interval of the checks for abandoned batches and a backlog.
 BACKLOG_LOG_SECONDS = 60.0
 OLD_SECONDS = 10.0
-UPGRADE_SECONDS = 60.0  # How long jobs are sent without contracts after a refusal.
 RETRY_SECONDS = 2.0  # For one request. The relay itself retries forever.
 LAST_SECONDS = 3.0  # For the batch in flight when the relay is stopped.
 CLOSE_SECONDS = 1.0  # after that, the thread closes a silent connection by itself
@@ -89,7 +88,6 @@ class Relay:
         self._thread: LoopThread | None = None
         self._name, self._batch_number = uuid4().hex, 0
         self._backlog_logged_at = self._takeover_check_at = 0.0
-        self._omits_contracts_until = 0.0
         self._cells: CellBatches | None = None  # It is set once a cell has refused a batch.
         self._in_flight_batch = (
             ""  # a batch that this relay may have claimed, and has no outcome for
@@ -193,10 +191,8 @@ class Relay:
     async def _serve(self, client: Client, in_thread: Callable[..., Any]) -> None:
         loop = asyncio.get_running_loop()
         outcome: Outcome | None = None
-        rows_max, outage_log = (
-            1,
-            RelayOutageLog(self),
-        )  # One row, until batches are known to be atomic.
+        rows_max = 1  # It doubles after each batch.
+        outage_log = RelayOutageLog(self)
         last_busy_at = loop.time()
         while not self._is_stopped.is_set() or outcome is not None:
             claim: ClaimedBatch | None = None
@@ -241,9 +237,8 @@ class Relay:
             self._in_flight_batch = ""
             if outcome.needs_smaller_batch:
                 rows_max = len(claim.rows) // 2
-            # If a batch is not atomic and its response is lost, its accepted part is unknown.
             else:
-                rows_max = min(rows_max * 2, self.rows_max) if outcome.is_atomic else 1
+                rows_max = min(rows_max * 2, self.rows_max)
             last_busy_at = loop.time()
 
     async def _take_over(self, in_thread: Callable[..., Any]) -> ClaimedBatch | None:
@@ -280,7 +275,6 @@ class Relay:
         return Outcome(
             claim,
             needs_smaller_batch=any(each.needs_smaller_batch for each in outcomes),
-            is_atomic=all(each.is_atomic for each in outcomes),
             parts=outcomes,
         )
 
@@ -304,8 +298,6 @@ class Relay:
         self, client: Client, claim: ClaimedBatch, outage_log: RelayOutageLog
     ) -> Outcome:
         """Submits a batch, retrying until the cluster gives an outcome."""
-        loop = asyncio.get_running_loop()
-        sends_contracts = loop.time() >= self._omits_contracts_until
         has_failed = False
         while True:
             try:
@@ -314,14 +306,12 @@ class Relay:
                     if has_failed:
                         await self._cells.reread_map()
                     transport = self._cells.transport_for(claim.batch)
-                outcome = await hand_over(transport, claim, sends_contracts)
+                outcome = await hand_over(transport, claim)
             except Exception as error:  # A proxy may respond with anything.
                 has_failed = True
                 await self._back_off(outage_log.record_error("the cluster", error))
                 continue
             outage_log.record_recovery()
-            if outcome.refuses_contracts:
-                self._omits_contracts_until = loop.time() + UPGRADE_SECONDS
             for row_id, reason in outcome.refused.items():
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)
@@ -422,23 +412,18 @@ _decode_single_value = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-async def hand_over(
-    transport: Transport, claim: ClaimedBatch, sends_contracts: bool = True
-) -> Outcome:
+async def hand_over(transport: Transport, claim: ClaimedBatch) -> Outcome:
     """Submits the batch and returns its outcome. Raises QuorateError if it must be resent later."""
     began_at = time.monotonic()
-    rows = [*map(_with_contract, claim.rows)] if sends_contracts else [*claim.rows]
+    rows = [row._replace(job=with_contract_field(row.job)) for row in claim.rows]
     try:
-        response, is_atomic = await _submit(transport, claim, rows)
+        response = await _submit(transport, claim, rows)
     except QuorateError as error:
         if error.code == SETTLED:
             return Outcome(claim)
         is_invalid = isinstance(error, ValidationError | Conflict | PayloadTooLarge)
-        pointer = getattr(error, "pointer", None)
-        is_too_old = rows != [*claim.rows] and _may_concern_contract(error.code, pointer)
         if (
             not is_invalid
-            and not is_too_old
             and error.code not in NO_ROOM
             and error.status not in JOB_SPECIFIC_STATUSES
         ):
@@ -448,29 +433,12 @@ async def hand_over(
         # under the same key either returns that attempt's answer or uses the key up. Only then may
         # the rows go into another batch.
         try:
-            response, is_atomic = await _submit(transport, claim, ())
+            response = await _submit(transport, claim, ())
         except QuorateError:
             raise error from None  # The first error is more informative.
-        if not response.ids and is_too_old:
-            ids = [row.id for row in rows]
-            return Outcome(claim, {}, ids, is_atomic=is_atomic, refuses_contracts=True)
         if not response.ids:
-            return _after_refusal(claim, error, is_invalid)._replace(
-                is_atomic=is_atomic, seconds=seconds
-            )
-    return _outcome_of(claim, response)._replace(is_atomic=is_atomic)
-
-
-def _with_contract(row: OutboxRow) -> OutboxRow:
-    return row._replace(job=with_contract_field(row.job))
-
-
-def _may_concern_contract(code: str | None, pointer: str | None) -> bool:
-    return code == "feature_level" or _is_contract(pointer)
-
-
-def _is_contract(pointer: str | None) -> bool:
-    return re.fullmatch(r"(/[0-9]+)?/contract", pointer or "") is not None
+            return _after_refusal(claim, error, is_invalid)._replace(seconds=seconds)
+    return _outcome_of(claim, response)
 
 
 def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -> Outcome:
@@ -502,18 +470,15 @@ def _forbids_queue(detail: str, row: OutboxRow) -> bool:
 
 async def _submit(
     transport: Transport, claim: ClaimedBatch, rows: Sequence[OutboxRow]
-) -> tuple[BatchAnswer, bool]:
-    """Sends the batch. Returns the response, and whether the cluster accepts batches atomically."""
+) -> BatchAnswer:
+    """Sends the batch, which the cluster accepts atomically."""
     body = undo_ascii_escapes(f"[{','.join(map(text_now, rows))}]").encode()
     headers = {"Idempotency-Key": claim.batch, NUMBER_HEADER: claim.batch.rpartition(".")[2]}
     if "." in (queue := ordering_key_of(claim.rows[0].job).queue):
         headers[QUEUE_HEADER] = quote(queue[:QUEUE_CHARACTERS_MAX])  # Only that cell has the key.
     response = await transport.submit_stored_batch(body, headers)
-    is_atomic = NUMBER_HEADER in response.headers
-    if not is_atomic:
-        _warn_of_old_feature_level()
     try:
-        return _decode_answer(response.body), is_atomic
+        return _decode_answer(response.body)
     except msgspec.MsgspecError as error:
         raise QuorateError(f"the node's answer to a batch is malformed: {error}") from error
 
@@ -525,12 +490,9 @@ def _outcome_of(claim: ClaimedBatch, response: BatchAnswer) -> Outcome:
             f"{len(response.ids)} ids for {len(claim.rows)} jobs"
         )
     refused: dict[int, str] = {}
-    refuses_contracts = False
     for item in response.errors:
         row = claim.rows[item.index]
-        if _is_contract(item.pointer) and _with_contract(row) != row:
-            refuses_contracts = True
-        elif item.code not in NO_ROOM and not _forbids_queue(item.detail, row):
+        if item.code not in NO_ROOM and not _forbids_queue(item.detail, row):
             pointer = (item.pointer or "").removeprefix(f"/{item.index}") or None
             detail = item.detail
             if item.code == PayloadTooLarge.code:
@@ -542,7 +504,7 @@ def _outcome_of(claim: ClaimedBatch, response: BatchAnswer) -> Outcome:
         for row, job_id in zip(claim.rows, response.ids, strict=True)
         if job_id is None and row.id not in refused
     ]
-    return Outcome(claim, refused, retry_ids, refuses_contracts=refuses_contracts)
+    return Outcome(claim, refused, retry_ids)
 
 
 def text_now(row: OutboxRow) -> str:
@@ -575,12 +537,3 @@ def _with_remaining_delay(row: OutboxRow) -> str:
         return row.job
     fields["delay_seconds"] = round(max(0.0, delay_seconds), 3)
     return msgspec.json.encode(fields).decode()
-
-
-@cache
-def _warn_of_old_feature_level() -> None:
-    logger.warning(
-        "at its current feature level, the cluster remembers the outbox relay's batches for only "
-        "a day, so a longer outage may submit jobs twice. Run `quorate cluster upgrade` to fix "
-        "this"
-    )

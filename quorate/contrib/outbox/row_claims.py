@@ -45,7 +45,7 @@ from .table import MYSQL, REFUSED, TABLE
 #     'wait.<queue>.<key>'    waiting in the lane of its queue; <key> is empty for a job without one
 #
 # <key> and <queue> are digests. The names sort in this order, so each state is a range of the
-# index. Relays of earlier releases ignore everything that sorts after 'refused'.
+# index.
 
 HOLDING, SERIAL, WAITING = f"{REFUSED}.", "serial.", "wait."
 QUEUE_DIGEST_BYTES, KEY_DIGEST_BYTES = 8, 12
@@ -197,9 +197,7 @@ class Outcome(NamedTuple):
     reason or must be tried `again` in another batch.
 
     * `needs_smaller_batch`: the next batch must be smaller.
-    * `is_atomic`: the cluster accepts batches atomically, as it does from feature level 10 on.
     * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
-    * `refuses_contracts`: the cluster is too old for contracts, so the next batch must omit them.
     * `is_misplaced`: some jobs belong to another cell, so the cell has accepted none.
     * `parts`: the outcomes of a divided batch.
     """
@@ -208,10 +206,8 @@ class Outcome(NamedTuple):
     refused: Mapping[int, str] = {}
     again: Sequence[int] = ()
     needs_smaller_batch: bool = False
-    is_atomic: bool = True
     no_room: str = ""
     seconds: float = 0.0
-    refuses_contracts: bool = False
     is_misplaced: bool = False
     parts: Sequence[Outcome] = ()
 

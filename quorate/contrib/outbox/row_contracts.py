@@ -1,7 +1,6 @@
 """Stores a job's contract in its outbox row, as whitespace after the JSON.
 
-An older relay sends a row as it is, and an older node would refuse the field `contract` for good.
-Both ignore whitespace, and the table needs no new column. Each character holds two bits.
+The table then needs no column for it. Each character holds two bits.
 """
 
 from __future__ import annotations

@@ -178,7 +178,7 @@ async def test_structlog_names_the_job_and_the_job_keeps_the_line() -> None:
 
 @pytest.mark.real
 async def test_prometheus_counts_what_a_worker_does() -> None:
-    from quorate.integrations import prometheus
+    from quorate.contrib.integrations import prometheus
 
     with pytest.raises(ValueError, match="write 9464"):
         prometheus.serve("localhost")

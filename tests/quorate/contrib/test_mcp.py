@@ -117,11 +117,11 @@ async def test_the_write_flag_adds_the_operator_tools() -> None:
 @pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [["--all"], ["--all", "--write"]])
-async def test_all_lists_the_tools_of_earlier_releases(flags: list[str]) -> None:
+async def test_all_lists_the_other_operations(flags: list[str]) -> None:
     writes = "--write" in flags
     async with local_node() as url, Client(url) as client, assistant(url, *flags) as session:
         document = await client.transport.json("GET", "/openapi.json")
-        earlier = {
+        returning_json = {
             spec["operationId"]
             for path, methods in document["paths"].items()
             for method, spec in methods.items()
@@ -130,7 +130,7 @@ async def test_all_lists_the_tools_of_earlier_releases(flags: list[str]) -> None
             in spec["responses"].get("200", {}).get("content", {}).get("application/json", {})
         }
         tools = {tool.name for tool in (await session.list_tools()).tools}
-        assert tools >= earlier if writes else tools == earlier
+        assert tools >= returning_json if writes else tools == returning_json
         assert tools.isdisjoint(["create_key", "complete"])
         if writes:
             await client.calendars.put("de", ["2027-01-01"])

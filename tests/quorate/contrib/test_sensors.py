@@ -22,8 +22,8 @@ from quorate.testing import eager, simulated
 
 
 @pytest.fixture
-def app(app_name: str | None) -> Scheduler:
-    return Scheduler("http://127.0.0.1:1", name=app_name, retry_seconds=0)
+def app() -> Scheduler:
+    return Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
 
 
 async def check(sensor: sensors.Sensor[Any]) -> Any:
@@ -217,7 +217,6 @@ def test_the_timeout_spans_attempts_and_starts_anew_for_a_retried_dead_letter(
     asyncio.run(live())
 
 
-@pytest.mark.unnamed  # the old SENSOR_INTERVALS
 @pytest.mark.slow
 def test_a_run_waits_for_all_runs_of_another_schedule_on_its_date(app: Scheduler) -> None:
     ends: list[tuple[str, Any, int]] = []
@@ -230,7 +229,8 @@ def test_a_run_waits_for_all_runs_of_another_schedule_on_its_date(app: Scheduler
     @app.cron("0 2 * * *", id="awaits")
     @app.task()
     async def awaits(ctx: Context) -> None:
-        runs = await sensors.schedule_run(app, "upstream").wait(timeout="20h", every="3h")
+        sensor = sensors.schedule_run(app, "upstream", ctx.run_date)
+        runs = await sensor.wait(timeout="20h", every="3h")
         ends.append(("awaits", ctx.run_date, len(runs)))
 
     async def live() -> None:

@@ -262,7 +262,6 @@ async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> No
             engine.work.end(0)
             return await task
 
-        await app.client.upgrade()  # a slow node may not have upgraded itself yet
         await app.client.secrets.set("token", "what-nobody-may-read")
         async with Worker(app):
             job = await elsewhere.submit("secret://token")

@@ -25,7 +25,6 @@ from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, b
 from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.errors import RetryLater
 from quorate.testing import ContextStub
-from quorate.wire.compatibility import Mode
 
 HEAD = "import time, quorate; job = quorate.attach()\n"
 ROOT = Path(quorate.__file__).parents[1]
@@ -207,14 +206,12 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("strict", [False, True])
-async def test_a_job_that_keeps_losing_its_pod_uses_a_retry_if_strict(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, strict: bool
+async def test_a_job_that_keeps_losing_its_pod_uses_a_retry(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ContextStub, "_mode", Mode(strict))
     monkeypatch.setattr(base, "DEFERRALS_MAX", 1)
     stub = ContextStub()
-    for error in (RetryLater, base.WorkFailed if strict else RetryLater):
+    for error in (RetryLater, base.WorkFailed):
         task = asyncio.create_task(rig.run(stub, "import time; print(1); time.sleep(60)"))
         await rig.until(lambda stub=stub: stub.lines)
         await rig.server.lose_node(rig.job)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import inspect
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -414,20 +413,7 @@ def test_the_jobs_of_a_transaction_go_in_one_request(
         later.submit_sync(5, run_at=datetime.now(UTC) - timedelta(seconds=5))
         later.submit_sync(6, run_at=datetime.now(UTC) + timedelta(hours=1))
     assert (payloads(jobs), len(batches)) == ([1, 2, 3, 5, 6], 1)
-    assert ["run_at" in job.options for job in jobs] == [False] * 4 + [True]
-
-
-def test_a_run_at_that_passes_during_the_request_starts_the_job_now(
-    jobs: SubmittedJobs, session: Session, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    earlier = time.time() - 10
-    with monkeypatch.context() as patch, session.begin():
-        patch.setattr("quorate.contrib.outbox.held_jobs.time", lambda: earlier)
-        confirm.after_commit(session).submit_sync(
-            1, run_at=datetime.fromtimestamp(earlier + 5, UTC)
-        )
-        confirm.after_commit(session).submit_sync(2)
-    assert sorted(payloads(jobs)) == [1, 2]
+    assert ["run_at" in job.options for job in jobs] == [False] * 3 + [True] * 2
 
 
 def test_an_outage_is_awaited_once_and_reported_for_each_job(

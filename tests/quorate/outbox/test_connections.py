@@ -223,7 +223,7 @@ from django.db import connection, transaction
 from quorate import Scheduler
 from quorate.outbox import Relay
 from quorate.contrib.outbox.relay_connection import Connection
-from quorate.outbox.databases import database_at
+from quorate.contrib.outbox.database_drivers import database_at
 
 def ask(statement):
     with connection.cursor() as cursor:

@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from consensus_helpers import until
@@ -18,9 +17,7 @@ from hypothesis import strategies as st
 
 from quorate import Scheduler, ValidationError
 from quorate.cli.command_line import run
-from quorate.clients.transport import Transport
 from quorate.contrib.outbox.insert_in_transaction import as_ascii, undo_ascii_escapes
-from quorate.contrib.outbox.relay import NUMBER_HEADER
 from quorate.outbox import NotSubmitted, OutboxMissing, Relay, table_sql
 from quorate.testing import local_node
 
@@ -219,32 +216,3 @@ def test_the_list_shows_invalid_rows_and_the_total_if_it_is_truncated(
         shown = capsys.readouterr()
         assert len(shown.out.splitlines()) == min(limit, 3)
         assert told in shown.err and bool(told) == bool(shown.err)
-
-
-@pytest.mark.counts_work
-@pytest.mark.real
-async def test_a_cluster_of_an_earlier_release_gets_jobs_one_by_one(
-    app: Scheduler, file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """If such a cluster accepted part of a batch and the answer were lost, the relay could not tell
-    which part."""
-    sizes: list[int] = []
-    request = Transport.request
-
-    async def asked(self: Transport, method: str, path: str, *args: Any, **more: Any) -> Any:
-        response = await request(self, method, path, *args, **more)
-        if method == "POST" and path.endswith("/batch"):
-            sizes.append(len(json.loads(args[0])))
-            kept = {k: v for k, v in response.headers.items() if k != NUMBER_HEADER}
-            response = response._replace(headers=kept)
-        return response
-
-    monkeypatch.setattr(Transport, "request", asked)
-    with sqlite3.connect(file) as database:
-        await app.tasks["send"].submit_many(
-            [{"address": str(n)} for n in range(6)], outbox=database
-        )
-        database.commit()
-        async with Relay(f"sqlite:///{file}", app):
-            await emptied(database)
-    assert sizes == [1] * 6

@@ -15,7 +15,6 @@ import pytest
 
 import quorate
 from quorate import Client, Context, JobFailed, Scheduler, extend, extension_registry
-from quorate.aliases import current_name
 from quorate.cli import main
 from quorate.clients.submission_telemetry_hooks import WATCHERS
 from quorate.executors import Tools, executors_for
@@ -139,9 +138,9 @@ async def test_only_a_framework_scheduler_has_its_hooks_called() -> None:
         def load_tasks(self, folder: str) -> None:
             raise AssertionError("this method only has the name of a hook")
 
-    users = Users()
+    users = Users(name="shop")
     users.task("answer")(lambda: 42)
-    for app in (Framework(), users):
+    for app in (Framework(name="shop"), users):
         with eager(app):
             assert await (await app.submit("answer")).result() == 42
 
@@ -284,7 +283,6 @@ def test_bundled_extensions_import_only_public_names() -> None:
 # Private attributes of an extension's own classes that happen to have the same name as one in the
 # core. Never add a name here in order to use an attribute of the core.
 SAME_NAMES = {
-    "celery": {"_app", "_ended", "_job_id", "_store", "_tasks", "_wait"},
     "engines": {"_read"},
 }
 INTERNAL_METHODS = ("function", "step_store")  # Of `Context`. `StepRecords` replaces them.

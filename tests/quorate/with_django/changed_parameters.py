@@ -11,7 +11,6 @@ from django.conf import settings
 
 from quorate import Worker
 from quorate.application.manifest import manifest_of
-from quorate.contrib.celery import Celery
 from quorate.deploys.plan import plan_deploy
 from quorate.testing import local_node
 from quorate.wire.applications import DeployRequest
@@ -30,15 +29,13 @@ CALLS = {"purge": ([365], {}), "ship": ([7, "Main Street"], {}), "notify": ([1],
 
 
 def release(source: str, url: str) -> Any:
-    """Declares each function as a task of Django and of Celery."""
+    """Declares each function as a task of Django."""
     from quorate.contrib.django import django_tasks_imports, task_payloads_and_discovery
 
     tasks = __import__(django_tasks_imports.Task.__module__.rpartition(".")[0], fromlist=["task"])
     module = globals()
     exec(source, module)
-    celery = module["celery"] = Celery("shop")
     for name in CALLS:
-        celery.task(name=name)(module[name])
         module[name] = tasks.task(module[name])
     task_payloads_and_discovery.tasks.cache_clear()
     from quorate.contrib.django.worker_app import Project
@@ -51,7 +48,6 @@ def release(source: str, url: str) -> Any:
 def submit() -> None:
     for name, (args, kwargs) in CALLS.items():
         globals()[name].enqueue(*args, **kwargs)
-        globals()["celery"].tasks[name].delay(*args, **kwargs)
 
 
 async def main() -> None:
@@ -60,7 +56,7 @@ async def main() -> None:
         options = {"application": "shop"}
         backend = {"BACKEND": "quorate.django.TaskBackend", "OPTIONS": options}
         settings.configure(TASKS={"default": backend})
-        settings.SETTINGS_MODULE = __name__  # Celery applications are looked up there.
+        settings.SETTINGS_MODULE = __name__
         django.setup()
         old = release(BEFORE, url)
         client = old.client
@@ -69,7 +65,7 @@ async def main() -> None:
         new = release(AFTER, url)
         plan = await plan_deploy(new, client, release="v2")
         names = {each.name for each in plan.affected}
-        assert names == {"ship", "notify", "__main__.ship", "__main__.notify"}, plan.affected
+        assert names == {"__main__.ship", "__main__.notify"}, plan.affected
         await client.apps._deploy("shop", DeployRequest(manifest_of(new, "v2")))
         await client.apps.retire("shop", "v1")
         async with Worker(new, release="v2"), Worker(old, release="v1"):

@@ -1,4 +1,4 @@
-"""Deploys see the real parameters of Django's and Celery's tasks."""
+"""Deploys see the real parameters of Django's tasks."""
 
 from __future__ import annotations
 

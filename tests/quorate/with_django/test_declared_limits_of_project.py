@@ -28,7 +28,7 @@ from quorate.django import job_options
 tasks = __import__(django_tasks_imports.Task.__module__.rpartition(".")[0], fromlist=["task"])
 limits = Scheduler(name="shop")
 limits.limit("api", rate="5/s")
-other = Scheduler()
+other = Scheduler(name="shop")
 
 @other.task()
 def native(): ...

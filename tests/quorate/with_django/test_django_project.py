@@ -59,7 +59,7 @@ def test_a_project_of_django(quorate_node: str, tmp_path: Path) -> None:
     run_tests(environment(quorate_node, tmp_path), 13)
 
 
-def test_a_project_may_have_tasks_of_celery_only() -> None:
+def test_a_project_may_have_only_the_tasks_of_a_scheduler() -> None:
     """Without Django's tasks API, the worker still finds the outbox by its database alias."""
     program = """
 import sys
@@ -68,12 +68,27 @@ import django
 from django.conf import settings
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}
 settings.configure(INSTALLED_APPS=["quorate.django"], DATABASES={"default": database})
+settings.SETTINGS_MODULE = __name__
 django.setup()
+from quorate import Scheduler
+own = Scheduler(name="shop")
 from quorate.django import app
-from quorate.outbox.databases import database_at
-print(database_at("default").shown, len(app.tasks))
+from quorate.contrib.outbox.database_drivers import database_at
+print(database_at("default").shown, app.name)
 """
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "default 0\n"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "default shop\n"
+
+
+def test_a_worker_without_an_application_name_shows_the_setting(tmp_path: Path) -> None:
+    (tmp_path / "nameless.py").write_text(
+        'INSTALLED_APPS = ["quorate.django"]\n'
+        'TASKS = {"default": {"BACKEND": "quorate.django.TaskBackend"}}\n'
+    )
+    env = environment("http://127.0.0.1:1", tmp_path, tmp_path)
+    command = [sys.executable, "-m", "django", "quorate_worker", "--settings", "nameless"]
+    run = subprocess.run(command, env=env, capture_output=True, text=True, timeout=100, check=False)
+    assert run.returncode != 0
+    assert '"OPTIONS": {"application": "shop"}' in run.stderr
 
 
 @pytest.mark.counts_work

@@ -40,7 +40,7 @@ class Place:
         since, _, count = counted.partition(":")
         self.since = int(since or 0)
         self._frames_to_skip = int(count or 0)  # Frames from `since` on that were already read.
-        self._newest = int(newest or 0)  # In nanoseconds. Older workers did not save it.
+        self._newest = int(newest or 0)  # In nanoseconds. Checkpoints may lack it.
         self._counts: dict[int, int] = {}  # Frames per second.
         self._count = 0
 

@@ -76,12 +76,12 @@ SCRIPT = """
 import sys
 from quorate.cli import main
 from quorate.contrib.drill import runner
-from quorate.drill.report import Report
+from quorate.contrib.drill.report import DrillReport
 
 async def run(kind, client, options, say, began):
     say("the first words find nobody")
     say("nor do the next")
-    return Report(drill="backup", id="drill-1", summary="", began="2026-12-01", verdict=sys.argv[1])
+    return DrillReport(drill="backup", id="drill-1", summary="", began="2026-12-01", verdict=sys.argv[1])
 
 runner.execute_drill = run
 sys.exit(main(["drill", "backup", "--nodes", "http://127.0.0.1:1"]))

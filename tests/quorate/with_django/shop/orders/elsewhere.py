@@ -2,7 +2,7 @@
 
 from quorate import Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 @app.task()
