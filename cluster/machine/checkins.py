@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_13
 from cluster.machine.base.named_resources import (
     Delete,
     NamedTable,
@@ -222,6 +222,5 @@ RESOURCE_TYPE = ResourceType(
     of_tenants=("checkin",),
     forget=tenant_row_deleter(Checkins),
     sealed={PutCheckin: ("secret",), HearCheckin: ("message",)},
-    sealed_since=LEVEL_12,
     refusals=named_table_errors("check-in", "unknown_checkin", Checkins),
 )

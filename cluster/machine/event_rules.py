@@ -98,5 +98,4 @@ RESOURCE_TYPE = named_resource_type(
     DeleteRule,
     audit_view=_audit_view,
     sealed={PutRule: ("job", "when")},
-    sealed_since=LEVEL_12,
 )

@@ -23,7 +23,6 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.commands import BeginLife, Command
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_12
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import (
     IDS_SKIPPED_MAX,
@@ -49,7 +48,6 @@ SKIPS_PER_RANK = 4  # A leader that fails at the wrong time makes the next one s
 
 def mark_restored(state: State) -> None:
     """Mark a state as restored, so that its first leader starts a new incarnation."""
-    state.level = max(state.level, COMMAND_LEVELS[BeginLife])
     state.awaits_incarnation = True
 
 
@@ -57,18 +55,14 @@ def initial_commands(state: State, incarnation: str, clock_ms: int) -> list[Comm
     """Return the commands that a new leader proposes first. `incarnation` is the incarnation's name
     in hex. `clock_ms` is the leader's own clock, because replicated time may have run ahead and
     would then be the same in every restore of a backup."""
-    commands: list[Command] = []
-    if state.awaits_incarnation:
-        skip_factor = int(incarnation, 16) % SKIP_FACTOR_MAX + 1
-        ids_skipped, counts_skipped = skip_factor * ID_SKIP_UNIT, skip_factor * COUNT_SKIP_UNIT
-        if state.level >= LEVEL_12:
-            clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
-            attempts = _attempts_from(state, clock_ms, counts_skipped)
-            tokens = _tokens_from(state, clock_ms, ids_skipped)
-            commands.append(BeginFencedLife(ids_skipped, counts_skipped, attempts, tokens))
-        else:
-            commands.append(BeginLife(ids_skipped, counts_skipped))
-    return commands
+    if not state.awaits_incarnation:
+        return []
+    skip_factor = int(incarnation, 16) % SKIP_FACTOR_MAX + 1
+    ids_skipped, counts_skipped = skip_factor * ID_SKIP_UNIT, skip_factor * COUNT_SKIP_UNIT
+    clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
+    attempts = _attempts_from(state, clock_ms, counts_skipped)
+    tokens = _tokens_from(state, clock_ms, ids_skipped)
+    return [BeginFencedLife(ids_skipped, counts_skipped, attempts, tokens)]
 
 
 def failover_command(state: State, clock_ms: int, rank: int = 0) -> Command:

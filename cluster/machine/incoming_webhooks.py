@@ -75,5 +75,4 @@ RESOURCE_TYPE = named_resource_type(
     DeleteHook,
     audit_view=_audit_view,
     sealed={PutHook: ("secrets", "job")},
-    sealed_since=LEVEL_12,
 )

@@ -30,7 +30,6 @@ from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
     LEVEL_5,
-    LEVEL_12,
     unsupported_level_reason,
 )
 from cluster.machine.jobs import lifecycle
@@ -94,7 +93,7 @@ class Header(Struct, array_like=True, gc=False):
     setbacks: int = 0
     leaps: tuple[ForwardJump, ...] = ()
     version_gone: int = 0
-    # Written from level 12 on:
+    # Absent if a release before level 12 wrote the snapshot:
     attempts_from: int = 0  # 0: the same as `counts_from`
     tokens_from: int = 0
     next_token: int = 0
@@ -105,7 +104,6 @@ class Header(Struct, array_like=True, gc=False):
     item_allowance: ItemAllowance | None = None  # from level 14 on
 
 
-HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
 HEADER_FIELDS_OF_LEVEL_12 = Header.__struct_fields__.index("first_id_of_level_13")
 
 
@@ -235,7 +233,7 @@ def _header(state: State) -> tuple[object, ...]:
     fields = msgspec.structs.astuple(header)
     while len(fields) > HEADER_FIELDS_OF_LEVEL_12 and not fields[-1]:
         fields = fields[:-1]
-    return fields if state.level >= LEVEL_12 else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
+    return fields
 
 
 def load(

@@ -10,6 +10,7 @@ from machine_replicas import dump
 from cluster.backup.restore import prepare_restored_state
 from cluster.machine import commands as c
 from cluster.machine import snapshot
+from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.command_results import (
     DONE,
     PerJobCodes,
@@ -30,8 +31,15 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.feature_level_support import LEVEL_4, LEVEL_5, LEVEL_10, LEVEL_11, LEVEL_12
-from cluster.machine.ids_after_restore import CLOCK_MAX_MS, SKIP_FACTOR_MAX, initial_commands
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_11
+from cluster.machine.ids_after_restore import (
+    CLOCK_MAX_MS,
+    COUNT_SKIP_UNIT,
+    ID_SKIP_UNIT,
+    SKIP_FACTOR_MAX,
+    initial_commands,
+    mark_restored,
+)
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -71,9 +79,9 @@ def backup() -> bytes:
     return dump(state)
 
 
-def restored(life: str, clock_ms: int = 0, of: bytes | None = None, level_max: int = 0) -> State:
+def restored(life: str, clock_ms: int = 0, of: bytes | None = None) -> State:
     state = snapshot.load([of or backup()])
-    prepare_restored_state(state, level_max=level_max)
+    prepare_restored_state(state)
     state = snapshot.load([dump(state)])  # as a restore writes it to disk
     assert tell(state, *initial_commands(state, life, clock_ms)) == [DONE]
     return snapshot.load([dump(state)])
@@ -134,12 +142,12 @@ def test_a_restore_does_not_kill_a_job_that_had_lost_a_worker_before() -> None:
     tell(state, c.RaiseLevel(LEVEL_5), c.AssignJobs(1, [3]), c.RemoveWorker(1, True, "silent"))
     assigned(state, 3)
     assert prepare_restored_state(state) == (1, [])
-    assert state.tables.jobs[3].failures == 2
+    assert state.tables.jobs[3].failures == 1, "a restore uses no retry"
 
 
 def test_functions_work_with_the_largest_numbers_of_an_incarnation() -> None:
     state = restored(f"{SKIP_FACTOR_MAX - 1:x}", CLOCK_MAX_MS - 1)
-    tell(state, c.RaiseLevel(LEVEL_10), c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
+    tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
     new = state.next_job_id - 1
     called = LinkedGroup(SPEC, [b"1"])
     for job_id, attempt in assigned(state, 3, new).items():
@@ -168,13 +176,10 @@ def test_an_incarnation_begins_only_once() -> None:
     assert before == (state.next_job_id, state.versions_from)
 
 
-@pytest.mark.parametrize(
-    ("level_max", "level"), [(0, LEVEL_12), (LEVEL_4, 2), (LEVEL_5 + 1, LEVEL_5)]
-)
-def test_a_restored_cluster_respects_the_maximum_feature_level(level_max: int, level: int) -> None:
+def test_a_restore_raises_an_old_backup_to_the_oldest_served_level() -> None:
     state = snapshot.load([backup()])
-    prepare_restored_state(state, level_max=level_max)
-    assert (state.level, state.awaits_incarnation) == (level, level >= LEVEL_5)
+    prepare_restored_state(state)
+    assert (state.level, state.awaits_incarnation) == (OLDEST_SERVED_LEVEL, True)
 
 
 def test_a_cluster_that_was_never_restored_counts_from_one() -> None:
@@ -214,8 +219,11 @@ def are_larger(later: tuple[int, int], earlier: tuple[int, int]) -> bool:
 @pytest.mark.parametrize("seed", range(3))
 def test_tokens_grow_through_any_sequence_of_restores(seed: int) -> None:
     rng, clock_ms = random.Random(seed), NOW_MS
-    legacy = restored(rng.randbytes(8).hex(), clock_ms, level_max=LEVEL_11)
-    tell(legacy, c.RaiseLevel(LEVEL_11))
+    legacy = snapshot.load([backup()])  # Releases before level 12 restored it with `BeginLife`.
+    mark_restored(legacy)
+    factor = rng.randint(1, SKIP_FACTOR_MAX)
+    begin = c.BeginLife(factor * ID_SKIP_UNIT, factor * COUNT_SKIP_UNIT)
+    assert tell(legacy, c.RaiseLevel(LEVEL_11), begin) == [DONE, DONE]
     backups, last = [backup(), dump(legacy)], tokens(legacy)
     for _ in range(12):
         clock_ms += rng.choice((5_000, MINUTE_MS, YEAR_MS))

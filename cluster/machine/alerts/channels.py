@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.alerts.table import escalations
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9
 from cluster.machine.base.named_resources import NamedTable, ResourceName, tenant_row_deleter
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
@@ -114,7 +114,6 @@ RESOURCE_TYPE = ResourceType(
     of_tenants=("channel",),
     forget=tenant_row_deleter(Channels),
     sealed={SetChannel: ("url", "secret", "sender", "receivers")},
-    sealed_since=LEVEL_12,
     refusals={
         Rejected.IN_USE: (
             "in_use",

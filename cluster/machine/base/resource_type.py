@@ -60,8 +60,6 @@ class ResourceType(Struct, frozen=True, kw_only=True):
             JSON as bytes, text, conditions, or tuples of these. If the command carries a row,
             they are fields of that row. For jobs see
             `cluster/actors/payloads/command_encryption.py`.
-        sealed_since: The feature level from which they are encrypted, because older members
-            would not decrypt them.
         refusals: The API's error code and message for refusals that are specific to this type.
     """
 
@@ -80,7 +78,6 @@ class ResourceType(Struct, frozen=True, kw_only=True):
     tenants: tuple[str, ...] = ()
     forget: DeleteTenantRows | None = None
     sealed: Mapping[type[Struct], tuple[str, ...]] = {}
-    sealed_since: int = 0
     refusals: Mapping[Rejected, tuple[str, str]] = {}
 
     def audit_view_of(self, state: State, command: Any) -> tuple[str, Any]:

@@ -127,14 +127,11 @@ class Callers(KeyedTable[int, Caller]):
         super().__init__()
         self._watched = watched
         self.warm = WarmRows()  # shared with `Tables`
-        self.splits_rows = False  # True from level 14 on; see `_snapshot_rows`
         self.public_jobs: dict[int, int] = {}  # `Called.public_job`, by the id of the called job
         self.repeating_jobs: dict[int, set[int]] = {}  # the reverse
 
     def records_in_parts(self) -> RecordsInParts:
-        if self.splits_rows:
-            return DictRecords([self._rows], self._records_of)
-        return super().records_in_parts()
+        return DictRecords([self._rows], self._records_of)
 
     def _records_of(self, rows: dict[int, Caller]) -> Iterable[object]:
         return encoded_rows(chain.from_iterable(map(_snapshot_rows, rows.values())))

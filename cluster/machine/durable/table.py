@@ -77,7 +77,6 @@ class Functions:
         self._tenants: dict[str, str] = {}  # interned tenant names
         self.questions = Questions()  # shared with `Tables`; a question ends with its wait
         self.declarations = Declarations()  # shared with `Tables`
-        self.splits_rows = False  # True from level 14 on; see `_records_of`
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -89,7 +88,7 @@ class Functions:
         """A snapshot record is read and written in memory. So a large function is written without
         its journal, which follows in further rows with the same job id."""
         for chunk in chunks_by_weight(rows.values(), _weight):
-            if not self.splits_rows or _weight(chunk) <= RECORD_BYTES_TARGET:
+            if _weight(chunk) <= RECORD_BYTES_TARGET:
                 yield chunk
                 continue
             (row,) = chunk

@@ -18,7 +18,6 @@ from cluster.machine.base.snapshot_record_splitting import (
     RecordsInParts,
     chunks_by_weight,
     encoded_rows,
-    rows_of_dict,
 )
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.step_journal import COMPLETED, Record
@@ -131,15 +130,12 @@ class Mailboxes:
         self._ended: dict[str, SortedList] = {}
         self._watched = watched
         self.warm = WarmRows()  # shared with `Tables`
-        self.splits_rows = False  # True from level 14 on; see `_snapshot_rows`
 
     def __len__(self) -> int:
         return len(self.by_job)
 
     def records_in_parts(self) -> RecordsInParts:
-        if self.splits_rows:
-            return DictRecords([self.by_job], _records_of)
-        return rows_of_dict(self.by_job)
+        return DictRecords([self.by_job], _records_of)
 
     def records(self) -> Iterator[list[Mailbox]]:
         return chunks_by_weight(self.by_job.values(), _weight)

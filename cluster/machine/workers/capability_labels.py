@@ -1,7 +1,7 @@
 """The labels with which the leader records what a worker cannot do.
 
-Labels are replicated at every feature level, and placement already honours them. A job that needs a
-capability avoids the label of the workers that lack it.
+Labels are replicated, and placement honours them. A job that needs a capability avoids the label of
+the workers that lack it.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from quorate.wire.workflow_graphs import GRAPHS_LABEL
 PREFIX, VALUE = "quorate.lacks.", "true"
 LACKS_SECRETS, LACKS_STORED = PREFIX + SECRETS, PREFIX + STORED
 LACKS_ALL_REPORTS = PREFIX + ALL_REPORTS
-# The worker has not stated its capabilities, so it may follow the protocol of release 0.2.0.
+# Only in rows that an earlier release stored: the worker has not stated its capabilities.
 UNDECLARED = PREFIX + "speaks"
-# The same, but the worker polls and offers a built-in task, as a Python worker of that release did.
+# The same, for a worker that polls and offers a built-in task.
 ASSUMED_PYTHON = UNDECLARED + ".python"
 GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
 VERSION_PREFIX = f"{VERSION_LABEL}."
@@ -53,7 +53,7 @@ def explanation(label: str) -> str:
     if label.startswith(GRAPHS_PREFIX):
         return (
             "its workers have another version of its workflow, in which this step has other "
-            "inputs. The job fails unless a worker with the run's version starts"
+            "inputs. Start a worker with the run's version"
         )
     return EXPLANATIONS.get(label, "")
 

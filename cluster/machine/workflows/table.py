@@ -14,7 +14,6 @@ from cluster.machine.base.cold_values import ColdBytes, ValuePage, WarmRows
 from cluster.machine.base.snapshot_record_splitting import (
     RECORD_BYTES_TARGET,
     CompoundRecords,
-    DictRows,
     RecordsInParts,
     chunks_by_weight,
     encoded_rows,
@@ -327,7 +326,6 @@ class WorkflowTable:
         self.usage = TenantUsage()  # counts running workflows
         self.has_shares = False  # True from level 12 on
         self.keeps_failures = False  # True from level 13 on
-        self.splits_rows = False  # True from level 14 on; see `_snapshot_rows`
         self.held: dict[int, None] = {}
         self._dead: Container[int] = ()
         self.with_failed_undo: dict[
@@ -360,9 +358,7 @@ class WorkflowTable:
     def records_in_parts(self) -> RecordsInParts:
         others = dict.fromkeys(sorted(self.by_id.keys() - self._finished_sizes.keys()))
         ids: list[dict[int, Any]] = [self._finished_sizes, others]
-        if self.splits_rows:
-            return CompoundRecords(ids, lambda key: len(self.by_id[key].steps), self._records_of)
-        return DictRows(ids, lambda key, _: self.by_id[key])
+        return CompoundRecords(ids, lambda key: len(self.by_id[key].steps), self._records_of)
 
     def _records_of(self, workflow_ids: Iterable[int]) -> Iterable[object]:
         flows = map(self.by_id.__getitem__, workflow_ids)
