@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 GOLDEN = Path(__file__).parent / "golden"
-LOGS = sorted(path.stem for path in GOLDEN.glob("*.bin"))
+ALL_LOGS = sorted(path.stem for path in GOLDEN.glob("*.bin"))
+LOGS = sorted(path.stem for path in GOLDEN.glob("*.snapshot"))  # those that closed a level
 
 
 def entries_of(name: str) -> Iterator[bytes]:

@@ -10,15 +10,18 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import islice
 from typing import get_args
 from unittest.mock import patch
 
 import msgspec
 import pytest
 from command_samples import BYTES, SAMPLES
-from golden_logs import GOLDEN, LOGS, entries_of, runs_of
-from machine_replicas import book, dump, replay
+from golden_logs import ALL_LOGS, GOLDEN, LOGS, entries_of, runs_of
+from golden_states import Replay, read_states, without_defaults
+from machine_replicas import dump, replay
 from released_formats import released_lines
+from snapshot_records import records
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
@@ -28,7 +31,6 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.shared_value_types import Attempt
-from cluster.machine.state import State
 
 EARLIER_BYTES = [
     (name, told)
@@ -38,17 +40,31 @@ EARLIER_BYTES = [
 
 
 @pytest.mark.matrix(2)
-@pytest.mark.parametrize("name", LOGS)
-def test_a_golden_log_replays_to_the_same_digests(name: str) -> None:
-    entries = entries_of(name)
-    for end in json.loads((GOLDEN / f"{name}.json").read_text()):
-        state = State()
-        for _ in range(end["entries"]):
-            book(state, next(entries))
-        assert f"{state.digest:08x}" == end["digest"]
-        assert len(state.tables.jobs) == end["jobs"]
-        assert len(state.tables.dead) == end["dead"]
+@pytest.mark.parametrize("name", ALL_LOGS)
+def test_a_golden_log_replays_to_the_same_digests_and_states(name: str) -> None:
+    entries, ends = entries_of(name), json.loads((GOLDEN / f"{name}.json").read_text())
+    for number, (end, checksums) in enumerate(zip(ends, read_states(name), strict=True)):
+        run = Replay(islice(entries, end["entries"]))
+        assert run.checksums() == checksums, f"run {number} {end.get('subject', '')}"
+        assert f"{run.state.digest:08x}" == end["digest"]
+        assert len(run.state.tables.jobs) == end["jobs"]
+        assert len(run.state.tables.dead) == end["dead"]
     assert next(entries, None) is None
+
+
+def test_the_checksums_name_the_table_that_differs() -> None:
+    *_, entries = runs_of("v18")
+    run = Replay(entries)
+    before = run.checksums()
+    next(iter(run.state.tables.functions.by_job.values())).restarts += 1
+    assert {table for table, _ in run.checksums().items() ^ before.items()} == {"functions"}
+
+
+def test_the_checksums_ignore_an_appended_field_until_it_is_set() -> None:
+    old = msgspec.defstruct("Row", [("name", str)])
+    new = msgspec.defstruct("Row", [("name", str), ("size", int, 0), ("tags", list, [])])
+    assert without_defaults([old("a")]) == without_defaults([new("a")])
+    assert without_defaults([old("a")]) != without_defaults([new("a", 1)])
 
 
 REPLAY_WITHOUT_FILES = """
@@ -102,12 +118,13 @@ def test_a_golden_snapshot_is_read(name: str) -> None:
 
 
 def test_a_golden_snapshot_is_written_back_unchanged() -> None:
+    """Only the header has got more fields."""
     written = (GOLDEN / "v11.snapshot").read_bytes()
     with (  # without unused new options
         patch.object(snapshot, "encode_with_values", encode_stable),
         patch.object(snapshot_record_splitting, "encode_with_values", encode_stable),
     ):
-        assert b"".join(snapshot.dump(snapshot.load([written]))) == written
+        assert records(dump(snapshot.load([written])))[1:] == records(written)[1:]
 
 
 def test_the_golden_logs_contain_every_command() -> None:
@@ -146,7 +163,6 @@ def test_the_scripted_run_sets_every_field_of_level_16() -> None:
 
 
 def test_the_scripted_run_replays_to_its_snapshot() -> None:
-    """A digest covers only results and counts, so it would miss a wrong value in a row."""
     *_, entries = runs_of("v17")
     expected = snapshot.load([(GOLDEN / "v17.snapshot").read_bytes()])
     assert dump(replay(entries)) == dump(expected)

@@ -1,10 +1,12 @@
-"""Writes a golden log (`v13.bin`, length-prefixed entries), its expected results (`v13.json`) and a
-snapshot of its last state. It also adds the encodings of new commands to `commands.json`.
+"""Writes a golden log (`v13.bin`, length-prefixed entries), its expected digests (`v13.json`) and
+final states (`v13.states`), and a snapshot of its last state. It also adds the encodings of new
+commands to `commands.json`.
 
 Run it once for each release that adds commands, with the next number. Never regenerate a golden
 log, because old journals do not change either. `level-4` was written by simulated clusters of the
 oldest supported release, which start at the base level and are then raised. `level-8` was written
 by the release of that level, at each level from 5 on at which operators could hold a cluster.
+Release 0.7.0 wrote the final states of all logs up to `v18`.
 
     PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """
@@ -20,6 +22,7 @@ from pathlib import Path
 
 from command_samples import BYTES, SAMPLES
 from golden_logs import LOGS, entries_of
+from golden_states import write_states
 from machine_application_moves import application
 from machine_failover import lose_and_import
 from machine_moves import KINDS, _alert, _cells, pass_time
@@ -130,6 +133,7 @@ def write(name: str, runs: list[tuple[State, list[bytes]]]) -> None:
             }
         )
     (HERE / f"{name}.bin").write_bytes(log)
+    write_states(name, [entries for _, entries in runs])
     (HERE / f"{name}.snapshot").write_bytes(dump(state))  # of the last run
     (HERE / f"{name}.json").write_text(json.dumps(ends, indent=1) + "\n")
     new = {type(each).__name__: encode_stable(each).hex() for each in SAMPLES}
