@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..clients.strict_mode import warn_once
+from ..clients.one_time_warnings import warn_once
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from .arguments.argument_keys import Argument

@@ -1,7 +1,6 @@
 """Event rules, which start a task when an event arrives: `@app.on("payment:*")`.
 
-Workers store the rules in the cluster when they start. A rule that is removed from the code stays
-until an operator deletes it, because a worker of the previous release may still be running.
+The rules are part of the application's manifest, so they follow its current version.
 """
 
 from __future__ import annotations

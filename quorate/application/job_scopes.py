@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from typing import Any
 
-from ..clients.strict_mode import warn_once
+from ..clients.one_time_warnings import warn_once
 from ..errors import BeginAgain
 from .attempts.exception_reports import is_retry_later
 from .context import WAIT_FOR_RESULT, Context

@@ -154,7 +154,7 @@ def _decode_and_validate(decode: Callable[[bytes], Any], text: bytes) -> Any:
 def checked_requests(requests: Sequence[JobRequest]) -> list[bytes]:
     """Validates jobs and returns their JSON, for code that stores them and submits them later, when
     the caller cannot see a refusal any more. Raises ValidationError."""
-    # An older relay may send the jobs to older nodes, which would refuse a contract for good.
+    # The outbox stores a job's contract beside this text.
     requests = [request._without_contract() for request in requests]
     texts = [*map(secret_reference.encode_secret_refs, encode_requests(requests))]
     for request, text in zip(requests, texts, strict=True):

@@ -17,14 +17,12 @@ if TYPE_CHECKING:
     from .tasks import Task
 
 
-def check_shard_by(shard_by: object, name: str | None) -> None:
+def check_shard_by(shard_by: object) -> None:
     is_valid = isinstance(shard_by, str) and 0 < len(shard_by) <= LABEL_CHARACTERS_MAX
     if not (is_valid and is_label(str(shard_by))):
         raise ValueError(
             f'shard_by takes the name of a limit key, as in "customer", not {shard_by!r}'
         )
-    if name is None:
-        raise ValueError('shard_by needs a named application: write Scheduler(name="...")')
 
 
 def check_shard_key(task: Task[Any], key: str) -> None:

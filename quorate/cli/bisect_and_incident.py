@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from ..clients.texts.bisect_report import (
     bisect_lines,
     clock_of,
-    format_change,  # noqa: F401  `aliases` needs it here.
     replay_lines,
 )
 from ..wire.parsing.timestamp_or_time_of_day import MomentError, parse_past_timestamp

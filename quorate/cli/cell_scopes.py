@@ -230,7 +230,6 @@ def _sole_queue(args: Namespace) -> str:
 
 async def _look_up(client: Client, *, may_be_stale: bool = False) -> _Cells:
     """Finds the cells. There are none for a tenant's key, or for a key that ends with `@cell`."""
-    from ..errors import AccessDenied
     from ..wire.cluster import OWN_CELL_HEADER
     from ..wire.cluster_identity import ALL_CELLS_HEADER
 
@@ -238,9 +237,6 @@ async def _look_up(client: Client, *, may_be_stale: bool = False) -> _Cells:
         return _Cells()
     headers = await _access_headers(client, may_be_stale=may_be_stale)
     names = headers.get(ALL_CELLS_HEADER, "").split(",")
-    if OWN_CELL_HEADER in headers and ALL_CELLS_HEADER not in headers:  # An earlier release.
-        with suppress(AccessDenied):
-            names = await _all_names(client)
     return _Cells(headers.get(OWN_CELL_HEADER, ""), [*filter(None, names)])
 
 
@@ -249,7 +245,7 @@ async def _access_headers(client: Client, *, may_be_stale: bool) -> Mapping[str,
     the user has asked for stale reads."""
     import asyncio
 
-    from ..errors import Unavailable, ValidationError
+    from ..errors import Unavailable
 
     wants_stale = client.transport.consistency == "stale"
     client.transport.consistency = None
@@ -258,8 +254,7 @@ async def _access_headers(client: Client, *, may_be_stale: bool) -> Mapping[str,
         with suppress(Unavailable, TimeoutError):
             return (await asyncio.wait_for(read(), LOOKUP_SECONDS)).headers
     if may_be_stale or wants_stale:
-        with suppress(ValidationError):  # Earlier releases refuse the parameter.
-            return (await read(params={"consistency": "stale"})).headers
+        return (await read(params={"consistency": "stale"})).headers
     return (await read()).headers
 
 

@@ -86,16 +86,6 @@ COMMON: dict[str, dict[str, Any]] = {
     },
     "--cell": {"help": argparse.SUPPRESS},  # Only the manual's page on cells mentions it.
 }
-# These flags begin like an older flag of their command, which keeps its abbreviations.
-LATER_FLAGS = {
-    "quorate dlq replay": ("--ask", "--from", "--require-all"),
-    "quorate jobs list": ("--created-by",),
-    "quorate jobs retry": ("--ask",),
-    "quorate schedules rerun": ("--ask", "--if-unmarked"),
-    "quorate schedules trigger": ("--ask",),
-    "quorate workflows rerun": ("--ask", "--if-unmarked"),
-    "quorate workflows retry": ("--ask", "--keep-items"),
-}
 
 
 class UsageError(Exception):
@@ -129,12 +119,6 @@ class LazyParser(argparse.ArgumentParser):
         self._ensure_declared()
         namespace, unknown = super().parse_known_args(*args, **kwargs)
         return namespace, self._append_leftovers(namespace, unknown)
-
-    def _get_option_tuples(self, option_string: str) -> list[Any]:
-        """Returns the flags that an abbreviation may stand for."""
-        matches = super()._get_option_tuples(option_string)
-        older = [each for each in matches if each[1] not in LATER_FLAGS.get(self.prog, ())]
-        return older if len(older) == 1 else matches
 
     def _append_leftovers(self, namespace: argparse.Namespace, unknown: list[str]) -> list[str]:
         """Appends leftover arguments to the last positional list, and returns those still unknown.

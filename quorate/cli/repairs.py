@@ -22,7 +22,6 @@ T = TypeVar("T")
 EXAMPLES_MAX = 30  # rows of a preview that covers several jobs
 SETTLE_SECONDS = 0.05  # The client notices the connections that closed during a question.
 MARKED = "The repair needs a confirmation. To go ahead, leave out --if-unmarked."
-OLDER_NODE = "The node or its leader runs a release without previews. Nothing was changed."
 
 
 def add_repair_options(parser: ArgumentParser, *, dry_run: bool = False) -> None:
@@ -58,7 +57,7 @@ async def repair(
     import asyncio
 
     from ..clients.resources.repair_requests import logger
-    from ..errors import Conflict, ValidationError
+    from ..errors import Conflict
     from ..wire.repairs import IF_UNMARKED, UNCONFIRMED
 
     needs_preview = args.if_unmarked or (args.ask and not args.dry_run)
@@ -68,14 +67,6 @@ async def repair(
         logger.disabled = True  # The command prints the warnings itself.
         try:
             answer = await send(confirm)
-        except ValidationError as error:
-            if "no field `dry_run`" in error.message:
-                raise Conflict(OLDER_NODE, code="older_release") from None
-            if confirm != IF_UNMARKED or "no field `confirm`" not in error.message:
-                raise
-            if needs_preview:
-                raise Conflict(OLDER_NODE, code=UNCONFIRMED) from None
-            confirm = None  # An older node has refused the request, and cannot preview it.
         except Conflict as error:
             show_refusal(error.preview)
             if error.code != UNCONFIRMED or error.preview is None:

@@ -81,9 +81,7 @@ def _run_other_release(args: argparse.Namespace) -> int:
         "--data": args.data,
     }
     arguments = [f"{flag}={value}" for flag, value in flags.items() if value]
-    arguments += ["--json"] if wants_json(args) else []
-    # An older release has no --no-json, so the choice is passed in the environment.
-    environ = {**environ, "QUORATE_JSON": str(int(wants_json(args)))}
+    arguments.append("--json" if wants_json(args) else "--no-json")
     with subprocess.Popen([*program, "rehearse", *arguments], env=os.environ | environ) as process:
         try:
             return process.wait()

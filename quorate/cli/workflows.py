@@ -120,7 +120,7 @@ def add_rerun_options(parser: ArgumentParser) -> None:
         ("--no-downstream", "do not rerun later steps that have already run"),
         ("--ignore-missing", "go ahead although runs, steps or item results are no longer kept"),
         ("--current-graph", "use the deployed graph; new and changed steps run too"),
-        ("--original-graph", "use the run's own graph, also for a named application"),
+        ("--original-graph", "use the run's own graph, even if the application's has changed"),
         ("--dry-run", "only show what would be cleared"),
     ):
         parser.add_argument(flag, action="store_true", help=text)

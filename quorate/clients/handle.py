@@ -79,7 +79,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
 
     async def public_id(self) -> str:
         """Fetches the job's public id, a UUID that cannot be guessed. Show it to visitors instead
-        of `id`, and look it up with `app.handle(public_id=...)`. It needs feature level 14."""
+        of `id`, and look it up with `app.handle(public_id=...)`."""
         return await self.client.jobs.public_id(self.id)
 
     async def status(self, *, consistency: Consistency | None = None) -> str:
@@ -236,10 +236,8 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         try:
             explanation = (await self.why()).explanation
         except QuorateError as error:
-            if error.code != "not_found":  # Older nodes have no `explanation` route.
-                logger.debug("cannot find out why job %s waits: %s", self.id, error)
-                return ""
-            explanation = f"no worker serves queue {view.queue} and runs {view.name}"
+            logger.debug("cannot find out why job %s waits: %s", self.id, error)
+            return ""
         if self.client.waiter.is_first_warning(view.queue, view.name):
             logger.warning("job %s (%s) waits: %s", self.id, view.name, explanation)
         return explanation

@@ -244,9 +244,6 @@ class EncodedBatch(Sequence[bytes]):
         overhead_bytes = len(self._prefix) + len(self._suffix)
         return sum(map(len, self._payload_texts)) + overhead_bytes * len(self)
 
-    def without_contract(self) -> EncodedBatch:
-        return EncodedBatch(self._common._without_contract(), self._payload_texts)
-
     def together(self) -> bytes | None:
         """Returns the compact body for the whole batch, or None if it exceeds the nodes' limits."""
         common, payloads = self._common.to_json(), b",".join(self._payload_texts)

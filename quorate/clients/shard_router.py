@@ -11,7 +11,7 @@ from contextlib import suppress
 from contextvars import Context as Variables
 from typing import Any, TypeVar
 
-from ..errors import NotFound, QuorateError, ValidationError
+from ..errors import QuorateError, ValidationError
 from ..wire.public_ids import CELL_SHIFT, cell_number_of
 from ..wire.shard_rules import IN_HOME, SHARDED, value_of
 from ..wire.shards import ShardCellView, ShardMapView, TaskPlacementView, bucket_of
@@ -68,13 +68,10 @@ class ShardRouter:
             self.map = await self._fetch_map(waited_seconds)
 
     async def _fetch_map(self, waited_seconds: float) -> ShardMapView:
-        try:
-            with outside_tenant():
-                response = await self._transport.request(
-                    "GET", "/v1/shards", waited_seconds=waited_seconds
-                )
-        except NotFound:  # The nodes run an earlier release.
-            return ShardMapView()
+        with outside_tenant():
+            response = await self._transport.request(
+                "GET", "/v1/shards", waited_seconds=waited_seconds
+            )
         return read(response.body, ShardMapView, "GET")
 
     async def _once(self, subject: object, ask: Callable[[], Awaitable[T]]) -> T:

@@ -25,10 +25,10 @@ from .connection.http1 import Response
 from .handle import Handle
 from .job_request_builder import JobRequest
 from .job_tenant import job_tenant
+from .one_time_warnings import warn_once
 from .resources.jobs import Jobs
 from .resources.mailbox_messages import ByKey, Messages, Recipient
 from .shard_router import ShardRouter
-from .strict_mode import warn_once
 from .transport import Transport
 
 T = TypeVar("T")

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import re
-import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import NamedTuple
@@ -41,7 +40,6 @@ from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
 BATCH_JOBS_MAX = 5_000  # for one explicit submit_many request
-UPGRADE_SECONDS = 60.0  # How long jobs are sent without contracts after a refusal.
 WARNINGS_MAX = 1_000
 JOB_WITHOUT_TENANT = "-"  # Jobs share no request with other callers, who must not use the reserve.
 RETRY_TOLERANCE = 0.1  # Calls that began within this fraction of the retry time may fail together.
@@ -63,11 +61,9 @@ def is_new(job_id: str) -> bool:
 
 
 _NO_ID_OR_ERROR = "the node's response to a submission has neither an id nor an error for this job"
-_TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
 # A JSON pointer: the job's index in a batch, then a field.
 _BATCH_POINTER = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
 _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
-_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_batch_response = decoders.decoder(BatchAnswer, strict=False).decode
 
 
@@ -84,20 +80,12 @@ async def post_batch(
 ) -> IdsAndErrors:
     """Sends encoded jobs. Returns the ids (None for a refused job) and the errors by index. An
     invalid job does not make the other jobs fail."""
-    if transport._omits_contracts_until and time.monotonic() < transport._omits_contracts_until:
-        jobs = _without_contracts(jobs)
     try:
         ids, errors = await _post(transport, jobs, waited_seconds)
-        if not errors:
-            return ids, errors
-        posted = await _repost_for_older_node(transport, jobs, (ids, errors), waited_seconds)
-        return await _repost_for_room(transport, jobs, posted) if is_in_job() else posted
-    except QuorateError as error:
-        if error.code == "feature_level" and any(_without_contract(job) != job for job in jobs):
-            transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
-            return await post_batch(transport, jobs, waited_seconds)
-        if not isinstance(error, ValidationError):
-            raise
+        if errors and is_in_job():
+            return await _repost_for_room(transport, jobs, (ids, errors))
+        return ids, errors
+    except ValidationError as error:
         refusal = error
     return await _repost_valid_jobs(transport, jobs, refusal, waited_seconds)
 
@@ -155,56 +143,6 @@ def _ids_and_errors(body: bytes, job_count: int) -> IdsAndErrors:
         pointer = (item.pointer or "").removeprefix(f"/{item.index}")
         problem = {"code": item.code, "detail": item.detail, "pointer": pointer or None}
         errors[item.index] = error_from_problem(0, problem)
-    return ids, errors
-
-
-def is_traceparent_error(error: QuorateError) -> bool:
-    return (getattr(error, "pointer", None) or "").endswith("/traceparent")
-
-
-def _without_contracts(jobs: Sequence[bytes]) -> Sequence[bytes]:
-    if isinstance(jobs, EncodedBatch):
-        return jobs.without_contract()
-    return [*map(_without_contract, jobs)]
-
-
-def _without_contract(job: bytes) -> bytes:
-    """Removes the contracts of an encoded job and of its follow-up jobs."""
-    try:
-        fields = _decode_fields(job) if b'"contract":' in job else {}
-    except (msgspec.MsgspecError, RecursionError):  # The node explains what is wrong.
-        return job
-    kept = {name: text for name, text in fields.items() if name != "contract"}
-    for name in kept.keys() & {"on_success", "on_failure"}:
-        kept[name] = msgspec.Raw(_without_contract(bytes(kept[name])))
-    return job if kept == fields else msgspec.json.encode(kept)
-
-
-def _without_trace(job: bytes) -> bytes:
-    return _TRACE.sub(b"}", job)
-
-
-async def _repost_for_older_node(
-    transport: Transport, jobs: Sequence[bytes], posted: IdsAndErrors, waited_seconds: float
-) -> IdsAndErrors:
-    """Sends the jobs whose `contract` or `traceparent` an older node has rejected again, without
-    that field."""
-    ids, errors = posted
-    for pointer, without in (("/contract", _without_contract), ("/traceparent", _without_trace)):
-        pointers = {index: getattr(error, "pointer", None) or "" for index, error in errors.items()}
-        indexes = sorted(index for index in errors if pointers[index].endswith(pointer))
-        if not indexes:
-            continue
-        if without is _without_contract:
-            transport._omits_contracts_until = time.monotonic() + UPGRADE_SECONDS
-        jobs = [*map(without, jobs)]
-        refused = [jobs[index] for index in indexes]
-        new_ids, new_errors = await _post(transport, refused, waited_seconds)
-        for n, index in enumerate(indexes):
-            ids[index] = new_ids[n]
-            del errors[index]
-            if n in new_errors:
-                errors[index] = new_errors[n]
     return ids, errors
 
 

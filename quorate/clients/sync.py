@@ -570,7 +570,7 @@ class SyncRun:
         status: Literal["completed", "skipped"] = "completed",
         *,
         output: Any = UNSET,
-        allow_partial: bool | None = None,
+        allow_partial: bool = False,
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it; see `Workflows.mark`."""
         return self._thread.call(

@@ -172,8 +172,8 @@ class SyncSchedules:
     def stop_backfill(self, schedule_id: str, backfill_id: int, *, cancel_runs: bool=False) -> None:
         """Stops a backfill from starting further runs. `cancel_runs` also cancels those that have started."""
         ...
-    def dates(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, status: str | None=None, steps: bool=False, missing: bool | None=None, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> RunDates:
-        """Returns a page of the intervals, newest first, each with its latest run. Both dates are included. `steps` adds the status of each step of a workflow. `missing` adds the intervals without a run, and is the default of a strict application."""
+    def dates(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, status: str | None=None, steps: bool=False, missing: bool=True, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> RunDates:
+        """Returns a page of the intervals, newest first, each with its latest run. Both dates are included. `steps` adds the status of each step of a workflow. `missing=False` leaves out the intervals without a run, unless `status` selects them."""
         ...
     def next(self, schedule_id: str, count: int | None=None, *, after: Moment | None=None, omitted: bool=False, consistency: Consistency | None=None) -> Forecast:
         """Returns the next runs, with a reason for each irregular one. `omitted` also includes occurrences that will be skipped."""
@@ -674,7 +674,7 @@ class SyncOverload:
         ...
 
 class SyncApps:
-    """Inspects named applications, and promotes, retires or pins their releases. `delete` forgets an application that has no workers, and leaves its definitions without an owner."""
+    """Inspects applications, and promotes, retires or pins their releases. `delete` forgets an application that has no workers, and leaves its definitions without an owner."""
     def delete(self, name: str) -> None:
         """Deletes the item with this name."""
         ...
@@ -739,7 +739,7 @@ class SyncJobs:
         """Explains why a job has not started, or why it started when it did."""
         ...
     def public_id(self, job_id: str) -> str:
-        """Returns a job's public id, a UUID that cannot be guessed. It needs feature level 14."""
+        """Returns a job's public id, a UUID that cannot be guessed."""
         ...
     def timeline(self, job_id: str, *, consistency: Consistency | None=None) -> Sequence[TimelineEvent]:
         """Returns the events in a job's life, oldest first."""
@@ -807,8 +807,8 @@ class SyncWorkflows:
     def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, graph: Graph | None=None, confirm: str | None=None) -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled. The answer's `preview` says which work gets new idempotency keys."""
         ...
-    def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=..., allow_partial: bool | None=None) -> WorkflowView:
-        """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if later steps may continue with only the completed items of a step with `each`. By default, a later step may receive their summary, unless the application is strict."""
+    def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=..., allow_partial: bool=False) -> WorkflowView:
+        """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if later steps may continue with only the completed items of a step with `each`."""
         ...
 
 class SyncDeadLetters:

@@ -12,14 +12,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 
-from msgspec.structs import replace
-
-from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable, ValidationError
+from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable
 from ..wire.workers import WaitsRequest
 from . import payloads
 from .connection.sync_async_bridge import switch_to_loop
 from .connection.url_paths import path_of
-from .current_job import CURRENT, RunningJob
+from .current_job import CURRENT
 from .durations import Duration
 from .transport import Transport
 
@@ -31,18 +29,6 @@ REFUSALS = (Deadlock.code, TooManyWaiting.code)
 LOCK_OWNERS: ContextVar[tuple[str, ...]] = ContextVar("quorate_lock_owners", default=())
 
 _end_reports: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
-
-
-async def _report_wait(transport: Transport, context: RunningJob, body: WaitsRequest) -> None:
-    try:
-        await transport.request(
-            "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode_payload(body)
-        )
-    except ValidationError:
-        if not body.keeps_slot:
-            raise
-        # Older nodes lack this field.
-        await _report_wait(transport, context, replace(body, keeps_slot=False))
 
 
 @asynccontextmanager
@@ -64,7 +50,9 @@ async def detecting_deadlock(
             **awaited, lock_owners=[*LOCK_OWNERS.get()], attempt=context.attempt,
             keeps_slot=context.keeps_slot, is_over=is_over,
         )  # fmt: skip
-        await _report_wait(transport, context, body)
+        await transport.request(
+            "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode_payload(body)
+        )
 
     async def report_periodically() -> None:
         nonlocal is_reported

@@ -29,7 +29,7 @@ WATCHED = {
     "checkins": "check-ins that are late, have failed or run for too long",
     "deadline": "the time of day by which a schedule's runs must have succeeded, in seconds after "
     "midnight in its time zone",
-    "stranded": "jobs of a named application that none of its live versions can run",
+    "stranded": "jobs of an application that none of its live versions can run",
     "problems": "critical entries of `quorate problems` that have lasted for 30 seconds",
     "overdue": "jobs that have been running for far longer than their task usually does",
 }

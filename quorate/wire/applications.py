@@ -1,4 +1,4 @@
-"""Request and response types for named applications, their versions and the plan of a deploy."""
+"""Request and response types for applications, their versions and the plan of a deploy."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DECLARATIONS_MAX = 1_000  # of each kind, in one manifest
 
 # A worker's label with its application and version, such as `shop@3f2a9c41d07e`.
 VERSION_LABEL = "quorate.version"
-# A label of an unnamed application's worker: its import path and its schedules, as a JSON array.
+# A label that only the 0.7.0 worker of an application without a name sends.
 SCHEDULES_LABEL = "quorate.schedules"
 DECLARED = "declared-in:"  # The prefix of the tag on what an application declares.
 
@@ -32,7 +32,7 @@ _EACH_KIND = Meta(max_length=DECLARATIONS_MAX)
 
 class ParameterRequest(Request):
     """A parameter of a task. `schema` is its JSON Schema, and `type` changes whenever that schema
-    does. Earlier releases send only `type`, as a set of words that grows as the type widens."""
+    does. An earlier release stored only `type`, as a set of words that grows as the type widens."""
 
     name: Label
     type: Annotated[str, Meta(max_length=3_000)] = ""
@@ -55,7 +55,7 @@ class ExactContractRequest(Request):
 class DeclaredTaskRequest(Request):
     """A task's parameters, and its default options as in `POST /v1/tasks`. `result` is the JSON
     Schema of its result. A `contract` says that its workers check whether arguments fit.
-    `has_framework_payload` says that a framework such as Celery wraps the arguments."""
+    `has_framework_payload` says that a framework such as Django wraps the arguments."""
 
     parameters: Annotated[list[ParameterRequest], Meta(max_length=200)] = []
     options: Raw = field(default_factory=lambda: Raw(b"{}"))
@@ -93,7 +93,7 @@ def has_exact_contracts(manifest: ManifestRequest) -> bool:
 
 
 def without_exact_contracts(manifest: ManifestRequest) -> ManifestRequest:
-    """Returns the manifest that the same code has below feature level 16."""
+    """Returns the manifest that an earlier release has stored for the same code."""
     tasks = {name: replace(task, exact=None) for name, task in manifest.tasks.items()}
     return replace(manifest, tasks=tasks)
 
@@ -170,7 +170,7 @@ class Announced(Answer):
 
 class TaskContractView(Answer):
     """A task's declared queue, and self-contained JSON Schemas. A schema is null if the version has
-    not declared it. A task of Celery or Django has no schema of its payload."""
+    not declared it. A task of a framework such as Django has no schema of its payload."""
 
     queue: str
     payload_schema: dict[str, Any] | None = None
@@ -242,7 +242,7 @@ class OwnedView(Answer):
 
 
 class AppView(Answer):
-    """A named application. `versions` and `deploys` are newest first. `problem` says why the
+    """An application. `versions` and `deploys` are newest first. `problem` says why the
     version that should be current is not, and `stranded` describes work that no live version can
     run. `deployed` is true from the first `apps deploy` on, and `accepted` has the findings that
     the last deploy has accepted. A list of applications leaves `releases` empty."""

@@ -109,7 +109,7 @@ class DeadAnswer(Answer):
     """The result of a replay or purge of `count` jobs. If `more` is true, send the request again
     with `next_cursor`. `POST /v1/undo/{undo}` reverts the operation within an hour.
 
-    A replay has a `preview`. Older clients read three counts instead.
+    A replay has a `preview`. Three counts summarize it.
     `repeating` counts the durable functions whose completed steps run again, with their old
     idempotency keys, because their payload has changed. `unrecorded_keys` counts those that repeat
     a call whose keys the cluster has not recorded, and so may repeat its effects. `new_keys`

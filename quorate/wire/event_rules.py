@@ -12,7 +12,7 @@ from .parsing.job_fields import INVALID_PREFIX
 from .triggered_jobs import EventName, StartedRequest
 from .workflows import Condition, WhenRequest
 
-# Nodes accept a name that is too long for any event, as release 0.2.0 did. The SDK reports it.
+# Nodes accept a name that is too long for any event, because stored rules may have one.
 RuleEvent = Annotated[EventName, Meta(extra_json_schema={"not": {"pattern": INVALID_PREFIX}})]
 
 

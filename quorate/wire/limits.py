@@ -8,8 +8,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
 from .cross_field_rules import FieldRules, at_least_one, only_with
-from .parsing.rates import RATE_TEXT as RATE_TEXT  # noqa: PLC0414  (a released import path)
-from .parsing.rates import count_and_period
+from .parsing.rates import RATE_TEXT, count_and_period
 from .parsing.size_limits import COUNT_MAX
 
 KEY_LIMITS_MAX = 100  # in the code of one application

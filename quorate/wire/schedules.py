@@ -99,7 +99,7 @@ class TriggerNowRequest(Request):
     dry_run: Annotated[bool, Meta(description="Only report the run's interval.")] = False
     allow_partial: Annotated[
         bool,
-        Meta(description="Start although a named application has a complete run of this date."),
+        Meta(description="Start although the pipeline has a complete run of this date."),
     ] = False
 
 

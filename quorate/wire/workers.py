@@ -49,7 +49,8 @@ class WorkerRequest(Request, kw_only=True):
             list[Label],
             Meta(
                 max_length=100,
-                description="The worker's capabilities: `secrets`, `stored` and `all_reports`.",
+                description="Required. The worker's capabilities: `secrets`, `stored` and "
+                "`all_reports`.",
             ),
         ]
         | None
@@ -196,9 +197,7 @@ class AssignmentAnswer(Answer):
             "interval_end, interval_start_date, timezone and schedule_id."
         ),
     ] = UNSET
-    public_id: Annotated[
-        str | UnsetType, Meta(description="The job's public id, from feature level 14 on.")
-    ] = UNSET
+    public_id: Annotated[str | UnsetType, Meta(description="The job's public id.")] = UNSET
     fit: FitCheck | UnsetType = UNSET
     has_locks: Annotated[
         bool | UnsetType, Meta(description="The job holds locks until you report its end.")

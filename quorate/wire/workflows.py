@@ -304,7 +304,7 @@ class WorkflowRequest(Request):
         Meta(
             description="With `implicit`, a step that runs on a failure handles it, unless the "
             "step receives the outcome. With `declared`, the step needs `handles_failure` or a "
-            "later join."
+            "later join. The default is `declared`."
         ),
     ] = None
 
@@ -352,7 +352,7 @@ class RerunRequest(Request):
         Meta(
             description="The run's own graph, the current one of its schedule or application, or a "
             "list of steps. With another graph, its new, changed and unfinished steps run too. "
-            "Default: `current` for a named application whose graph has changed, else `original`."
+            "Default: `current` for an application whose graph has changed, else `original`."
         ),
     ] = None
     confirm: Confirm = None

@@ -152,7 +152,7 @@ def _dropped_by_function(task: Task[Any], payload: bytes, contract: Contract) ->
     arguments = signature.bind(payload)
     is_own = contract.agrees_with(task._contract.declared)
     if is_own and contract.is_assigned:
-        contract = Contract()  # An older SDK has no contract, but marks what it has validated.
+        contract = Contract()  # The sender had no contract, but may have marked its payload.
     elif is_own:
         return []
     if not arguments:

@@ -15,7 +15,6 @@ from weakref import WeakKeyDictionary
 from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable
 from ...clients.values.codec import Unusable
-from ...clients.values.markers import needs_markers
 from ...errors import NonRetryable
 from ...utils.coroutine_marks import MaybeAsync
 from ...utils.lazy_annotations import return_type_of

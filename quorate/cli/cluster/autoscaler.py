@@ -83,7 +83,7 @@ class PoolLocks:
                     f"{pool}: standing by, because another autoscaler manages this pool ({error})",
                 )
                 return False
-            # An older cluster or a read-only key cannot lock, so continue without the lock.
+            # A read-only key cannot lock, so continue without the lock.
             self._warn_once(
                 pool,
                 f"{pool}: could not lock this pool, so another autoscaler may manage it as "

@@ -21,8 +21,7 @@ if TYPE_CHECKING:
 View = dict[str, Any]
 
 KINDS = ("job", "workflow", "message", "event", "answer")
-# The last two come from nodes of an earlier release.
-NO_IMPORT_CODES = ("forbidden", "feature_level", "not_found", "method_not_allowed")
+NO_IMPORT_CODES = ("forbidden", "feature_level")
 REPEAT_SIGNAL = "take it from --export-events and send it again"
 ACTIONS = {
     "exported": "were accepted and had not finished",

@@ -93,7 +93,7 @@ def _wait_for_all(cells: Sequence[str], args: Namespace) -> int:
     for status in clean.values():
         _warn_of_versions(status)
     if wants_json(args):
-        # The other fields describe the cell of the contacted node, as in earlier releases.
+        # The other fields describe the cell of the contacted node.
         own = clean.get(contacted) or clean[cells[0]]
         print_json({**to_dicts(own), "cells": to_dicts(clean)})
         return 0

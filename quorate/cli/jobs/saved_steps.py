@@ -6,7 +6,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
+from ...wire.durable import SavedStep, name_text
 from ..command_helpers import Printer, add_client_command, run_for_each, to_dicts
 from ..options import Subparsers, UsageError, with_client
 from ..output import complain, print_change, print_rows, wants_json
@@ -93,7 +93,6 @@ def _step_row(step: SavedStep) -> dict[str, Any]:
 
 def retry_from(args: Namespace, step: str) -> int:
     """Runs `quorate jobs retry --from`."""
-    from ...errors import Conflict
 
     if not args.ids or not step:
         raise UsageError(
@@ -113,29 +112,13 @@ def retry_from(args: Namespace, step: str) -> int:
             names_text = f"{', '.join(names[:NAMES_SHOWN_MAX])}{ellipsis}"
             data = {"job_id": job_id, "again": [each.name for each in repeated_steps]}
             options = {"from_step": step, "dry_run": args.dry_run, **choice, **(release or {})}
-            try:
-                view = await repair(
-                    args, lambda confirm: client.jobs.retry(job_id, confirm=confirm, **options)
-                )
-                data |= preview_field(view)
-            except Conflict as error:
-                if error.code != "older_release":
-                    raise
-                await _require_dead(client, job_id)
+            view = await repair(
+                args, lambda confirm: client.jobs.retry(job_id, confirm=confirm, **options)
+            )
+            data |= preview_field(view)
             verb = "would repeat" if args.dry_run else "is retried and repeats"
             print_change(args, f"job {job_id} {verb} these steps: {names_text}", data)
 
         return await run_for_each("job", args.ids, act)
 
     return with_client(args, retry)
-
-
-async def _require_dead(client: Client, job_id: str) -> None:
-    """Raises Conflict unless the job is a dead letter, so that a dry run on an older node fails as
-    the real retry would."""
-    from ...errors import Conflict, NotFound
-
-    try:
-        await client.dlq.get(job_id)
-    except NotFound:
-        raise Conflict(ONLY_DEAD_FROM_STEP) from None

@@ -7,6 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
+from ...clients.failure_rule import with_workflow_rule
 from ..command_helpers import run_for_each
 from ..options import Subparsers, UsageError, add_subcommand, option, with_client
 from ..output import complain, print_done
@@ -78,6 +79,7 @@ def run_create(args: argparse.Namespace) -> int:
     if args.id is not None:
         body["id"] = args.id
     require_one_trigger(body)
+    body = with_workflow_rule(body)
     view = with_client(args, lambda client: client.transport.json("POST", "/v1/schedules", body))
     print_done(args, f"created schedule {view['schedule_id']}: {_summary(view)}", view)
     return 0
@@ -153,7 +155,7 @@ def _definitions(args: argparse.Namespace) -> list[dict[str, Any]]:
     ids = [str(definition["id"]) for definition in definitions]
     if duplicates := [schedule_id for schedule_id in ids if ids.count(schedule_id) > 1]:
         raise UsageError(f"{args.file}: two schedules have the id {duplicates[0]}")
-    return definitions
+    return [*map(with_workflow_rule, definitions)]
 
 
 def _require_names(file: str | None, number: int, definition: dict[str, Any]) -> None:
@@ -196,7 +198,8 @@ def changes_from_args(args: argparse.Namespace) -> dict[str, Any]:
         body[name] = None
     if not body:
         raise UsageError("nothing to change in the schedule: give a flag or --unset FIELD")
-    return body
+    changes: dict[str, Any] = with_workflow_rule(body)
+    return changes
 
 
 def run_change(args: argparse.Namespace) -> int:

@@ -489,6 +489,7 @@ def content_to_store(document: Any) -> bytes:
             name: document[name] for name in ("description", "parameters") if document.get(name)
         }
         document = {**extras, document["kind"]: document["definition"]}
+    document = with_workflow_rule(document)  # The stored content has it, and so must the digest.
     request = decoders.decode(msgspec.json.encode(document), type=TemplateContent)
     if (violation := request.RULES.broken(request)) is not None:
         raise ValueError(": ".join(filter(None, violation)))

@@ -45,8 +45,8 @@ COMPARE_TIMEOUT = Timeout(2.0, 1.0)
 
 
 async def fetch_reports(get: Get, nodes: Sequence[str], *, in_parallel: bool) -> list[NodeReport]:
-    """Asks nodes which cluster they belong to. Those that do not answer, know no leader or run an
-    earlier release are left out."""
+    """Asks nodes which cluster they belong to. Those that do not answer or know no leader are
+    left out."""
 
     async def ask(node: str) -> NodeReport | None:
         with contextlib.suppress(*_FAILURES):
@@ -195,7 +195,6 @@ class _DiscoveryLoop:
         self._addresses = addresses
         self._epoch: int | None = None  # The version of the known member list.
         self._long_poll_seconds = HOLD_FIRST_SECONDS
-        self._can_long_poll = True
         self._failed_nodes: set[str] = set()  # The nodes that failed since the last success.
 
     async def run(self) -> None:
@@ -237,7 +236,7 @@ class _DiscoveryLoop:
         assert node is not None
         self._failed_nodes.add(node)  # until it has answered
         params: dict[str, Any] = {"consistency": "stale"}
-        if self._can_long_poll and self._epoch is not None:
+        if self._epoch is not None:
             params |= {"epoch": self._epoch, "wait": self._long_poll_seconds}
         timeout = Timeout(self._long_poll_seconds + 10.0, CONNECT_SECONDS)
         try:
@@ -245,8 +244,6 @@ class _DiscoveryLoop:
         except NOT_SENT:
             addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
-        if "wait" in params and 400 <= response.status < 500:
-            self._can_long_poll = False  # Older nodes do not support this long poll.
         if response.status >= 400:
             raise ValueError(
                 f"the node {node} has answered the request for its members with status "

@@ -132,8 +132,8 @@ class Jobs(Erasable[JobView]):
         Args:
             description: Words that the job's description must contain.
             key: The unique key with which the jobs were submitted. Together with `name`, it
-                finds the job that currently holds the key. If no job does, a strict application
-                gets the jobs whose key has expired.
+                finds the job that currently holds the key. If no job does, it finds the jobs
+                whose key has expired.
             keys: Limit keys that the jobs must have, as in `submit`.
             created_by: The name or the id of an API key, or a job's whole `created_by`.
             created_after: Like `finished_after`, it includes the time itself.
@@ -256,7 +256,7 @@ class Jobs(Erasable[JobView]):
         return await self._request(Why, "GET", self._item_path(job_id, "why"))
 
     async def public_id(self, job_id: str) -> str:
-        """Returns a job's public id, a UUID that cannot be guessed. It needs feature level 14."""
+        """Returns a job's public id, a UUID that cannot be guessed."""
         path = self._item_path(job_id, "public-id")
         return (await self._request(PublicIdAnswer, "GET", path)).public_id
 
@@ -391,12 +391,12 @@ def _merge_sleep_records(steps: list[SavedStep]) -> list[SavedStep]:
 
 
 def _clean_up(choice: bool) -> dict[str, Any] | None:
-    """Returns the request field. The default is omitted, because older nodes refuse the field."""
+    """Returns the request field. The default is omitted."""
     return None if choice is True else {"clean_up": choice}
 
 
 def _failed_steps(choice: str) -> dict[str, Any]:
-    """Returns the `failed_steps` field. The default is omitted, because older nodes reject it."""
+    """Returns the `failed_steps` field. The default is omitted."""
     return {} if choice == "refuse" else {"failed_steps": choice}
 
 

@@ -23,13 +23,13 @@ A = TypeVar("A", bound=HasPreview)
 
 
 class RetryResults(list[ItemResult]):
-    """One result for each job, and the `preview` of all. Nodes before release 0.6.0 send none."""
+    """One result for each job, and the `preview` of all."""
 
     preview: RepairPreview | None = None
 
 
 def preview_fields(dry_run: bool, confirm: str | None) -> dict[str, Any]:
-    """An older node refuses these fields, and so never mistakes a dry run for the repair."""
+    """Returns the fields of a repair's request that differ from their defaults."""
     fields: dict[str, Any] = {}
     if dry_run:
         fields["dry_run"] = True

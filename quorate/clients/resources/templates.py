@@ -97,7 +97,7 @@ class Templates(CrudResource[TemplateView]):
 
     async def plan(self, name: str, content: TemplateContent | Mapping[str, Any]) -> TemplateDiff:
         """Returns what `set` would change with this content, without storing anything."""
-        return await self._request(TemplateDiff, "POST", self._item_path(name, "plan"), content)
+        return await self._define(TemplateDiff, "POST", self._item_path(name, "plan"), content)
 
     async def compare(
         self, digests: Mapping[str, str], *, source: str | None = None

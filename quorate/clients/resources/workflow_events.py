@@ -7,7 +7,6 @@ from uuid import uuid4
 
 from msgspec import UNSET
 
-from ...errors import ValidationError
 from ...wire.events import JOB_HEADER, EventRequest, SentEvent
 from ..current_job import CURRENT, inherited_time
 from ..durations import Duration, to_seconds
@@ -35,15 +34,6 @@ class Events(Resource[SentEvent]):
         if ttl is not None:
             body.ttl_seconds = to_seconds(ttl)
         body.logical_time = inherited_time()  # type: ignore[assignment]
-        try:
-            return await self._send(name, body)
-        except ValidationError as error:
-            if error.pointer != "/logical_time":
-                raise
-        body.logical_time = None  # Older nodes reject this field.
-        return await self._send(name, body)
-
-    async def _send(self, name: str, body: EventRequest) -> SentEvent:
         headers = {"Idempotency-Key": uuid4().hex}
         if body.logical_time is not None:
             headers[JOB_HEADER] = CURRENT.get()().job_id

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TextIO
 
-from ...aliases import when_imported
+from ...utils.import_hooks import when_imported
 
 logger = logging.getLogger("quorate.worker")
 

@@ -3,8 +3,8 @@ the sender is told.
 
 The sender encodes the value, decodes the JSON as the receiver will, and compares the two
 (codec.py, comparison.py). If they differ, it adds markers for the member of a union and for unset
-pydantic fields (markers.py), and compares again. A remaining difference is a warning or an error,
-and so is a change of type that conversions.py does not list.
+pydantic fields (markers.py), and compares again. A remaining difference is an error, and so is a
+change of type that conversions.py does not list.
 The sender of a message does not know the annotation, so its receiver checks too (messages.py).
 
 Invariants:

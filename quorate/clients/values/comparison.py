@@ -40,13 +40,12 @@ _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 class Difference(NamedTuple):
-    """How a value arrives changed. `is_unlisted` marks the findings of `conversions`."""
+    """How a value arrives changed."""
 
     problem: str
     fix: str
     path: str = ""
     is_readable: bool = True
-    is_unlisted: bool = False
 
 
 def step_to(key: Any) -> str:

@@ -112,7 +112,7 @@ def _unlisted(sent: Any, got: Any) -> Difference:
         fix = "Bytes travel as base64. Send value.decode(), or annotate it as bytes"
     elif _family(got) == "bytes":
         fix = f"It would be read as base64. Send bytes, or annotate it as {name}"
-    return Difference(f"is sent as {name} but arrives as {other}", fix, is_unlisted=True)
+    return Difference(f"is sent as {name} but arrives as {other}", fix)
 
 
 def _misread_bytes(sent: Any, model: Any) -> Difference | None:
@@ -129,7 +129,6 @@ def _misread_bytes(sent: Any, model: Any) -> Difference | None:
     return Difference(
         f"has bytes, which {name} would get as base64 text",
         f"Build the {name} before you send it, or send value.decode()",
-        is_unlisted=True,
     )
 
 

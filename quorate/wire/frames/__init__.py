@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import msgspec
 
+# Only nodes of release 0.7.0 read these two labels. Later nodes treat every worker like this.
 TURNS_LABEL = "quorate.turns"  # The queues of a worker with this label take turns.
 AWAITED_LABEL = "quorate.awaited"  # If such a worker is lost, its last attempts wait for it.
 ONCE_LABEL = "quorate.once"  # A JSON array of the worker's tasks that have `on_shutdown="fail"`.

@@ -144,8 +144,8 @@ def _id_after(prefix: str, text: str) -> int:
 
 
 # -- unique keys -----------------------------------------------------------------------------------
-# The stored form is `[queue SCOPE_SEPARATOR] key [newline task] [CACHE_KEY_SUFFIX]`. Below feature
-# level 6, keys have no task. The names of queues and tasks contain neither separator.
+# The stored form is `[queue SCOPE_SEPARATOR] key [newline task] [CACHE_KEY_SUFFIX]`. Keys that an
+# earlier release stored may have no task. The names of queues and tasks contain neither separator.
 
 SCOPE_SEPARATOR = "\x1f"
 CACHE_KEY_SUFFIX = "\n\ncache"

@@ -268,7 +268,7 @@ class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_onl
 
     on_success: CallbackRequest | None = None
     on_failure: CallbackRequest | None = None
-    contract: ContractText | UnsetType | None = UNSET  # Older nodes cannot read a stored null.
+    contract: ContractText | UnsetType | None = UNSET
 
 
 class TaskOptions(CommonOptions, omit_defaults=True):

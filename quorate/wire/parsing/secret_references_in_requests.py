@@ -7,7 +7,7 @@ marker is trusted because the data's author cannot know it.
 
 `resolved_request` rewrites such references to the stored spelling (see `stored_secret_references`),
 so the marker is never stored. The node does that for HTTP clients. The Python client does it before
-it sends a request, which also works with older nodes, and then sends VERBATIM in the header.
+it sends a request, and then sends VERBATIM in the header.
 """
 
 from __future__ import annotations

@@ -101,11 +101,6 @@ def normalize_whitespace(expression: str) -> str:
     return " ".join(expression.split())
 
 
-def needs_feature_level_5(expression: str) -> bool:
-    """Returns whether an expression needs feature level 5, because it has a year, `#L` or `+`."""
-    return len(expression.split()) == 7 or "+" in expression or "#l" in expression.lower()
-
-
 def expand_years(field: str) -> tuple[int, ...]:
     """Expands the year field. An empty result means every year. Raises TimingError."""
     if field == "*":
