@@ -6,9 +6,12 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
+
+from ..wire.parsing.encoded_attributes import TRACEPARENT_PATTERN
 
 if TYPE_CHECKING:
     from .job_request_builder import JobRequest
@@ -35,14 +38,16 @@ class SubmissionWatcher:
 # Invariant: every entry is a `Watcher`. The list is changed in place, never rebound.
 WATCHERS: list[Any] = []
 _UNWATCHED = nullcontext()
+_is_traceparent = re.compile(TRACEPARENT_PATTERN).match
 
 
 def current_traceparent() -> str:
-    """Returns the first `traceparent` that a watcher provides, or an empty string."""
+    """Returns the first valid `traceparent` that a watcher provides, or an empty string. A node
+    would refuse the job for an invalid one."""
     for watcher in WATCHERS:
         with log_watcher_errors():
-            if traceparent := watcher.traceparent():
-                return str(traceparent)
+            if _is_traceparent(traceparent := str(watcher.traceparent())):
+                return traceparent
     return ""
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from ...clients.failure_rule import with_workflow_rule
 from ...errors import QuorateError, Unavailable, ValidationError
 from ...wire import decoders
 from ...wire.template_digest import canonical_content, content_digest, floats_to_ints
