@@ -86,22 +86,35 @@ def resources() -> Iterator[tuple[str, type]]:
 
 
 @cache
+def attribute_classes() -> dict[str, type]:
+    """Returns the classes that users reach through an application or a client, by heading."""
+    app = import_module("quorate").Scheduler(name="example")
+    return {
+        "app.workflow(...)": type(app.workflow("example")),
+        "app.hooks": type(app.hooks),
+        **dict(resources()),
+    }
+
+
+def attributes_of(owner: str) -> dict[str, type]:
+    return {name: kind for name, kind in attribute_classes().items() if name.startswith(owner)}
+
+
+@cache
 def contents() -> dict[str, dict[str, Any]]:
     """Returns the classes and functions of each page, by their headings."""
     quorate = import_module("quorate")
-    app = quorate.Scheduler(name="example")
     exported = named(" ".join(name for name in quorate.__all__ if not name.startswith("_")))
     return {
         "tasks": {
             **named("Scheduler Task Handle SyncHandle JobRequest Retry Batch Argument Secret"),
             **named("Worker Results outside_tenant"),
-            "app.workflow(...)": type(app.workflow("example")),
-            "app.hooks": type(app.hooks),
+            **attributes_of("app."),
         },
         "context": named("Context SyncContext current Answer Message ByKey Stream Gap Restart"),
         "client": {
             **named("Client SyncClient"),
-            **dict(resources()),
+            **attributes_of("client."),
             **named("JobView EndedJob ScheduleView WorkerView MemberView ClockView"),
             **named("ClockCorrectionView Page"),
         },

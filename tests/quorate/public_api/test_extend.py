@@ -253,13 +253,15 @@ def test_every_bundled_target_exists() -> None:
         assert callable(extension_registry.load(target))
 
 
+# Internal names that the bundled extensions may import too. Do not add to them.
+ALSO_FOR_BUNDLED = {"job_request", "LoopThread", "SubmitOptions", "to_rfc3339", "to_seconds"}
+
+
 @pytest.mark.slow
 def test_bundled_extensions_import_only_public_names() -> None:
     """`.importlinter` admits the modules that define public names, but these define others too. A
-    name is public if its module has it in `__all__`, or if it is in `released_names.txt`."""
+    name is public if its module or `quorate` has it in `__all__`."""
     package = Path(extend.__file__).parent
-    lines = Path(__file__).with_name("released_names.txt").read_text().splitlines()
-    released = {(current_name(line.split()[0]), line.split()[1]) for line in lines}
     core = ("quorate.clients", "quorate.application", "quorate.executors", "quorate.worker")
     core += ("quorate.cli",)
     internal = []
@@ -275,7 +277,7 @@ def test_bundled_extensions_import_only_public_names() -> None:
                 internal += [
                     f"{path.relative_to(package)}: {module}.{each.name}"
                     for each in node.names
-                    if each.name not in public and (module, each.name) not in released
+                    if each.name not in public and each.name not in ALSO_FOR_BUNDLED
                 ]
     assert internal == []
 

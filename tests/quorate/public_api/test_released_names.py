@@ -1,14 +1,17 @@
 """Guards the public API with a snapshot, `released_names.txt`.
 
-The public API consists of the names in the Python reference and in `__all__` of its
-`PUBLIC_MODULES`. The snapshot has these names, and those that earlier releases offered. Every line
-must keep working, with all of its arguments. `make api` adds lines, and never removes one."""
+The public API consists of the names in the Python reference, and in `__all__` of its
+`PUBLIC_MODULES`. A line starts with the module from which users import the name. A class that users
+reach only through an attribute, such as `client.jobs`, has `client` or `app` there instead.
+
+Every line must keep working, with all of its arguments. `make api` adds lines, and never removes
+one. For a deliberate break, remove the line and give the upgrade step in the changelog."""
 
 from __future__ import annotations
 
 import dis
 import inspect
-import pkgutil
+import re
 import runpy
 import sys
 from collections.abc import Iterator
@@ -23,6 +26,7 @@ ROOT = Path(__file__).parents[3]
 NEEDS_A_PROJECT = "quorate.django"  # Its names can be loaded only after Django is configured.
 RELEASED = Path(__file__).with_name("released_names.txt")
 MODULES = sorted({line.split()[0] for line in RELEASED.read_text().splitlines()})
+IMPORT = re.compile(r"(?m)^\s*from (quorate[\w.]*) import (\([^)]*\)|[\w, ]+)")
 OPTIONAL_PACKAGES = {
     "quorate.integrations.opentelemetry": "opentelemetry",
     "quorate.integrations.sentry": "sentry_sdk",
@@ -47,7 +51,7 @@ def _arguments(function: Any) -> list[str]:
 @cache
 def _instance_attributes(kind: type) -> set[str]:
     """Returns the attributes that a class declares, or that its constructor sets."""
-    code = getattr(vars(kind).get("__init__"), "__code__", None)
+    code = getattr(inspect.unwrap(vars(kind).get("__init__")), "__code__", None)
     instructions = dis.get_instructions(code) if code else ()
     assigned = {each.argval for each in instructions if each.opname == "STORE_ATTR"}
     return assigned | inspect.get_annotations(kind).keys()
@@ -63,7 +67,8 @@ def _members(kind: type) -> list[str]:
 
 def _describe(module: str, name: str, value: Any, omitted: list[str]) -> Iterator[str]:
     """Yields the lines of a function, or of a class and its members."""
-    arguments = [] if is_typeddict(value) else _arguments(value)
+    is_called = module not in ("app", "client") and not is_typeddict(value)
+    arguments = _arguments(value) if is_called else []
     yield " ".join([module, name, *arguments])
     if isinstance(value, type):
         for each in {*_members(value)} - {each.strip("*/=") for each in arguments} - {*omitted}:
@@ -72,35 +77,44 @@ def _describe(module: str, name: str, value: Any, omitted: list[str]) -> Iterato
             yield " ".join([module, f"{name}.{each}", *signature])
 
 
+@cache
+def _reference() -> dict[str, Any]:
+    return runpy.run_path(str(ROOT / "docs/tools/python_reference.py"))
+
+
+def public_names(module: str) -> dict[str, Any]:
+    """Returns the public objects of a module, or the classes of `client` or `app`, by name."""
+    if module in ("app", "client"):
+        classes = _reference()["attributes_of"](f"{module}.")
+        return {re.split(r"[.(]", heading)[1]: kind for heading, kind in classes.items()}
+    found = import_module(module)
+    if module == NEEDS_A_PROJECT:
+        return dict.fromkeys(found.__all__)
+    return {name: getattr(found, name) for name in found.__all__}
+
+
 def unrecorded_lines() -> list[str]:
     """Returns the lines of today's public API that the snapshot lacks. An object with several names
-    is described once, under the name by which the snapshot knows it."""
-    recorded = RELEASED.read_text().splitlines()
-    known = {(module, path.partition(".")[0]) for module, path, *_ in map(str.split, recorded)}
-    reference = runpy.run_path(str(ROOT / "docs/tools/python_reference.py"))
-    modules = reference["PUBLIC_MODULES"]
-    exported = [(module, name) for module in modules for name in import_module(module).__all__]
-    public = exported + [(each.__module__, each.__name__) for each in reference["documented"]()]
-
-    def load(place: tuple[str, str]) -> Any:
-        return None if place[0] == NEEDS_A_PROJECT else pkgutil.resolve_name(":".join(place))
-
-    described = {
-        (module, path.partition(".")[0])
-        for module, path, *arguments in map(str.split, recorded)
-        if arguments or "." in path
-    }
-    places = {id(load(place)): place for place in reversed([*sorted(described), *public])}
-    lines = {" ".join(place) for place in exported if place not in known}
-    for value in map(load, public):
+    is described under the first one."""
+    public = [
+        (module, name, value)
+        for module in (*_reference()["PUBLIC_MODULES"], "app", "client")
+        for name, value in public_names(module).items()
+    ]
+    places = {id(value): (module, name) for module, name, value in reversed(public)}
+    lines = set()
+    for module, name, value in public:
         is_own = getattr(value, "__module__", "").startswith(("quorate", "cluster"))
-        if is_own and (inspect.isfunction(value) or inspect.isclass(value)):
-            omitted = reference["internal_members"](value)
-            for base in getattr(value, "__mro__", ())[1:]:
-                if id(base) in places or base.__module__ == "builtins":
-                    omitted += {*_members(base)} - vars(value).keys()
-            lines.update(_describe(*places[id(value)], value, omitted))
-    return sorted(lines - {*recorded})
+        is_described = is_own and (inspect.isfunction(value) or inspect.isclass(value))
+        if not is_described or places[id(value)] != (module, name):
+            lines.add(f"{module} {name}")
+            continue
+        omitted = _reference()["internal_members"](value)
+        for base in getattr(value, "__mro__", ())[1:]:
+            if id(base) in places or base.__module__ == "builtins":
+                omitted += {*_members(base)} - vars(value).keys()
+        lines.update(_describe(module, name, value, omitted))
+    return sorted(lines - {*RELEASED.read_text().splitlines()})
 
 
 def _lost(before: list[str], now: list[str]) -> list[str]:
@@ -122,20 +136,12 @@ def _lost(before: list[str], now: list[str]) -> list[str]:
     return [*faults, *(f"{each} is new and has to be given" for each in new if "/" not in each)]
 
 
-def _fault(line: str) -> str:
-    module, path, *before = line.split()
-    found = import_module(module)
-    if module == NEEDS_A_PROJECT:
-        return "" if path in found.__all__ else "is gone"
-    source = inspect.getsource(found)
+def _fault(line: str, names: dict[str, Any]) -> str:
+    _, path, *before = line.split()
     name, _, member = path.partition(".")
-    value = getattr(found, name, None)
-    if value is None:
+    if name not in names:
         return "is gone"
-    is_own = getattr(value, "__module__", found.__name__) == found.__name__
-    is_told = "import *" in source or f"{name} as {name}" in source
-    if not (is_own or is_told or name in getattr(found, "__all__", ())):
-        return f"is hidden from type checkers: {module} has to name it in __all__"
+    value = names[name]
     if member:
         if member not in _members(value):
             return "is gone"
@@ -143,14 +149,27 @@ def _fault(line: str) -> str:
     return "; ".join(_lost(before, _arguments(value))) if before else ""
 
 
-@pytest.mark.matrix(25)
 @pytest.mark.parametrize("module", MODULES)
 def test_released_names_and_arguments_still_exist(module: str) -> None:
     if module in OPTIONAL_PACKAGES:
         pytest.importorskip(OPTIONAL_PACKAGES[module])
     lines = [line for line in RELEASED.read_text().splitlines() if line.startswith(f"{module} ")]
-    assert lines
-    assert [f"{line}: {fault}" for line in lines if (fault := _fault(line))] == []
+    names = public_names(module)
+    assert [f"{line}: {fault}" for line in lines if (fault := _fault(line, names))] == []
+
+
+def test_the_manual_and_the_examples_import_only_released_names() -> None:
+    released = {tuple(line.split()[:2]) for line in RELEASED.read_text().splitlines()}
+    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.py")]
+    internal = [
+        f"{page.relative_to(ROOT)}: {module}.{name}"
+        for page in pages
+        if page.parent.name != "understand"  # These pages are about Quorate's own code.
+        for module, names in IMPORT.findall(page.read_text(encoding="utf-8"))
+        for name in re.findall(r"\w+", re.sub(r" as \w+", "", names))
+        if (module, name) not in released and f"{module}.{name}" not in MODULES
+    ]
+    assert internal == []
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the snapshot is that of Python 3.11")

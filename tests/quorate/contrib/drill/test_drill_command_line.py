@@ -81,7 +81,8 @@ from quorate.contrib.drill.report import DrillReport
 async def run(kind, client, options, say, began):
     say("the first words find nobody")
     say("nor do the next")
-    return DrillReport(drill="backup", id="drill-1", summary="", began="2026-12-01", verdict=sys.argv[1])
+    return DrillReport(drill="backup", id="drill-1", summary="", began="2026-12-01",
+                       verdict=sys.argv[1])
 
 runner.execute_drill = run
 sys.exit(main(["drill", "backup", "--nodes", "http://127.0.0.1:1"]))

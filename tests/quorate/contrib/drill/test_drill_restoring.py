@@ -20,6 +20,7 @@ from quorate.contrib.drill.drill_context import DrillContext, Options
 from quorate.contrib.drill.report import FAIL, PASS, DrillReport
 from quorate.contrib.drill.runner import execute_drill
 from quorate.contrib.drill.step import DrillError, DrillStep
+from quorate.contrib.drill.worker_pool import WorkerPool
 from quorate.testing import local_node
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -107,3 +108,15 @@ async def test_a_backup_from_before_the_drill_is_noticed(monkeypatch: pytest.Mon
         report = await save(client)
         assert report.verdict == FAIL
         assert [c.name for c in report.criteria if not c.passed] == ["log index of the file"]
+
+
+@pytest.mark.real
+async def test_the_workers_of_a_drill_leave_no_application(tmp_path: Path) -> None:
+    async with local_node() as url, Client(url) as client:
+        pool = WorkerPool(tmp_path, [url], "drill-1")
+        try:
+            await pool.start_workers(1)
+            assert await (await client.submit("drill.quick", 7, queue="drill-1")).result(60) == 7
+        finally:
+            await pool.stop()
+        assert await client.apps.list() == []
