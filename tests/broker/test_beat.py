@@ -20,7 +20,7 @@ from celery.schedules import crontab
 
 from quorate.contrib.broker import beat
 from quorate.contrib.broker.cluster import Cluster
-from tests.releases import RELEASES, unpack
+from tests.releases import LAST_RELEASE, RELEASES, unpack
 
 from .conftest import Project
 from .project import make_app
@@ -153,7 +153,7 @@ def test_the_name_of_a_site_must_be_a_string(beats: Beats) -> None:
 @pytest.mark.parametrize("site", [None, "north"])
 def test_an_upgrade_and_a_rollback_neither_repeat_nor_skip_a_run(beats: Beats, site: Any) -> None:
     path = "quorate/contrib/broker/beat.py"
-    source = unpack(RELEASES["0.7.0"], beats.project.folder / "old", path) / path
+    source = unpack(RELEASES[LAST_RELEASE], beats.project.folder / "old", path) / path
     released = runpy.run_path(str(source), run_name="quorate.contrib.broker.released_beat")
     beat.signals.beat_init.disconnect(released["_on_beat_init"])
     old = released["SharedSchedule"]

@@ -1,6 +1,6 @@
-"""The examples and the manual of each earlier release run unchanged against today's wheel.
+"""The examples and the manual of the last release run unchanged against today's wheel.
 
-Each release gets a folder with its own examples and pages, and with today's tests of them. That
+The release gets a folder with its own examples and pages, and with today's tests of them. That
 folder has no source of Quorate, and its interpreter can import only the wheel.
 """
 
@@ -13,22 +13,12 @@ import pytest
 
 from chaos.live.processes import Child, LocalCluster
 from quorate import Client
-from tests.releases import install_wheel, lay_out_release, run
+from tests.releases import LAST_RELEASE, RELEASES, install_wheel, lay_out_release, run
 
 pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 
-# The tests that apply to each release. The Flask example and public ids came with 0.4.0. The first
-# had no daily pipeline, and its page on table loads had only fragments, which the snippets' test
-# covers.
-RELEASED = "not test_flask and not public_ids"
-SELECTIONS = {
-    "d1abf51f": f"{RELEASED} and not daily_pipeline and not example_of_the_manual",
-    "cca27a22": RELEASED,
-    "93097543a": RELEASED,
-    "e3faf8d12": "",
-    "d43703f3c": "",
-    "1c82d4ab8": "",
-}
+# The programs of these pages are deliberately broken: they import `quorate.celery`.
+DELETED_PAGES = ("docs/move/celery-layer.md", "docs/reference/celery-layer.md")
 TESTS_OF_EXAMPLES = (
     "tests/quorate/application/test_examples.py",
     "tests/quorate/application/test_framework_examples.py",
@@ -44,18 +34,17 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return install_wheel(tmp_path_factory.mktemp("wheel"))
 
 
-@pytest.fixture(scope="module", params=SELECTIONS)
-def release(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, python: Path
-) -> Path:
-    folder = tmp_path_factory.mktemp(request.param, numbered=False)
-    return lay_out_release(request.param, folder, python)
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory, python: Path) -> Path:
+    folder = lay_out_release(RELEASES[LAST_RELEASE], tmp_path_factory.mktemp("release"), python)
+    for page in DELETED_PAGES:
+        (folder / page).unlink()
+    return folder
 
 
 @pytest.mark.counts_work
 def test_the_python_examples_run(python: Path, release: Path) -> None:
-    options = ["-rs", "-k", SELECTIONS[release.name]]
-    print(run(python, "-m", "pytest", *options, *TESTS_OF_EXAMPLES, cwd=release))
+    print(run(python, "-m", "pytest", "-rs", *TESTS_OF_EXAMPLES, cwd=release))
 
 
 def test_the_snippets_of_the_manual_run(python: Path, release: Path) -> None:

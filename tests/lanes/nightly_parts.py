@@ -32,7 +32,7 @@ ROOT = Path(__file__).parents[2]
 LIMIT_S = 30 * 60
 CLEAN_UP_S = 60
 WAITING_PARTS_PER_JOB = 3
-# What `make release-check` runs: the promises to users of earlier releases, and the comparisons
+# What `make release-check` runs: the promises to users of the last release, and the comparisons
 # with a ledger or a rival that fit into an hour beside them.
 RELEASE_PARTS = (
     "released-tests",
@@ -100,7 +100,7 @@ def all_parts() -> list[Part]:
     released_tests = "tests/releases/test_released_tests.py"
     of_marked_tests = [
         *in_shards(4, Part("rig", [rig, "-k", "through_deploys"])),
-        *in_shards(5, Part("upgrade", [rig, "-k", "an_upgrade"])),
+        Part("upgrade", [rig, "-k", "an_upgrade"]),
         Part("full-cluster", [rig, "-k", "a_full_cluster"], runs_alone=True),
         Part("sick-nodes", [rig, "-k", "sick_nodes"], runs_alone=True),
         Part("cost", ["tests/releases/test_cost.py"], runs_alone=True),
@@ -141,8 +141,8 @@ def all_parts() -> list[Part]:
         *in_shards(3, Part("full-node", [full_node])),
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
-        *in_shards(6, Part("released-programs", ["tests/docs/test_released_programs.py"])),
-        *in_shards(15, Part("released-tests", [released_tests], mostly_waits=True)),
+        Part("released-programs", ["tests/docs/test_released_programs.py"]),
+        *in_shards(3, Part("released-tests", [released_tests], mostly_waits=True)),
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
     seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]

@@ -17,7 +17,6 @@ from tests.lanes.nightly_parts import (
     run_parts,
     table,
 )
-from tests.releases import RELEASES
 
 SEEDED = """
 import pytest, time
@@ -44,9 +43,9 @@ def test_a_name_selects_a_part_or_all_its_shards() -> None:
         chosen(all_parts(), ["live"])
 
 
-def test_a_release_is_checked_against_every_earlier_release() -> None:
-    names = [part.name for part in chosen(all_parts(), RELEASE_PARTS)]
-    assert sum(name.startswith("upgrade-") for name in names) == len(RELEASES)
+def test_a_release_is_checked_against_the_last_release() -> None:
+    names = {part.name for part in chosen(all_parts(), RELEASE_PARTS)}
+    assert {"upgrade", "released-programs", "released-tests-1"} <= names
 
 
 @pytest.mark.real
@@ -61,7 +60,7 @@ def test_the_year_has_ended_before_other_parts_start(
         return follows_year
 
     monkeypatch.setattr("tests.lanes.nightly_parts.run_part", run)
-    parts = chosen(all_parts(), ["upgrade", "year"])
+    parts = chosen(all_parts(), ["rig", "year"])
     first, *others = run_parts(parts, tmp_path, jobs=3)
     assert (first, set(others)) == (False, {True})
 

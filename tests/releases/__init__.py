@@ -1,4 +1,7 @@
-"""The earlier releases against which the nightly run tests this code, and today's wheel."""
+"""The earlier releases, and today's wheel.
+
+Today's code reads the data that any release stored. It runs the programs of the last release only.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ RELEASES = {
     "0.6.0": "1c82d4ab8",
     "0.7.0": "e31f9795e",
 }
+LAST_RELEASE = [*RELEASES][-1]
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
 
 

@@ -1,10 +1,11 @@
-"""Reduces the SDK and API tests of an earlier release to those that use only public names.
+"""Reduces the SDK and API tests of the last release to those that use only public names.
 
 The unit is a top-level statement of a module. A statement is internal if it
 
 * imports a name of Quorate that `released_names.txt` lacks, or a test helper from outside `HARNESS`
   and the release's own folders;
-* uses a private attribute, patches something by its path, or looks into a node; or
+* uses a private attribute, patches something by its path, or looks into a node;
+* needs an application without a name, a compatibility mode or a lower feature level; or
 * refers to an internal statement, asks for an internal fixture, or names a program with either.
 
 Internal statements are blanked, so a module still imports after the internals have changed.
@@ -46,6 +47,9 @@ INTERNAL_ATTRIBUTE = re.compile(
 )
 PATCHED_PATH = re.compile(r"(quorate|cluster)\..*|_(?!_)\w+")
 PROGRAM = re.compile(r"\b(?!test_|conftest)(?:\w+_\w+|\w+(?=\.py))")
+# The markers, fixtures and arguments with which the release's tests ask for deleted behaviours.
+DELETED_NAMES = frozenset({"unnamed", "app_name", "feature_level_max", "ingest"})
+DELETED_TEXT = re.compile(r"QUORATE_BEHAVE_AS|quorate\.celery|Scheduler\((?![^)]*name=)")
 EVERYTHING = "*"  # All tests of a module depend on a statement that defines this name.
 
 
@@ -60,6 +64,18 @@ class Module:
 def _is_internal_path(path: str) -> bool:
     is_public = path in PUBLIC or path in PUBLIC_MODULES or path.startswith(NEUTRAL_HELPERS)
     return path.partition(".")[0] in INTERNAL_PACKAGES and not is_public
+
+
+def _needs_deleted_behaviour(node: ast.AST) -> bool:
+    match node:
+        case ast.Attribute(attr=name) | ast.arg(arg=name) | ast.keyword(arg=name):
+            return name in DELETED_NAMES
+        case ast.Constant(value=str(text)):
+            return bool(DELETED_TEXT.search(text))
+        case ast.Call(func=ast.Name(id="Scheduler") | ast.Attribute(attr="Scheduler")):
+            given = {each.arg: ast.unparse(each.value) for each in node.keywords}
+            return "strict" in given or given.get("name", "None") == "None"
+    return False
 
 
 def _imports(statement: ast.AST) -> Iterator[tuple[str, str]]:
@@ -131,7 +147,8 @@ class Suite:
             if statement.lineno in module.internal_lines or any(_imports(statement)):
                 continue
             if EVERYTHING in names or any(
-                self._is_internal(each, names, aliases) for each in _evaluated(statement)
+                _needs_deleted_behaviour(each) or self._is_internal(each, names, aliases)
+                for each in _evaluated(statement)
             ):
                 module.internal_lines.add(statement.lineno)
                 names.update(_defined(statement))

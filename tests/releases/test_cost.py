@@ -9,7 +9,7 @@ import pytest
 
 from bench import release_cost
 from bench.release_cost import NODE_CALLS, WORKLOADS
-from tests.releases import RELEASES, ROOT, unpack
+from tests.releases import LAST_RELEASE, RELEASES, ROOT, unpack
 
 pytestmark = [pytest.mark.real, pytest.mark.nightly]
 
@@ -29,7 +29,7 @@ _REDUCERS[CompleteJobs] = _wasteful(_REDUCERS[CompleteJobs])
 
 
 async def test_a_job_costs_no_more_than_in_the_last_release(tmp_path: Path) -> None:
-    last_release = unpack([*RELEASES.values()][-1], tmp_path / "code", "node.py", *SOURCE)
+    last_release = unpack(RELEASES[LAST_RELEASE], tmp_path / "code", "node.py", *SOURCE)
     comparisons = await release_cost.compare(last_release, tmp_path)
     table = release_cost.table(comparisons)
     (ROOT / "build").mkdir(exist_ok=True)

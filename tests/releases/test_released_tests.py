@@ -1,4 +1,4 @@
-"""The SDK and API tests of each earlier release pass against today's wheel, if they use only public
+"""The SDK and API tests of the last release pass against today's wheel, if they use only public
 names. `expected_failures.toml` explains the exceptions."""
 
 from __future__ import annotations
@@ -10,18 +10,15 @@ from tempfile import TemporaryDirectory
 import msgspec
 import pytest
 
-from quorate.wire import compatibility
 from tests.lanes.results import read_results
-from tests.releases import RELEASES, ROOT, install_wheel, lay_out_release, run, unpack
+from tests.releases import LAST_RELEASE, RELEASES, ROOT, install_wheel, lay_out_release, run, unpack
 from tests.releases.public_tests import FOLDERS, HARNESS, Suite
 
-# Releases divide the SDK's tests into different folders, so those are split by their position.
 AREAS = {
     "api": ("tests/api", slice(None)),
     "sdk-1": ("tests/quorate", slice(0, None, 2)),
     "sdk-2": ("tests/quorate", slice(1, None, 2)),
 }
-ON_THE_REAL_CLOCK = (RELEASES["0.2.0"], RELEASES["0.3.0"])  # Later tests use virtual time.
 REPEATS_MAX = 20
 NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/node_modules")
 
@@ -29,12 +26,10 @@ NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/nod
 class Expected(msgspec.Struct, forbid_unknown_fields=True):
     """Tests that fail for one reason. A name without parameters covers all cases of its test."""
 
-    releases: list[str]
     tests: list[str]
     wrong_result: str = ""
     wording: str = ""
-    row: str = ""
-    protocol: str = ""
+    upgrade_step: str = ""
 
 
 EXPECTED = msgspec.toml.decode(
@@ -44,12 +39,8 @@ EXPECTED = msgspec.toml.decode(
 
 def test_each_expected_failure_has_one_reason() -> None:
     for each in EXPECTED:
-        assert each.tests and each.releases and {*each.releases} <= {*RELEASES}, each
-        reasons = each.wrong_result, each.wording, each.row, each.protocol
-        assert len([*filter(None, reasons)]) == 1, each
-        if each.row:  # A row restores what 0.2.0 did, so it explains no failure of that release.
-            assert getattr(compatibility, each.row) in compatibility.BEHAVIOURS
-            assert "0.2.0" not in each.releases, each
+        reasons = each.wrong_result, each.wording, each.upgrade_step
+        assert each.tests and len([*filter(None, reasons)]) == 1, each
 
 
 @pytest.fixture(scope="module")
@@ -66,10 +57,6 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
         shutil.copy(ROOT / name, folder / name)
     for name in NODE_MODULES:
         (folder / name).symlink_to(ROOT / name)
-    with (folder / "tests/conftest.py").open("a") as conftest:  # Child processes read it too.
-        conftest.write('pytest_plugins.append("tests.releases.plugin")\n')
-        if commit in ON_THE_REAL_CLOCK:
-            conftest.write('pytest_plugins.append("tests.releases.real_clock")\n')
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
@@ -89,14 +76,13 @@ def failures_of(python: Path, folder: Path, tests: list[str]) -> dict[str, str]:
 @pytest.mark.real
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("area", AREAS)
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_public_tests_pass(python: Path, tmp_path: Path, release: str, area: str) -> None:
+def test_the_public_tests_pass(python: Path, tmp_path: Path, area: str) -> None:
     folder = tmp_path / "release"
-    lay_out_public_tests(RELEASES[release], folder, python)
+    lay_out_public_tests(RELEASES[LAST_RELEASE], folder, python)
     tests, share = AREAS[area]
     paths = sorted((folder / tests).rglob("test_*.py"))[share]
     files = [path.relative_to(folder).as_posix() for path in paths]
-    listed = {test for each in EXPECTED if release in each.releases for test in each.tests}
+    listed = {test for each in EXPECTED for test in each.tests}
     failed = failures_of(python, folder, files)
     names = {test: {test, test.partition("[")[0]} for test in failed}
     unexplained = {test: failed[test] for test in failed if listed.isdisjoint(names[test])}
