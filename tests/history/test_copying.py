@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import random
 import tracemalloc
 from collections.abc import Iterable
@@ -26,6 +27,8 @@ from cluster.history.transfer.file_to_file_copy import (
     read_chunk_copies,
     store_chunk_copy,
 )
+
+SINGLE_JOBS = Path(__file__).with_name("single_jobs.mp.gz")
 
 
 @pytest.fixture
@@ -116,14 +119,18 @@ async def test_a_backup_holds_little_of_the_history_in_memory(tmp_path: Path) ->
 async def test_a_restored_history_omits_jobs_that_are_live_or_newer_than_the_state(
     tmp_path: Path, store: HistoryDatabase, as_stored: bool
 ) -> None:
-    """Checks both backup formats. Earlier releases read the one with `as_stored=False`."""
+    """Checks both backup formats. The file `SINGLE_JOBS` has the earlier one: it is what 0.7.0's
+    `FrozenHistory.single_jobs` returned for the fixture `store`."""
     expected = _rows(store)
     store.close()
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(9))
     state = SimpleNamespace(tables=SimpleNamespace(jobs={5: None}), next_job_id=151)
     with (tmp_path / "history.mp").open("w+b") as file:
         frozen = FrozenHistory(history, 99)
-        file.writelines(frozen.stored_chunks() if as_stored else frozen.single_jobs())
+        if as_stored:
+            file.writelines(frozen.stored_chunks())
+        else:
+            file.write(gzip.decompress(SINGLE_JOBS.read_bytes()))
         frozen.close()
         file.seek(0)
         assert {row.job_id for rows in read_history(file) for row in rows} == {*range(1, 201)}

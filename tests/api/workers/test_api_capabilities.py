@@ -1,0 +1,77 @@
+"""Tests that workers must state their capabilities, and the rows and labels of earlier releases."""
+
+import json
+
+import pytest
+from worker_stream_link import OFFER, linked
+
+from cluster.machine.commands import AssignJobs, RegisterWorker
+from cluster.machine.shared_value_types import WorkerSpec
+
+# The labels that 0.7.0 gave to a polling worker without `speaks`, without and with a built-in task.
+STORED_LABELS = [
+    ["quorate.lacks.secrets", "quorate.lacks.stored", "quorate.lacks.speaks"],
+    ["quorate.lacks.speaks.python"],
+]
+FLOW = {"name": "report", "steps": [{"id": "a", "name": "t"}]}
+
+
+async def test_a_polling_worker_without_speaks_is_told_what_to_send(api):
+    answer = await api("POST", "/v1/workers", {"tasks": ["http"]})
+    assert (answer.status, answer.pointer) == (422, "/speaks")
+    assert 'send "speaks": []' in answer.json["detail"]
+    assert (await api.get("/v1/workers"))["items"] == []
+    assert (await api("POST", "/v1/workers", {"tasks": ["http"], "speaks": []})).status == 201
+
+
+@pytest.mark.parametrize("fields", [{}, {"speaks": []}])
+async def test_a_stream_worker_without_speaks_is_told_what_to_send(api, fields):
+    async with linked(api) as link:
+        await link.send("register", {"tasks": ["t"], **fields})
+        kind, code, message = await link.next()
+    assert (kind, code) == ("error", "bad_frame")
+    assert 'send "speaks": ["all_reports"]' in message
+    assert (await api.get("/v1/workers"))["items"] == []
+
+
+@pytest.mark.parametrize("speaks", [["all_reports"], ["columns"], ["whole_logs", "traces"]])
+async def test_a_job_with_a_secret_waits_for_a_worker_that_resolves_it(api, speaks):
+    job_id = await api.submit(payload={"token": "secret://stripe"})
+    async with linked(api) as link, linked(api) as other:
+        await link.register(speaks=speaks)
+        await link.send("credit", 1)
+        with pytest.raises(TimeoutError):
+            await link.next()
+        await other.register(speaks=["secrets"])
+        await other.send("credit", 1)
+        (job,) = (await other.next())[1]
+    assert str(job[0]) == job_id
+
+
+@pytest.mark.parametrize("labels", STORED_LABELS)
+async def test_a_worker_that_was_stored_without_speaks_only_finishes_its_jobs(api, labels):
+    spec = WorkerSpec(
+        "old", 2, ("default",), ("t",), dict.fromkeys(labels, "true"), protocol="poll"
+    )
+    running, waiting = await api.submit(), await api.submit()
+    await api.node.proposer.propose_all([RegisterWorker(spec), AssignJobs(1, [int(running)])])
+    answer = await api("POST", "/v1/workers/w1/poll", {"max": 1})
+    assert (answer.status, answer.pointer) == (422, "/speaks")
+    held = {"running": [{"job_id": running, "attempt": 1}]}
+    assert (await api("POST", "/v1/workers/w1/heartbeat", held)).json["cancel"] == []
+    assert (await api("PUT", f"/v1/jobs/{running}/complete", {"attempt": 1})).status == 204
+    assert (await api.get(f"/v1/jobs/{waiting}"))["status"] == "pending"
+
+
+async def test_a_run_without_an_owner_waits_with_a_reason_and_then_goes_to_any_worker(api):
+    """The worker has the labels with which 0.7.0 described the graphs of an unnamed application."""
+    assert (await api("POST", "/v1/workflows", FLOW)).status == 201
+    assert (await api.get("/v1/jobs/1/why"))["reason"] == "no_worker"
+    graphs = json.dumps({"report": ["0a1b2c3d", {"a": ["t", []]}]})
+    labels = {"quorate.graphs": graphs, "quorate.graphs.0a1b2c3d": "true", **OFFER["labels"]}
+    async with linked(api) as link:
+        await link.register(labels=labels)
+        assert (await api.get("/v1/workers/w1"))["labels"] == OFFER["labels"]
+        await link.send("credit", 1)
+        (job,) = (await link.next())[1]
+    assert job[:3] == [1, 1, "t"]
