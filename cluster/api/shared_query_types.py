@@ -85,8 +85,8 @@ class JobsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
         Meta(
             description=(
                 "Finds the jobs that were submitted with this unique key. With `name`, it finds "
-                "only the job that currently holds the key. If no job does, the header "
-                "`X-Quorate-Meaning: expired-keys` finds the earlier jobs."
+                "only the job that currently holds the key. If no job does, it finds the earlier "
+                "jobs."
             )
         ),
     ] = ""

@@ -331,7 +331,9 @@ class CellRuntime:
             if is_home:
                 self.publisher = DirectoryPublisher(*arguments)
             else:
-                self._subscriber = DirectorySubscriber(*arguments, self._ask_home)
+                self._subscriber = DirectorySubscriber(
+                    *arguments, self._ask_home, self.registry.known
+                )
             if not self._first_contact.is_set():
                 asyncio.get_running_loop().call_later(FIRST_CONTACT_SECONDS, self._note_contact)
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
@@ -428,27 +430,25 @@ class CellRuntime:
         """Check both clusters' registrations, and answer a cell's poll. Raises ProblemError."""
         registry, known = self.registry, request.clusters
         reason = unregistered_reason(self._raft.state, request)
-        if known is not None and not reason:
+        if not reason:
             await registry.learn(known)
         if self.is_replaced:
             raise self.replaced_problem()
         # A cluster that was replaced before it could be registered has no id on record.
         was_the_cell = not {*request.cell.urls}.isdisjoint(request.urls)
-        if known is not None and (registry.is_replaced(known.sender) or (reason and was_the_cell)):
+        if registry.is_replaced(known.sender) or (reason and was_the_cell):
             now_s = asyncio.get_running_loop().time()
             self._replaced_pollers[request.cell.name] = request.urls, now_s
             return SyncResponse(clusters=registry.known(), is_replaced=True)
         if reason:
             raise ProblemError("conflict", reason)
-        if known is not None:
-            await registry.register(known.sender)
-            await registry.register(registry.own)
+        await registry.register(known.sender)
+        await registry.register(registry.own)
         answer = await publisher.answer(request)
         answer.clusters = registry.known()
         return answer
 
     async def _ask_home(self, request: SyncRequest) -> SyncResponse:
-        request.clusters = self.registry.known()
         reply = await self.peers.call(
             HOME, self.urls_of(HOME), ("POST", "/v1/cells/sync"),
             key=self._keyring.node_token() or "", body=msgspec.msgpack.encode(request),
@@ -495,12 +495,10 @@ class CellRuntime:
 
     async def _moved_since(self, incarnation: int, cell: str, tenants: set[str]) -> set[str]:
         """Return the tenants that the split into `cell` moved in this incarnation or a later one.
-        A cell that was removed, or runs an earlier release, cannot tell, so its tenants stay."""
+        A cell that was removed cannot tell, so its tenants stay."""
         if not self.urls_of(cell):
             return set()
         reply = await self._send_clusters(cell)
-        if reply.status in (404, 405):
-            return set()
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
         split = decoders.decode_msgpack(reply.body, type=KnownClusters).origin

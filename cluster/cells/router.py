@@ -98,7 +98,8 @@ class CellRouter:
                 return await self._send_to_all(request, endpoint)
             if hops == [own_cell]:
                 return None
-            raise ProblemError("conflict", f"The cell {hops[0]:.40} runs an earlier release.")
+            text = f"The cell {hops[0]:.40} has forwarded a request that covers all cells."
+            raise ProblemError("conflict", text)
         if shard_map(state) is None:
             cells = await targets_of(state, request, endpoint_handler, principal)
         else:

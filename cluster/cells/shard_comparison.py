@@ -43,8 +43,7 @@ async def fetch_survey(services: Services, cell: str, new: ShardMap) -> Survey:
     else:
         if reply.status == 200:
             return decoders.decode_msgpack(reply.body, type=Survey)
-        is_older = reply.status in (404, 405)
-        advice = "It runs an earlier release. Upgrade it." if is_older else reply.problem[1]
+        advice = reply.problem[1]
     raise ProblemError(
         "conflict",
         f"The shard map was not changed, because the cell {cell} was not checked. {advice}",

@@ -304,8 +304,6 @@ async def _requires_keys(session: aiohttp.ClientSession, url: str) -> bool | Non
             asyncio.timeout(ASK_SECONDS),
             session.get(f"{url}/v1/access?consistency=stale", allow_redirects=False) as answer,
         ):
-            if answer.status == 404:  # A release without access control.
-                return False
             return decoders.decode(await answer.read(), type=_Access).enabled
     except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError):
         return None

@@ -137,7 +137,7 @@ class TenantEntryMatcher:
 
     def __init__(self, tenant: str, keys: Keys) -> None:
         self._tenant, self._prefix, self._bytes = tenant, prefix_for_tenant(tenant), tenant.encode()
-        # Nodes of earlier releases sign without the tenant.
+        # In entries that an earlier release stored, the signature lacks the tenant.
         self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
         self._resource_pattern = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
         self._tenant_targets = {f"{words} {tenant}" for words in TENANT_TARGET_WORDS}

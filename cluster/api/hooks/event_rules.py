@@ -42,7 +42,7 @@ from cluster.api.jobs.declared_task_defaults import (
     with_defaults_within,
 )
 from cluster.api.jobs.description_and_metadata import keys_and_notes_of
-from cluster.api.jobs.name_validation import check_label
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.jobs.shard_placement import Shards, home_task_in
 from cluster.api.jobs.write_route_helpers import IdempotencyKey, propose, submitted_ids
@@ -122,6 +122,10 @@ async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
     request, name, services = call.body, with_tenant(call.path("name")), call.services
     table = event_rule_table(services.raft.state)
+    if len(request.event.removesuffix("*")) > LABEL_CHARACTERS_MAX:
+        raise validation_error(
+            "/event", f"No event can have this name: use at most {LABEL_CHARACTERS_MAX} characters."
+        )
     if (row := changed_rule(services, name, request)) is not None:
         require_replaceable(services, "rule", name)
         await propose(services, PutRule(row))
@@ -147,9 +151,7 @@ def changed_rule(services: Services, name: str, request: RuleRequest) -> Rule | 
     options = TriggeredJobOptions(
         keys_per_queue=is_confined and request.job.key is not None, queues=queues
     )
-    job = encode_triggered_job(
-        services, definition, options, "with a key for some queues, `key` needs"
-    )
+    job = encode_triggered_job(definition, options)
     when = tuple(Condition(each.pointer, each.op, each.value) for each in request.when)
     row = Rule(name, with_tenant(check_label(request.event, "/event")), job, when, principal.tenant)
     if old is None:

@@ -50,7 +50,7 @@ class VerifiedDelivery(NamedTuple):
     `id` is the same each time the sender repeats the delivery. If it is empty, every delivery is
     new. `is_test`: the sender only tests the address, and no job starts. `empty_reply`: the
     sender would show a response body to a person, or treat it as an error. `legacy_id`: the id that
-    clusters use below feature level 12, if it differs from `id`.
+    an earlier release may have stored, if it differs from `id`.
     """
 
     id: str

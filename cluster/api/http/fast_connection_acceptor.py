@@ -374,9 +374,7 @@ class Acceptor:
             status, body = unique_keys_response(result)
             reply(http_response(status, JSON_HEADERS, self._common_headers(), body))
         else:
-            headers, body = accepted_response(
-                result, head.is_minimal, self._services.raft.feature_level
-            )
+            headers, body = accepted_response(result, head.is_minimal)
             reply(http_response(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
 
     def _pass_to_server(

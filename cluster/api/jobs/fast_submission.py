@@ -180,7 +180,7 @@ def _propose(
     command, attachments = SubmitJobs(groups), []
     if batch.keys:
         extras = [*map(batch.keys.get, batch.accepted)]
-        attachments = run_to_end(key_and_note_commands(services, extras))
+        attachments = run_to_end(key_and_note_commands(extras))
     if key:
         fingerprint = fingerprint_of(f"POST {head.path}", body)
         ttl_ms = head.key_ttl_ms(services.settings.idempotency_ttl_seconds)

@@ -44,7 +44,6 @@ from cluster.machine.views import JobFilter, JobView, MatchingSpecs
 from quorate.wire import decoders
 from quorate.wire import jobs as wire
 from quorate.wire.bulk_operations import JobFilterRequest
-from quorate.wire.parsing.encoded_attributes import is_created_by
 from quorate.wire.public_ids import cipher_of
 
 T = TypeVar("T")
@@ -222,7 +221,7 @@ def job_response(services: Services, view: JobView) -> wire.JobView:
 
 
 def public_id_of(services: Services, job_id: int) -> str | None:
-    """Returns a job's public id, or None below feature level 14."""
+    """Returns a job's public id, or None until the leader has stored the secret for them."""
     secret = services.raft.state.public_id_secret
     public_job = services.raft.state.tables.callers.public_jobs.get(job_id, job_id)
     return cipher_of(secret).get(public_job) if secret else None
@@ -480,6 +479,4 @@ async def _list_history(
     rows = (await read_history(services, read)).rows
     floor = rows[-1].job_id if exceeds(rows, PAGE_BYTES_MAX) else 0
     found: dict[int, JobView | None] = {row.job_id: finished_view(row) for row in rows}
-    if creator := job_filter.created_by:  # A member of an earlier release ignores this filter.
-        found |= {row.job_id: None for row in rows if not is_created_by(row.tags, creator)}
     return found, floor

@@ -5,8 +5,6 @@ A function decodes step results, events, answers and its own payload, so quoting
 the function encodes them again when it passes them to `ctx.call` or begins again. The node has all
 of that data in the function's records. If the data mentions a secret, text references to that
 secret in the function's requests are quoted. Explicit references are not affected.
-
-This runs on the node, so it also protects functions on workers of older releases.
 """
 
 from __future__ import annotations

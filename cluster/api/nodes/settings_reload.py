@@ -76,8 +76,6 @@ async def _ask_peer(call: ApiRequest[None, Query], node_id: str, url: str) -> No
     headers = {KEY_HEADER: token} if token else {}
     session = call.request.app[SESSION]
     async with session.post(url + NODE_PATH, headers=headers, allow_redirects=False) as response:
-        if response.status == 404:
-            return NodeReload(node_id, error="the node's release cannot reload: restart the node")
         response.raise_for_status()
         result = decoders.decode(await response.read(), type=NodeReload)
     if result.id != node_id:

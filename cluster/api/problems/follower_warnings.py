@@ -47,6 +47,4 @@ async def _ask(session: aiohttp.ClientSession, url: str, headers: dict[str, str]
         return {"api": text}
     except (aiohttp.ClientError, OSError, msgspec.MsgspecError):
         return {}
-    texts = health.warnings or []
-    ids = health.warning_ids or texts  # Earlier releases send no ids.
-    return dict(zip(ids, texts, strict=False))
+    return dict(zip(health.warning_ids or (), health.warnings or (), strict=False))

@@ -33,10 +33,10 @@ Invariants
 Where a rule belongs
 --------------------
 
-`machine.durable.steps_kept_on_retry` and `retry_obstacles` have the rules of feature level 15. The
+`machine.durable.steps_kept_on_retry` and `retry_obstacles` have frozen rules. The
 leader starts from them, but they must not change, because reducers apply them to commands without a
-decision. Change a rule in this package instead, which needs no feature level. Apart from old logs
-and clusters below level 16, a reducer still applies those rules to:
+decision. Change a rule in this package instead, which needs no feature level. Apart from old logs,
+a reducer still applies those rules to:
 
 * a failed call that its retried caller makes again. The result depends on the call's arguments,
   which do not exist when the leader decides the repair;

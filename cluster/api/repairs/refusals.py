@@ -10,7 +10,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.step_journal_queries import decode_step_name
-from cluster.machine.durable.retry_obstacles import Cause, RetryObstacle, half_done_calls
+from cluster.machine.durable.retry_obstacles import Cause, RetryObstacle, calls_needing_choice
 from cluster.machine.durable.steps_kept_on_retry import is_random
 from quorate.wire.durable import name_text
 from quorate.wire.repairs import RepairedWork
@@ -123,7 +123,7 @@ def explain_refusal(
     row = state.tables.functions.by_job[obstacle.job_id]
     calls = [
         f"{_text(services, call.wait.name, 'CALL')!r} (job {call.wait.awaited_job})"
-        for call in half_done_calls(row)
+        for call in calls_needing_choice(state, row)
     ]
     name = _text(services, obstacle.name, "STEP")
     message = MESSAGES[obstacle.cause]

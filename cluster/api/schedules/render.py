@@ -25,6 +25,7 @@ from cluster.api.schedules.callback_and_lock_conversion import (
     workflow_of,
 )
 from cluster.api.schedules.request_to_plan import WEEKDAYS, has_hashed_fields
+from cluster.api.workflows.failure_rules import text_with_effective_rule
 from cluster.clock import Clock
 from cluster.machine.base.schedule_timing_types import (
     MissedRange,
@@ -35,6 +36,7 @@ from cluster.machine.base.schedule_timing_types import (
 )
 from cluster.machine.commands import PutSchedule
 from cluster.machine.jobs.lifecycle import STATUS
+from cluster.machine.state import State
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing.plan_in_english import describe_plan
 from quorate.wire import schedules as wire
@@ -164,23 +166,33 @@ def explain_schedule(plan: TimingPlan, schedule_id: str) -> str:
     return _explanation(plan, schedule_id if has_hashed_fields(plan) else "")
 
 
-def full_definition(view: ScheduleView) -> bytes:
+def _shown_definition(state: State, view: ScheduleView) -> wire.ScheduleDefinition:
+    """Returns `schedule_definition` with the effective failure rule of its workflow."""
+    definition = schedule_definition(view)
+    if view.workflow is None or view.workflow.template:
+        return definition
+    text = text_with_effective_rule(state, view.payload, view.workflow.steps)
+    return msgspec.structs.replace(definition, workflow=msgspec.Raw(text))
+
+
+def full_definition(state: State, view: ScheduleView) -> bytes:
     """Returns the definition as JSON, with tenant prefixes and with payloads in their stored,
     possibly encrypted, form."""
     token = PRINCIPAL.set(ANYBODY)
     try:
-        return b'{"id":%b,%b' % (encode_json(view.id), encode_json(schedule_definition(view))[1:])
+        definition = encode_json(_shown_definition(state, view))
+        return b'{"id":%b,%b' % (encode_json(view.id), definition[1:])
     finally:
         PRINCIPAL.reset(token)
 
 
-def render_schedule(view: ScheduleView) -> wire.ScheduleView:
-    return wire.ScheduleView(**_fields(view))
+def render_schedule(state: State, view: ScheduleView) -> wire.ScheduleView:
+    return wire.ScheduleView(**_fields(state, view))
 
 
-def _fields(view: ScheduleView) -> dict[str, Any]:
+def _fields(state: State, view: ScheduleView) -> dict[str, Any]:
     return {
-        **msgspec.structs.asdict(schedule_definition(view)),
+        **msgspec.structs.asdict(_shown_definition(state, view)),
         "schedule_id": without_tenant(view.id),
         "id": without_tenant(view.id),
         "job_id": without_tenant(view.id),
@@ -215,26 +227,31 @@ def _fields(view: ScheduleView) -> dict[str, Any]:
 
 
 def render_changed(
+    state: State,
     outcome: Literal["created", "changed", "unchanged"],
     view: ScheduleView,
     before: ScheduleView | None,
 ) -> wire.ScheduleChange:
     """Builds the response of a PUT or PATCH, with a readable summary of the change."""
     changes = (
-        field_changes(schedule_definition(before), schedule_definition(view)) if before else []
+        field_changes(_shown_definition(state, before), _shown_definition(state, view))
+        if before
+        else []
     )
     if before is None:
         text = f"the first run is {_next_text(view.next_fire_ms)}"
     else:
         text = change_text(changes, before.next_fire_ms, view.next_fire_ms)
     return wire.ScheduleChange(
-        **_fields(view), outcome=outcome, changes=changes, change_explanation=text
+        **_fields(state, view), outcome=outcome, changes=changes, change_explanation=text
     )
 
 
-def render_resumed(view: ScheduleView, missed: list[MissedRange]) -> wire.ScheduleResumed:
+def render_resumed(
+    state: State, view: ScheduleView, missed: list[MissedRange]
+) -> wire.ScheduleResumed:
     return wire.ScheduleResumed(
-        **_fields(view),
+        **_fields(state, view),
         left_out=sum(each.count for each in missed),
         left_out_first=time_field(min((each.first_ms for each in missed), default=0)),
         left_out_last=time_field(max((each.last_ms for each in missed), default=0)),

@@ -20,6 +20,7 @@ from cluster.api.http.request_body_decoding import escape_pointer_segment
 from cluster.api.templates.lookup import find_own, version_of
 from cluster.api.templates.template_routes import PATH_PARAMETERS, TEMPLATE_PATH
 from cluster.api.templates.validation_and_filling import (
+    digest_among,
     run_off_loop,
     validated_content,
 )
@@ -27,7 +28,7 @@ from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
 from quorate.wire import templates as wire
 from quorate.wire.schedules import FieldChange
-from quorate.wire.template_digest import content_digest, floats_to_ints
+from quorate.wire.template_digest import floats_to_ints
 
 routes = Routes("templates", PATH_PARAMETERS)
 ABSENT = object()
@@ -134,8 +135,8 @@ async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.T
     """The template is validated as it would be when stored."""
     services, name = call.services, call.path("name")
     content = await validated_content(services, call.body, len(call.raw))
-    digest = await run_off_loop(len(content), content_digest, content)
     row = templates(services.raft.state).find(with_tenant(name)) or Template(with_tenant(name))
+    digest = await digest_among(services, row, content)
     active = row.version(row.active)
     if active is not None and active.digest == digest:
         return wire.TemplateDiff(name, active.number, active.number, active.number)

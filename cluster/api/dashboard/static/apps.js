@@ -1,4 +1,4 @@
-// The Applications screen: the versions of each named application, its pin and its declarations.
+// The Applications screen: the versions of each application, its pin and its declarations.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
 import { count, counted, percent } from "./format.js";
@@ -8,7 +8,7 @@ import { Dialog, Given, Time, go, link } from "./parts.js";
 
 const STATUSES = { current: "completed", live: "running" };
 
-/** Returns the named applications, or none if this key may not read them. Only the leader knows their problems. */
+/** Returns the applications, or none if this key may not read them. Only the leader knows their problems. */
 export function useApps(everyMs, level = "leader", limit = 500) {
   const { data, error } = usePoll(`/v1/apps?limit=${limit}`, everyMs, level);
   return (error?.status !== 403 && data?.items) || [];

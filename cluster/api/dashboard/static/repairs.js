@@ -53,9 +53,8 @@ export async function repair(path, body, post = (...request) => change("POST", .
     try {
       return await post(path, { ...body, confirm }, report);
     } catch (error) {
-      if (confirm === "if_unmarked" && error.pointer === "/confirm") confirm = undefined; // The leader runs an older release.
-      else if (error.code !== "unconfirmed") throw error;
-      else if (await agrees(error.preview)) confirm = error.preview.digest;
+      if (error.code !== "unconfirmed") throw error;
+      if (await agrees(error.preview)) confirm = error.preview.digest;
       else throw new Error("The repair was not confirmed.");
     }
   }

@@ -176,7 +176,7 @@ export function Rerun({ workflow, schedule, steps, step = "", from = "", to = fr
       options=${[["run", `Only this run (${workflow.run_date})`], ["dates", "A range of dates"]]} />`}
     ${isRange && html`<${Dates} timezone=${schedule.timezone} ...${bound} />`}
     <${Select} title="Graph" name="graph" options=${GRAPHS} ...${bound} />
-    ${!fields.graph && html`<p class="soft hint">The current graph for a named application, otherwise the original.</p>`}
+    ${!fields.graph && html`<p class="soft hint">The current graph if an application declares the workflow, otherwise the original.</p>`}
     <${Check} name="downstream" ...${bound}>Also rerun the steps downstream<//>
     <${Check} name="only_failed" ...${bound}>Start only from steps that failed or were cancelled<//>
     <${Check} name="ignore_missing" ...${bound}>Go ahead if runs or results are no longer kept<//>

@@ -1,4 +1,4 @@
-"""Reads which meaning a request has, on the routes where releases 0.2.0 and 0.3.0 differ."""
+"""Puts a warning into the headers of a response."""
 
 from __future__ import annotations
 
