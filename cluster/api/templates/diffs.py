@@ -27,6 +27,7 @@ from cluster.api.templates.validation_and_filling import (
 from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
 from quorate.wire import templates as wire
+from quorate.wire.applications import DECLARED
 from quorate.wire.schedules import FieldChange
 from quorate.wire.template_digest import floats_to_ints
 
@@ -179,7 +180,7 @@ def _is_from_source(row: Template, source: str | None) -> bool:
     templates that applications declare."""
     if source is not None:
         return source in row.tags
-    return not any(tag.startswith(wire.DECLARED) for tag in row.tags)
+    return not any(tag.startswith(DECLARED) for tag in row.tags)
 
 
 def _own_rows(services: Services) -> list[Template]:
