@@ -51,9 +51,9 @@ test-real: setup  ## the tests with real processes, sockets or clocks; one that 
 quick: style  ## ruff, and the hermetic tests of the state machine, actors, API and consensus
 	+@$(RUN_SERVER)
 
-compare: setup  ## the same programs on the last release and on this checkout: make compare SUBJECT=limits OLD=0.4.0
+compare: setup  ## the same programs on the last release and on this checkout: make compare SUBJECT=limits
 	@$(INSTALL) --group sdk
-	@set -f; $(BIN)/python -m tests.compare $(SUBJECT) $(if $(OLD),--old $(OLD)) $(if $(NEW),--new $(NEW))
+	@set -f; $(BIN)/python -m tests.compare $(SUBJECT)
 
 nightly: setup  ## longer searches, upgrades and the production rig, in parts: make nightly PARTS="quarters rig-1"
 	@. .ci/environment && $(BIN)/python -m tests.lanes.nightly_parts $(PARTS)

@@ -249,7 +249,7 @@ def test_a_new_file_system_counts_as_an_empty_folder(tmp_path: Path) -> None:
         (["--log", "x", "--to-time", "2026-11-21T15:00:00"], "needs a zone"),
         (["--skip-ids", "-1"], "must not be negative"),
         (["--fence-above", str(1 << 53)], "takes a lock's fencing token"),
-        (["--fence-above", "7", "--", *FLAGS, "--feature-level-max", "11"], "needs feature level"),
+        (["--", *FLAGS, "--feature-level-max", "16"], "Remove that setting"),
         (["--", "--bogus", "1"], "bogus"),
     ],
 )

@@ -6,7 +6,7 @@ import pytest
 from backup_rig import replayed
 
 from cluster.backup.restore import prepare_restored_state
-from cluster.machine.applications.tables import Version
+from cluster.machine.applications.tables import Outline, Version
 from cluster.machine.commands import AssignJobs, JobGroup, RaiseLevel, RegisterWorker, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from cluster.machine.jobs.ending.worker_gone import was_lost_before
@@ -43,7 +43,8 @@ def test_the_key_of_a_workflow_that_fails_in_a_restore_expires() -> None:
 
 def test_a_restore_blames_neither_a_job_nor_its_version() -> None:
     state = with_worker()
-    state.tables.versions.put(version := Version("shop@1"))
+    version = Version("shop@1", "", b"", Outline(), (), ())
+    state.tables.versions.put(version)
     tell(state, SubmitJobs([JobGroup(JobSpec("task", max_retries=1), [b"x"])]), AssignJobs(1, [1]))
     assert prepare_restored_state(state) == (1, [])
     job = state.tables.jobs[1]

@@ -16,17 +16,14 @@ from chaos.live.production.deploys import Deploys
 from chaos.live.production.full import Full
 from chaos.live.production.installation import install
 from chaos.live.production.nginx import find_nginx
-from chaos.live.production.rig import Application
 from chaos.live.production.sick import SICKNESSES, Sick
 from chaos.live.production.upgrade import Upgrade
 from chaos.live.production.year import Year, growth_faults
 from chaos.live.testbed import NotPossibleError
 from cluster.actors.health.checks import CHECKS
-from tests.releases import RELEASES, unpack
+from tests.releases import LAST_RELEASE, RELEASES, unpack
 
 NIGHTLY = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
-# The shop on the releases that have no named applications.
-BEFORE_NAMES: dict[str, Application] = {"0.2.0": "plain", "0.3.0": "strict"}
 
 
 async def faults_of(scenario: Deploys | Full | Sick | Upgrade | Year, folder: Path) -> list[str]:
@@ -52,17 +49,16 @@ def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
 @pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("application", "seconds", "seed"),
+    ("seconds", "seed"),
     [
-        pytest.param("named", 60, 1, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
-        *(pytest.param("named", 1200, seed, marks=NIGHTLY) for seed in (1, 2, 3)),
-        pytest.param("plain", 180, 1, marks=NIGHTLY),
+        pytest.param(60, 1, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        *(pytest.param(1200, seed, marks=NIGHTLY) for seed in (1, 2, 3)),
     ],
 )
 async def test_each_side_effect_happens_once_through_deploys(
-    folder: Path, application: Application, seconds: int, seed: int
+    folder: Path, seconds: int, seed: int
 ) -> None:
-    scenario = Deploys(inf, seconds, seed=seed, application=application)
+    scenario = Deploys(inf, seconds, seed=seed)
     assert await faults_of(scenario, folder) == []
     seen = set(ledger.Ledger(folder / "ledger").effects().values())
     assert seen >= {"begin end", "charge ship", "charge refund"}
@@ -72,14 +68,11 @@ async def test_each_side_effect_happens_once_through_deploys(
 @pytest.mark.real
 @pytest.mark.nightly
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("release", RELEASES)
-async def test_an_upgrade_changes_no_side_effect(folder: Path, release: str) -> None:
-    application = BEFORE_NAMES.get(release, "named")
-    is_strict = application != "plain"
-    earlier = unpack(RELEASES[release], folder / "checkout")
-    assert await faults_of(Upgrade(earlier, application), folder) == []
+async def test_an_upgrade_changes_no_side_effect(folder: Path) -> None:
+    earlier = unpack(RELEASES[LAST_RELEASE], folder / "checkout")
+    assert await faults_of(Upgrade(earlier), folder) == []
     seen = set(ledger.Ledger(folder / "ledger").effects().values())
-    assert seen >= {"reserve release unlock", "charge sms mail" + " refund" * is_strict}
+    assert seen >= {"reserve release unlock", "charge sms mail refund"}
 
 
 @pytest.mark.counts_work

@@ -1,4 +1,4 @@
-"""`make compare` runs the same programs on two versions of Quorate, and prints the differences.
+"""`make compare` runs the same programs on the last release and on the checkout.
 
 A *program* is a module in `programs/<subject>/`. It has an ordinary application, and *scenarios*
 that say what happens to it. It uses only Quorate's public API, and states no expected result. A

@@ -1,4 +1,4 @@
-"""Runs the same programs on two versions of Quorate, and prints each difference."""
+"""Runs the same programs on the last release and on the checkout, and prints each difference."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.releases import ROOT
 
-from .comparison import CHECKOUT, LAST_RELEASE, CannotCompare, compare
+from .comparison import LAST_RELEASE, CannotCompare, compare
 from .selection import selected_programs
 
 
@@ -21,8 +21,6 @@ def main() -> int:
         default=["*"],
         help=f"SUBJECT[/PROGRAM[/SCENARIO[/OPTIONS]]], with wildcards; the subjects are {subjects}",
     )
-    parser.add_argument("--old", default=LAST_RELEASE, help="a release or a commit (%(default)s)")
-    parser.add_argument("--new", default=CHECKOUT, help="a release or a commit (the checkout)")
     parser.add_argument(
         "--results", type=Path, default=ROOT / "build/compare", help="a folder for facts and logs"
     )
@@ -30,9 +28,9 @@ def main() -> int:
     for pattern in args.cases:
         if not selected_programs([pattern]):
             parser.error(f"no program matches {pattern!r}. The subjects are {subjects}.")
-    print(f"Comparing {args.old} (-) with {args.new} (+).", flush=True)
+    print(f"Comparing {LAST_RELEASE} (-) with the checkout (+).", flush=True)
     try:
-        has_passed = compare(args.old, args.new, args.cases, args.results.resolve())
+        has_passed = compare(args.cases, args.results.resolve())
     except CannotCompare as error:
         parser.exit(2, f"{error}\n")
     print(f"The facts and the log of each case are in {args.results}/old and {args.results}/new.")

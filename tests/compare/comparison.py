@@ -15,14 +15,12 @@ from chaos.live.databases import PostgreSQL
 from chaos.live.processes import free_ports
 from tests.releases import RELEASES, ROOT, unpack
 
-from .differences import Intention, read_intentions
+from .differences import read_intentions
 from .facts import Facts
 from .report import report
 from .selection import selected_programs
 
-CHECKOUT = "checkout"
 LAST_RELEASE = [*RELEASES][-1]
-OLDEST_RELEASE = "0.4.0"  # Earlier releases have no named applications.
 SOURCES = ROOT / "build/compare/sources"
 INHERITED_VARIABLES = ("PATH", "LANG", "TMPDIR")
 
@@ -31,46 +29,20 @@ class CannotCompare(Exception):
     """The comparison lacks something, which the message names."""
 
 
-def _git(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = ["git", *arguments]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-
-
-def commit_of(version: str) -> str:
-    name = "HEAD" if version == CHECKOUT else RELEASES.get(version, version)
-    if shutil.which("git"):
-        found = _git("rev-parse", "--verify", "--end-of-options", f"{name}^{{commit}}")
-        if found.returncode == 0:
-            return found.stdout.strip()
-    raise CannotCompare(f"the comparison needs git and a checkout that contains commit {name}")
-
-
-def _contains(version: str, other: str) -> bool:
-    if other == CHECKOUT:
-        return version == CHECKOUT
-    return _git("merge-base", "--is-ancestor", commit_of(other), commit_of(version)).returncode == 0
-
-
-def intentions_between(baseline: str, candidate: str) -> list[Intention]:
-    return [
-        each
-        for each in read_intentions()
-        if _contains(each.after, baseline) and not _contains(each.after, candidate)
-    ]
-
-
-def _python_path(version: str) -> str:
-    """Returns a path with the product of this version, and with the tests of the checkout."""
-    if version == CHECKOUT:
-        return str(ROOT)
-    if not _contains(version, OLDEST_RELEASE):
-        raise CannotCompare(f"{version} is too old: name {OLDEST_RELEASE} or a later commit")
-    source = SOURCES / commit_of(version)
+def last_release_source() -> Path:
+    """Returns a folder with the product of the last release."""
+    commit = RELEASES[LAST_RELEASE]
+    source = SOURCES / commit
     if not source.exists():
+        command = ["git", "cat-file", "-e", commit]
+        if not shutil.which("git") or subprocess.run(command, cwd=ROOT, check=False).returncode:
+            raise CannotCompare(
+                f"the comparison needs git and a checkout that contains commit {commit}"
+            )
         SOURCES.mkdir(parents=True, exist_ok=True)
         unfinished = Path(tempfile.mkdtemp(dir=SOURCES))
-        unpack(source.name, unfinished, "quorate", "cluster").rename(source)
-    return f"{source}{os.pathsep}{ROOT}"
+        unpack(commit, unfinished, "quorate", "cluster").rename(source)
+    return source
 
 
 def _start_side(
@@ -106,10 +78,12 @@ def _facts_in(folder: Path) -> dict[str, Facts]:
     }
 
 
-def compare(baseline: str, candidate: str, patterns: list[str], folder: Path) -> bool:
-    """Prints the differences, and returns whether all cases ran and only differ as intended."""
-    paths = {"old": _python_path(baseline), "new": _python_path(candidate)}
-    intentions = intentions_between(baseline, candidate)
+def compare(patterns: list[str], folder: Path, candidate: Path = ROOT) -> bool:
+    """Prints the differences between the last release and the product in `candidate`. Returns
+    whether all cases ran and only differ as intended."""
+    sources = {"old": last_release_source(), "new": candidate}
+    paths = {name: f"{source}{os.pathsep}{ROOT}" for name, source in sources.items()}
+    intentions = read_intentions()
     with ExitStack() as stack:
         database = _start_database(stack, patterns)
         sides = []
@@ -121,7 +95,5 @@ def compare(baseline: str, candidate: str, patterns: list[str], folder: Path) ->
             stack.callback(sides[-1].kill)
         if any(side.wait() for side in sides):
             raise CannotCompare("one side has crashed, as the traceback above shows")
-    required = []
-    if patterns == ["*"] and commit_of(baseline) == commit_of(LAST_RELEASE):
-        required = intentions
+    required = intentions if patterns == ["*"] else []
     return report(_facts_in(folder / "old"), _facts_in(folder / "new"), intentions, required)

@@ -30,7 +30,6 @@ class Difference:
 class Intention:
     """An entry of `intended_differences.toml`, which describes the fields."""
 
-    after: str
     cases: list[str]
     facts: dict[str, str]
     reason: str

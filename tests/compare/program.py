@@ -16,7 +16,6 @@ from typing import Any
 
 from quorate import Scheduler
 
-MODES = ("named", "plain")
 SETTINGS: dict[str, Any] = json.loads(os.environ.get("COMPARE_SETTINGS", "{}"))
 
 Play = Callable[..., Awaitable[None]]
@@ -24,13 +23,13 @@ Play = Callable[..., Awaitable[None]]
 
 def setting(name: str, default: Any = None) -> Any:
     """Returns an option of the case or a setting of this worker. Call it at the top level of the
-    module. With the defaults, the module must import on every release."""
+    module. With the defaults, the module must import on both sides."""
     return SETTINGS.get(name, default)
 
 
 def application(**options: Any) -> Scheduler:
-    """Returns a named or a plain application, as the case demands. Assign it to `app`."""
-    return Scheduler(name="shop" if setting("mode", "named") == "named" else None, **options)
+    """Returns the program's application. Assign it to `app`."""
+    return Scheduler(name="shop", **options)
 
 
 def shared_file(name: str) -> Path:
@@ -85,7 +84,6 @@ def scenario(
     begins_on_baseline: bool = False,
     lists_jobs: bool = True,
     node_settings: dict[str, Any] | None = None,
-    mode: Iterable[str] = MODES,
     **options: Iterable[Any],
 ) -> Callable[[Play], Scenario]:
     """Declares an async function that takes a `Stage`.
@@ -102,7 +100,7 @@ def scenario(
     def declare(play: Play) -> Scenario:
         return Scenario(
             play=play,
-            options={"mode": mode, **options},
+            options=options,
             is_real=real or begins_on_baseline,
             begins_on_baseline=begins_on_baseline,
             lists_jobs=lists_jobs,

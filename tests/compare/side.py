@@ -88,7 +88,7 @@ def _play_program(results: Path, program: str, patterns: list[str]) -> None:
         if not isinstance(declared, Scenario):
             continue
         for options in declared.cases():
-            case = f"{program}/{name}/{','.join(map(str, options.values()))}"
+            case = f"{program}/{name}/{','.join(map(str, options.values())) or 'default'}"
             if is_selected(case, patterns):
                 _save(results / case, {UNFINISHED: "its process crashed or hung"})
                 play = partial(_play_case, results / case, module, name, declared, options)

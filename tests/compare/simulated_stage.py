@@ -1,7 +1,7 @@
 """A stage in virtual time, on the simulated cluster that each side's own test kit has.
 
 `simulated` offers no control over single workers. So this module uses internals of the simulation,
-which must exist in every release that is compared.
+which must exist in the last release too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from unittest.mock import patch
 
 from quorate import Scheduler, Worker
 from quorate.cli import main
-from quorate.testing.simulation import node
 from quorate.testing.simulation.cluster import NODE_SETTINGS
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.time_and_fault_control import simulate
@@ -44,9 +43,7 @@ class SimulatedStage(Stage):
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         NODE_SETTINGS.update(self._scenario.node_settings)
-        if level := NODE_SETTINGS.get("feature_level_max"):
-            node.HIGHEST_LEVEL = level  # A simulated cluster begins at this level.
-        operator = Scheduler()
+        operator = Scheduler(name="operator")
         async with simulate(operator, 0, {}, START, (1, 0, 0), 100_000) as self._world:
             self._cluster = self._world.cluster
             # Skipped time would not count towards grace periods and the loss of workers.

@@ -81,7 +81,6 @@ class Stage(ABC):
         await self.start_worker(settings, **options)
 
     async def record_deploy(self, release: str, settings: Settings | None = None) -> None:
-        """Runs `apps deploy`, which 0.4.0 and plain applications refuse."""
         await self.command("apps deploy", self.target, "--release", release, settings=settings)
 
     async def command(

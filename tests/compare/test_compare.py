@@ -7,24 +7,35 @@ from uuid import uuid4
 
 import pytest
 
-from tests.releases import RELEASES
+from tests.releases import ROOT
 from tests.releases.public_tests import PUBLIC, PUBLIC_MODULES, imported_paths
 
-from .comparison import CHECKOUT, LAST_RELEASE, CannotCompare, commit_of, compare
+from .comparison import CannotCompare, compare, last_release_source
 from .differences import Intention, read_intentions
 from .facts import UNFINISHED, facts_of
 from .report import report
 from .selection import PROGRAMS, selected_programs
 
-CASE = "mail/newsletter/restart/named"
+CASE = "mail/newsletter/restart/default"
 SAMPLE = [
-    "*/*/*/named,dlq_merge",
-    "arguments/invoices/*/plain,plan",
-    "functions/payment_model/history/named,1",
-    "limits/backlogs/fair_queue/named",
-    "workflows/nightly_sales/*/named,rerun_failed",
-    "workers/rq_samples/*/named,decimal_prices,threads",
+    "*/*/*/dlq_merge",
+    "arguments/invoices/*/plan",
+    "functions/payment_model/history/1",
+    "limits/backlogs/fair_queue/default",
+    "workflows/nightly_sales/*/rerun_failed",
+    "workers/rq_samples/*/decimal_prices,threads",
 ]
+SUBMITS_TWICE = """
+from quorate import Task
+
+submit = Task.submit
+
+async def submit_twice(*arguments, **options):
+    await submit(*arguments, **options)
+    return await submit(*arguments, **options)
+
+Task.submit = submit_twice
+"""
 
 
 def test_a_reused_key_differs_from_a_new_one_but_random_keys_are_equal() -> None:
@@ -43,7 +54,7 @@ def test_only_measures_have_a_tolerance(old: str | int, new: str | int, passes: 
 
 
 def test_an_entry_excuses_only_its_cases_facts_and_values() -> None:
-    listed = [Intention("0.5.0", ["mail/*/restart"], {"sent": "[all]", "starts": "more"}, "why")]
+    listed = [Intention(["mail/*/restart"], {"sent": "[all]", "starts": "more"}, "why")]
     old = {"sent": "[some]", "starts": 10}
     assert report({CASE: old}, {CASE: {"sent": "[all]", "starts": 20}}, listed)
     for change in ({"sent": "[]"}, {"starts": 5}, {"refund": "[all]"}):
@@ -58,9 +69,8 @@ def test_equal_sides_that_have_compared_nothing_fail(cases: dict[str, dict[str, 
     assert not report(cases, cases, [])
 
 
-def test_each_intended_difference_names_a_release_programs_and_a_reason() -> None:
+def test_each_intended_difference_names_programs_and_a_reason() -> None:
     for each in read_intentions():
-        assert each.after in RELEASES
         assert each.reason.strip()
         assert [pattern for pattern in each.cases if not selected_programs([pattern])] == []
 
@@ -76,7 +86,7 @@ def releases() -> None:
     pytest.importorskip("pydantic")
     pytest.importorskip("sqlalchemy")
     try:
-        commit_of("0.4.0")
+        last_release_source()
     except CannotCompare as error:
         pytest.skip(str(error))
 
@@ -86,14 +96,16 @@ def releases() -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("releases")
 def test_a_sample_differs_from_the_last_release_only_as_intended(tmp_path: Path) -> None:
-    assert compare(LAST_RELEASE, CHECKOUT, SAMPLE, tmp_path)
+    assert compare(SAMPLE, tmp_path)
 
 
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.usefixtures("releases")
-def test_a_regression_of_a_release_is_found(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert not compare("0.4.0", "0.5.0", ["arguments/invoices/aliases/named,dlq_merge"], tmp_path)
-    assert "+ 5, '2026-03-01' (2 times) | 7, '2026-03-01'" in capsys.readouterr().out
+def test_a_regression_is_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (candidate := tmp_path / "candidate").mkdir()
+    for package in ("quorate", "cluster"):
+        (candidate / package).symlink_to(ROOT / package)
+    (candidate / "sitecustomize.py").write_text(SUBMITS_TWICE)
+    assert not compare(["arguments/invoices/aliases/nothing"], tmp_path, candidate)
+    assert "(2 times)" in capsys.readouterr().out

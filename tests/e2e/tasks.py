@@ -8,7 +8,7 @@ from pathlib import Path
 
 from quorate import Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 
 def record(line: str) -> None:

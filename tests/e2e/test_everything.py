@@ -145,7 +145,7 @@ async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Pat
             key = (await anybody.access.init(grace=0)).key
         cluster.use(key)
         store = f"file://{tmp_path}/outputs"
-        app = tasks(Scheduler(url, key=key, large_outputs=store))
+        app = tasks(Scheduler(url, name="shop", key=key, large_outputs=store))
         admin = app.client
         for tenant in ("red", "default"):
             await admin.access.encrypt(tenant)

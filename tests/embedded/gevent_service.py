@@ -11,7 +11,7 @@ from flask import Flask
 
 from quorate import Scheduler, embedded
 
-app = Scheduler()
+app = Scheduler(name="shop")
 service = Flask(__name__)
 
 

@@ -104,7 +104,7 @@ LEAVES = """
 from threading import Event
 from quorate import Scheduler, embedded
 
-app, runs = Scheduler(), Event()
+app, runs = Scheduler(name="shop"), Event()
 
 @app.task()
 def told(number: int) -> None:

@@ -30,7 +30,7 @@ async def main():
     global own
     signals = asyncio.Queue()
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, signals.put_nowait, None)
-    async with embedded(Scheduler(), worker=False) as node:
+    async with embedded(Scheduler(name="shop"), worker=False) as node:
         await node.ready(60)
         print("<ready>")
         await signals.get()
@@ -73,7 +73,9 @@ async def test_a_pools_child_keeps_no_port_connection_or_lock(
     env = {f"QUORATE_{name}": value for name, value in env.items()}
     service = Child("service", [sys.executable, "-c", SERVICE, loop], tmp_path, env)
     async with AsyncExitStack() as stack:
-        await stack.enter_async_context(embedded(Scheduler(), settings=other, worker=False))
+        await stack.enter_async_context(
+            embedded(Scheduler(name="shop"), settings=other, worker=False)
+        )
         await service.start()
         stack.push_async_callback(service.kill)
         await printed(service, "<ready>")
@@ -90,7 +92,7 @@ async def test_a_pools_child_keeps_no_port_connection_or_lock(
         else:
             service.signal(signal.SIGUSR1)
             await printed(service, "<stopped>")
-        async with embedded(Scheduler(), settings=own, worker=False) as successor:
+        async with embedded(Scheduler(name="shop"), settings=own, worker=False) as successor:
             await successor.ready(60)
         await asyncio.wait_for(reader.read(), 30)  # The old connection has ended.
         if sys.platform == "linux":

@@ -8,7 +8,6 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 from region_site import TENANT_KEY, Site, audited, start_and_be_fenced, until
 
 from cluster.api.nodes import lost_work_import
@@ -576,15 +575,14 @@ def new_ids(report: Any) -> dict[str, str | None]:
     }
 
 
-@pytest.mark.parametrize(("level", "queues"), [(12, []), (13, ["default", "parked"])])
 async def test_copies_run_once_and_yield_to_newer_work(
-    site: Site, monkeypatch: pytest.MonkeyPatch, level: int, queues: list[str]
+    site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    nodes = [await site.start(region, feature_level_max=level) for region in ("eu", "us")]
+    nodes = [await site.start(region) for region in ("eu", "us")]
     prices = Prices(disaster := Disaster(site, *nodes))
     await site.require_keys(monkeypatch)
-    role: Any = "submitter" if queues else "admin"
-    key = (await site.client.access.create("runbook", role, queues=queues)).key
+    queues = ["default", "parked"]  # A key with this role may not import, so it submits copies.
+    key = (await site.client.access.create("runbook", "submitter", queues=queues)).key
     await prices.submit("r0", "replace", delay_seconds=900)
     await disaster.cut()
     await prices.run(await prices.submit("d0"))  # With --with-finished, d1 takes its place.
@@ -605,8 +603,7 @@ async def test_copies_run_once_and_yield_to_newer_work(
         with monkeypatch.context() as patch:
             patch.setenv("QUORATE_KEY", key)
             code, report, complaints = await disaster.recover("--with-finished")
-        unsure = {ids[2]} if level == 12 else set()  # Level 12 does not record debouncing.
-        assert (code, reported(report)) == (len(unsure), unsure), complaints
+        assert (code, reported(report)) == (0, set()), complaints
         assert report["import_refused"]
         return new_ids(report)
 
@@ -615,10 +612,6 @@ async def test_copies_run_once_and_yield_to_newer_work(
     await prices.run(*(str(copies[each]) for each in ids))
     assert sorted(prices.runs) == ["a2", "b2", "d1", "k1", "next", "o1", "o2", "r1"]
     assert await copy() == copies
-    if level == 12:
-        await disaster.standby.stop()
-        disaster.standby = await site.run(replace(nodes[1].settings, feature_level_max=0))
-        assert (await site.command("upgrade"))[0] == 0
     assert new_ids((await disaster.recover("--with-finished"))[1]).items() >= copies.items()
     assert len(disaster.standby.raft.state.tables.jobs) == 1  # the workflow's step
 

@@ -36,7 +36,7 @@ from cluster.recovery.stored_items import stored_items
 from quorate import Client, QuorateError, SyncClient
 from quorate.clients.switchover_and_failover import fail_over, switch_over
 from quorate.errors import Conflict
-from quorate.node import Node, NodeStartError, Settings
+from quorate.node import Node, NodeStartError
 from quorate.testing import free_port
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -269,21 +269,6 @@ async def test_only_the_successor_counts_for_the_lease(site: Site) -> None:
     await site.client.submit("t")
     await successor.stop()
     await until(lambda: primary.raft.lacks_lease)
-
-
-@pytest.mark.slow
-async def test_a_standby_below_its_feature_level_is_reported(site: Site) -> None:
-    primary = await site.start("eu", feature_level_max=11)
-    assert not warnings_of(primary)
-    address, peers = f"127.0.0.1:{free_port()}", (primary.settings.advertise,)
-    await site.run(
-        Settings(
-            http=f"127.0.0.1:{free_port()}", listen=address, data=site.folder / "us", region="us",
-            join=True, peers=peers, drain_seconds=0.1,
-        )
-    )  # fmt: skip
-    await site.client.members.add(address, learner=True)
-    await until(lambda: all("needs feature level 12" in warnings_of(n) for n in site.nodes))
 
 
 async def test_a_dry_run_counts_the_silence_from_before_a_restart(site: Site) -> None:

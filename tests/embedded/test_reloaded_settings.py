@@ -45,11 +45,10 @@ async def start_from_files(site: Site, count: int, *flags: str, **environ: str) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [0, 15])
 async def test_all_members_reload_and_the_audit_log_records_it(
-    site: Site, monkeypatch: pytest.MonkeyPatch, level: int
+    site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    files = await start_from_files(site, 3, f"--feature-level-max={level}")
+    files = await start_from_files(site, 3)
     await site.require_keys(monkeypatch)
     await site.client.submit("t")
     values = {

@@ -31,7 +31,7 @@ async def test_all_clocks_jump_together() -> None:
 async def test_a_real_node_runs_a_job_without_threads_of_its_own(tmp_path: Path) -> None:
     earlier_threads = set(threading.enumerate())
     async with local_node(tmp_path) as url:
-        app = Scheduler(url)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         def double(number: int) -> int:
@@ -47,7 +47,7 @@ async def test_a_real_node_runs_a_job_without_threads_of_its_own(tmp_path: Path)
 
 async def test_virtual_time_continues_after_a_simulation() -> None:
     before = clocks()
-    async with simulated(Scheduler(), nodes=1, workers=1):
+    async with simulated(Scheduler(name="shop"), nodes=1, workers=1):
         await asyncio.sleep(10 * DAY_S)
     await asyncio.sleep(DAY_S)
     assert clocks() == pytest.approx([each + DAY_S for each in before], abs=0.01, rel=0)

@@ -63,7 +63,7 @@ async def live(url: str, encrypted: list[str]) -> None:
     async with Client(url) as anybody:
         await anybody.upgrade()
         key = (await anybody.access.init(name=WORD, grace=0)).key
-    app = Scheduler(url, key=key)
+    app = Scheduler(url, name="shop", key=key)
 
     @app.task(queue="work", max_retries=0)
     async def fail(ctx: Context, text: str) -> None:

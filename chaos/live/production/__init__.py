@@ -2,7 +2,7 @@
 
     customers -> gunicorn (threads) -> nginx -> three nodes (slow disks) <- shared workers -> ledger
 
-As in the manual, the shop is a named application, and the nodes start from `config/production.toml`
+As in the manual, the nodes start from `config/production.toml`
 with API keys and TLS. `installation` builds the wheels and the environment, and `rig` runs the
 processes. The tasks write their side effects to the `ledger`, which the cluster knows nothing
 about. `deploys`, `upgrade`, `full` and `year` are the scenarios.

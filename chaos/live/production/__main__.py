@@ -3,7 +3,7 @@
     python -m chaos.live.production deploys --count 300
     python -m chaos.live.production --release ../older-checkout deploys --minutes 5
     python -m chaos.live.production upgrade ../older-checkout
-    python -m chaos.live.production --application plain upgrade ../checkout-of-0.2.0
+    python -m chaos.live.production upgrade ../checkout-of-the-last-release
     python -m chaos.live.production year
     python -m chaos.live.production full
     python -m chaos.live.production sick --only disk_room digest
@@ -29,7 +29,6 @@ from chaos.live.production.deploys import Deploys
 from chaos.live.production.full import Full
 from chaos.live.production.installation import install
 from chaos.live.production.nginx import find_nginx
-from chaos.live.production.rig import Application
 from chaos.live.production.sick import STEPS, Sick
 from chaos.live.production.upgrade import Upgrade
 from chaos.live.production.year import Year
@@ -46,7 +45,7 @@ def positive(text: str) -> int:
 
 def _deploys(args: argparse.Namespace) -> Deploys:
     seconds = inf if args.count else args.minutes * 60
-    return Deploys(args.count or inf, seconds, args.rate, args.busy, args.seed, args.application)
+    return Deploys(args.count or inf, seconds, args.rate, args.busy, args.seed)
 
 
 def _year(args: argparse.Namespace) -> Year:
@@ -60,12 +59,6 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--release", type=Path, default=ROOT, help="the checkout to install")
-    parser.add_argument(
-        "--application",
-        choices=get_args(Application),
-        default="named",
-        help="the shop's Scheduler: named (default), strict as in 0.3.0, or plain as in 0.2.0",
-    )
     scenarios = parser.add_subparsers(required=True)
     deploys = scenarios.add_parser("deploys", help="replace the workers every few seconds")
     deploys.set_defaults(scenario=_deploys)
@@ -77,7 +70,7 @@ def _parser() -> argparse.ArgumentParser:
     deploys.add_argument("--seed", type=int, default=1)
     upgrade = scenarios.add_parser("upgrade", help="upgrade nodes and workers under load")
     upgrade.add_argument("earlier", type=Path, help="a checkout of the release to start with")
-    upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier, args.application))
+    upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier))
     full = scenarios.add_parser("full", help="fill, freeze and drain nodes; needs root privileges")
     full.set_defaults(scenario=lambda args: Full(args.memory_mb))
     full.add_argument(

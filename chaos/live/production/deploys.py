@@ -1,6 +1,6 @@
 """The scenario `deploys`: workers are replaced gracefully while orders arrive at random.
 
-The new workers have a new release, so the version of a named application changes all the time.
+The new workers have a new release, so the version of the application changes all the time.
 Each side effect must happen exactly once, and each cancelled checkout must refund its charge.
 """
 
@@ -17,7 +17,7 @@ from random import Random
 
 from chaos.live.processes import Child
 from chaos.live.production import ledger
-from chaos.live.production.rig import TENANTS, Application, Rig
+from chaos.live.production.rig import TENANTS, Rig
 
 # The queue of each worker. Checkouts keep a worker busy, and an idle worker stops differently.
 QUEUES = ("default", "default", "checkout")
@@ -40,11 +40,10 @@ class Deploys:
     orders_per_second: float = 20.0
     busy_processes: int = 1
     seed: int = 1
-    application: Application = "named"
 
     async def run(self, folder: Path, programs: Path) -> list[str]:
         """Runs the scenario, prints a summary and returns the faults."""
-        rig = Rig(folder, programs, application=self.application)
+        rig = Rig(folder, programs)
         async with rig.running():
             for number in range(self.busy_processes):
                 await rig.start_process(f"busy{number}", sys.executable, "-c", BUSY_LOOP)

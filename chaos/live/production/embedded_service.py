@@ -58,7 +58,6 @@ class Service(NodeChild):
             "HOME": str(home),
             "PYTHONFAULTHANDLER": "1",
             "SHOP_FOLDER": str(self._folder),
-            "SHOP_APPLICATION": "named",
             **{f"QUORATE_{name.upper()}": value for name, value in self.settings.items()},
         }
         with log_path.open("ab") as log:

@@ -27,8 +27,6 @@ from quorate import Client
 from quorate.utils.child_processes import Process, stop_children
 from quorate.wire.tenants import Quotas
 
-# The shop's `Scheduler`: with a name, with `strict=True` as in 0.3.0, or plain as in 0.2.0.
-Application = Literal["named", "strict", "plain"]
 
 TENANTS = ("red", "blue")  # The payloads of red are encrypted.
 NODE = Path(__file__).with_name("cloud_node.py")
@@ -54,9 +52,7 @@ class Rig(LocalCluster):
         folder: Path,
         programs: Path,
         flags: Sequence[str] = (),
-        application: Application = "named",
     ) -> None:
-        self.application = application
         self.programs = programs  # Each process starts from the release that this names.
         self.ledger = Ledger(folder / "ledger")
         self.faults: list[str] = []
@@ -105,8 +101,6 @@ class Rig(LocalCluster):
         self, argv: Sequence[str], log_path: Path, inherited: Mapping[str, str]
     ) -> Process:
         """Starts a process that sees nothing of this checkout or its environment."""
-        # Release 0.2.0 has no QUORATE_TLS_CA.
-        ca_variable = "SSL_CERT_FILE" if self.application == "plain" else "QUORATE_TLS_CA"
         env = {
             "PATH": f"{self.programs}{os.pathsep}{os.defpath}",
             "PYTHONDONTWRITEBYTECODE": "1",
@@ -114,9 +108,8 @@ class Rig(LocalCluster):
             "PYTHONSAFEPATH": "1",
             "HOME": str(self.folder),
             "SHOP_FOLDER": str(self.folder),
-            "SHOP_APPLICATION": self.application,
             "QUORATE_NODES": f"https://127.0.0.1:{self._proxy_port}",
-            ca_variable: str(self._proxy_certificates.ca),
+            "QUORATE_TLS_CA": str(self._proxy_certificates.ca),
         }
         argv = [str(self.programs / "python") if word == sys.executable else word for word in argv]
         with log_path.open("ab") as log:

@@ -1,4 +1,4 @@
-"""The scenario `upgrade`: each process moves from an earlier release while orders arrive.
+"""The scenario `upgrade`: each process moves from the last release while orders arrive.
 
 A first run places `fixed_orders` on the earlier release alone. During the upgrade, each of those
 orders must have the same side effects. Random orders add load, and their sagas, which began on the
@@ -18,7 +18,7 @@ from chaos.live.production import ledger
 from chaos.live.production.deploys import QUEUES, send_orders
 from chaos.live.production.fixed_orders import failing_jobs, fixed_orders, place
 from chaos.live.production.installation import install
-from chaos.live.production.rig import PATIENCE_S, Application, Rig
+from chaos.live.production.rig import PATIENCE_S, Rig
 from cluster.machine.base.feature_levels import LEVEL_13
 from quorate import Client
 
@@ -29,11 +29,9 @@ BASELINE_PAUSE_S = 0.15
 
 @dataclass(frozen=True)
 class Upgrade:
-    """`earlier` is a checkout. Each mixture of releases takes orders for `stage_seconds`. The
-    earlier release must know the kind of `application`."""
+    """`earlier` is a checkout. Each mixture of releases takes orders for `stage_seconds`."""
 
     earlier: Path
-    application: Application = "named"
     stage_seconds: float = 10.0
     orders_per_second: float = 20.0
 
@@ -48,7 +46,7 @@ class Upgrade:
 
     def _rig(self, folder: Path, programs: Path) -> Rig:
         folder.mkdir(exist_ok=True)
-        return Rig(folder, programs, application=self.application)
+        return Rig(folder, programs)
 
     async def _upgrade(self, rig: Rig, programs: Path, baseline: dict[str, str]) -> list[str]:
         placed: list[str] = []
@@ -64,8 +62,6 @@ class Upgrade:
         async with rig.running():
             first_level = await _feature_level(rig)
             workers = await asyncio.gather(*map(rig.start_worker, QUEUES))
-            async with rig.admin() as admin:
-                old_workers = {each.worker_id for each in await admin.workers.list()}
             async with asyncio.TaskGroup() as group:
                 customers = [
                     group.create_task(send_orders(rig, group, self.orders_per_second, 1)),
@@ -78,21 +74,11 @@ class Upgrade:
                     await rig.start_worker(queue)
                     await asyncio.sleep(self.stage_seconds)
                     await rig.stop_worker(worker)
-                if first_level < LEVEL_13:
-                    _allow_lost_refunds(rig.ledger)
                 await rig.start_web("new-web")
                 rig.may_cancel.set()
                 await asyncio.sleep(self.stage_seconds)
                 for each in customers:
                     each.cancel()
-            async with rig.admin() as admin:
-                for order in await _released_orders(admin, old_workers):
-                    print(f"a worker of the earlier release gave back {order}, which may repeat")
-                    is_fixed = order in baseline
-                    repeats = (
-                        ledger.with_one_repeat(baseline[order]) if is_fixed else ledger.RELEASED
-                    )
-                    rig.ledger.expected[order] = repeats
             await rig.check(failing_jobs(placed))
             levels = f"feature level {first_level} to {await _feature_level(rig)}"
         effects = rig.ledger.effects()
@@ -128,26 +114,6 @@ async def _place_without_upgrade(rig: Rig) -> None:
         await rig.finished(PATIENCE_S)
     missing = {*FIXED_ORDERS} - rig.ledger.effects().keys()
     rig.faults += [f"order {order} had no side effect" for order in sorted(missing)]
-
-
-def _allow_lost_refunds(checked: ledger.Ledger) -> None:
-    """A worker of release 0.2.0 does not find the clean-up of a checkout, so the checkouts that it
-    has put to sleep are cancelled without a refund. That is the same without an upgrade."""
-    for order, effects in checked.effects().items():
-        if effects == "charge" and checked.expected[order] is ledger.REFUNDED:
-            checked.expected[order] = (*ledger.REFUNDED, "charge")
-
-
-async def _released_orders(admin: Client, workers: set[str]) -> list[str]:
-    """Returns the orders whose plain jobs these workers gave back. A stopping worker of
-    release 0.2.0 can give back a job that it has also started."""
-    orders = []
-    async for job in admin.jobs.iterate(limit=500):
-        if job.attempt > 1 and job.name not in ("checkout", "booking"):
-            events = await admin.jobs.timeline(job.job_id)
-            if any(each.event == "released" and each.worker_id in workers for each in events):
-                orders += re.findall(r'"id": "((?:red|blue)\S+)"', json.dumps(job.payload))
-    return orders
 
 
 async def _feature_level(rig: Rig) -> int:

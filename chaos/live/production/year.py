@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import fmean
 
 from chaos.live.production import ledger
-from chaos.live.production.rig import TENANTS, Application, Rig
+from chaos.live.production.rig import TENANTS, Rig
 from chaos.live.testbed import NotPossibleError, ext4_volume
 
 MIB = 1 << 20
@@ -68,13 +68,12 @@ class Year:
     job_bytes: int = 64_000
     outage_jobs: int = 5_000
     days: int = 365
-    application: Application = "named"
 
     async def run(self, folder: Path, programs: Path) -> list[str]:
         """Runs the scenario, prints its progress and returns the faults."""
         if self.days < 8:
             raise NotPossibleError("the two outages and four quarters need at least 8 days")
-        rig = Rig(folder, programs, ["--memory-limit-mb", str(self.memory_mb)], self.application)
+        rig = Rig(folder, programs, ["--memory-limit-mb", str(self.memory_mb)])
         memory: list[float] = []
         disk: list[float] = []
         with ExitStack() as volumes:

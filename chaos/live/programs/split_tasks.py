@@ -1,7 +1,7 @@
 """The tasks of `chaos.live.splits`. Each start of a job is appended to the file SPLITS_BOOK.
 
-As a program, it submits a job for each argument and checks the results. It uses only what earlier
-releases offer, because it also runs with them.
+As a program, it submits a job for each argument and checks the results. It uses only what the last
+release offers, because it also runs with that.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from typing import Any
 
 from quorate import Context, Scheduler
 
-HAS_NAMES = "name" in inspect.signature(Scheduler).parameters  # Since release 0.4.0.
-app = Scheduler(name="splits") if HAS_NAMES else Scheduler()
+app = Scheduler(name="splits")
 
 
 def note(label: str, ctx: Context) -> None:

@@ -260,7 +260,6 @@ class World:
             await self.network.listen(place.advertise_http, place.http, self.region[node])
             await node.start()
         async with Client(self.nodes[0].url, retry_seconds=PATIENCE_S) as first:
-            await self.until("feature level 12", lambda: self._has_level(first))
             self._admin_key = (await first.access.init(grace=0)).key
         self.admin = await self._client(self._admin_key)
         await self.admin.access.encrypt(TENANT)
@@ -275,9 +274,6 @@ class World:
         await self.command("outbox", "create", f"sqlite:///{self._outbox}")
         for region in dict.fromkeys(self.region.values()):
             await self._hire(region)
-
-    async def _has_level(self, client: Client) -> bool:
-        return bool((await client.cluster(consistency="leader"))["feature_level"]["level"] >= 12)
 
     async def _client(self, key: str) -> Client:
         client = Client(self.urls, key=key, retry_seconds=PATIENCE_S)

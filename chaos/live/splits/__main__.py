@@ -51,7 +51,7 @@ def main() -> int:
     parser.add_argument(
         "--release",
         type=lambda text: Path(text).resolve(),
-        help="a checkout of an earlier release, from which to run the workers and some clients",
+        help="a checkout of the last release, from which to run the workers and some clients",
     )
     parser.add_argument("--keep", action="store_true", help="keep the logs and the data folders")
     parser.add_argument("--first-port", type=int, help=f"use only {PORTS_NEEDED} ports from here")

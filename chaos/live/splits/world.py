@@ -206,11 +206,6 @@ class World:
         """Start a new cluster, and return its first admin key."""
         await self.start_nodes(cell, size)
         first = await self.client("", cell)
-
-        async def has_level() -> bool:
-            return bool((await first.cluster(consistency="leader"))["feature_level"]["level"] >= 12)
-
-        await until("feature level 12", has_level)
         key = (await first.access.init(grace=0)).key
         await first.close()
         return key

@@ -158,8 +158,7 @@ async def plan_deploy(
         *record.notes,
         *_when_it_takes_effect(services, row, version, current),
     ]
-    if tenants := _tenants_with_application(state, name):
-        notes.append(_unchecked_tenants_note(tenants))
+    tenants = _tenants_with_application(state, name)
     return wire.DeployPlanView(
         application=name,
         version=version.id,
@@ -167,7 +166,7 @@ async def plan_deploy(
         current=None if current is None else current.id,
         changes=[*changes, *limit_changes(state, prefix_owner(row.name), current_tasks, tasks)],
         affected=[*survey.affected, *switch.doubts],
-        notes=[*notes, *(each.text for each in strict)],
+        notes=[*notes, *_unchecked_tenants_notes(tenants), *(each.text for each in strict)],
         lanes=survey.lanes,
         following_job_ids=survey.following,
         moving_job_ids=survey.moving,
@@ -219,11 +218,13 @@ def _tenants_with_application(state: State, name: str) -> list[str]:
     return [each.removesuffix(suffix) for each in stored_names if each.endswith(suffix)]
 
 
-def _unchecked_tenants_note(tenants: list[str]) -> str:
+def _unchecked_tenants_notes(tenants: list[str]) -> Iterator[str]:
+    if not tenants:
+        return
     names = ", ".join(tenants[:TENANTS_NAMED_MAX])
     if len(tenants) > TENANTS_NAMED_MAX:
         names += f" and {len(tenants) - TENANTS_NAMED_MAX:,} more"
-    return (
+    yield (
         f"these tenants have their own application of this name, which was not checked: {names}. "
         "Run the plan with the API key of each tenant"
     )

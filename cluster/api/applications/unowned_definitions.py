@@ -67,10 +67,9 @@ def _definitions(
     state = services.raft.state
     for row in [*state.tables.schedules.values()]:
         if ("schedule", row.id) not in owned and not row.ended:
-            paths = (
-                tag.removeprefix(DECLARED) for tag in row.spec.tags if tag.startswith(DECLARED)
-            )
-            yield Unowned("schedule", row.id, row.spec.name, row.spec.queue, next(paths, ""))
+            tag = next((each for each in row.spec.tags if each.startswith(DECLARED)), "")
+            path = tag.removeprefix(DECLARED)
+            yield Unowned("schedule", row.id, row.spec.name, row.spec.queue, path)
     for rule in [*event_rule_table(state).rows()] if with_rules else ():
         if ("rule", rule.name) not in owned and rule.tenant == PRINCIPAL.get().tenant:
             job, _ = job_for_response(decrypted(services, rule))
@@ -108,6 +107,7 @@ def _notes(definitions: list[Unowned]) -> list[str]:
     if len(definitions) > NAMED_MAX:
         names += f" and {len(definitions) - NAMED_MAX:,} more"
     return [
-        f"these definitions are not in this code, and keep starting jobs without an owner: {names}. "
-        "If one has left the code, delete it with `quorate schedules delete` or `quorate events off`"
+        f"these definitions are not in this code, and keep starting jobs without an owner: "
+        f"{names}. If one has left the code, delete it with `quorate schedules delete` or "
+        "`quorate events off`"
     ]

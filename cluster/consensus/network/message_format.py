@@ -175,7 +175,7 @@ class HealthReport(msgspec.Struct, tag=34, array_like=True, frozen=True):
     is_unsettled: bool = False  # The sender starts, stops, or pauses for a snapshot.
     # By member, why the sender cannot connect to its API, or "" if the API has answered.
     api_errors: dict[str, str] = {}
-    disk_fill: float = 0.0  # 0 unless the disk is full. 0.6.0 reports only the failing check.
+    disk_fill: float = 0.0  # 0 unless the disk is full.
 
 
 class ScrubQuery(msgspec.Struct, tag=35, array_like=True, frozen=True):

@@ -213,13 +213,8 @@ class PeerLink(asyncio.Protocol):
         self._mesh.revalidate_peers()
 
     def announce_incarnation(self, incarnation: str) -> None:
-        """Resend `Hello` if this node's incarnation id changed and the peer's release supports
-        it."""
-        if (
-            self.announced_incarnation != incarnation
-            and self.hello is not None
-            and self.hello.incarnation is not None
-        ):
+        """Resend `Hello` if this node's incarnation id has changed."""
+        if self.announced_incarnation != incarnation:
             self.send_hello()
 
     def refuse(self, reason: str) -> None:

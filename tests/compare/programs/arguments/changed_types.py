@@ -28,7 +28,7 @@ async def update(order: Order) -> None:
     effect("order", order.state.name, order.dry_run)
 
 
-@scenario(mode=["named"], change=["nothing", "malformed", "alias", "enum", "literal", "bound"])
+@scenario(change=["nothing", "malformed", "alias", "enum", "literal", "bound"])
 async def next_release(stage: Stage, change: str) -> None:
     await stage.record_deploy("v1")
     await stage.start_worker(release="v1")

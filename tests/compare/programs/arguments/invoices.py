@@ -54,14 +54,6 @@ async def synchronize(ctx: Context, account: int, token: str = TOKEN) -> None:
     await ctx.run("upload", effect, "upload", account, token)
 
 
-@app.task()
-async def post_when_open(posting: Posting) -> int:
-    if not flag("open"):
-        effect("closed")
-        raise RetryLater(30)
-    return posting.euros
-
-
 @scenario(incident=INCIDENTS)
 async def aliases(stage: Stage, incident: str) -> None:
     job = await pay.submit(Payout(amount=5, pay_on=date(2026, 3, 1)))
@@ -79,16 +71,6 @@ async def computed_field(stage: Stage, incident: str) -> None:
 async def default_from_settings(stage: Stage, incident: str) -> None:
     job = await synchronize.submit(1)
     await undergo(stage, incident, job.id, account=2)
-
-
-@scenario(node_settings={"feature_level_max": 14})
-async def replaced_before_the_level_rises(stage: Stage) -> None:
-    await stage.start_worker()
-    await stage.client.submit("post_when_open", {"euros": 1}, key="ann")
-    await stage.settle(5)
-    await stage.client.submit("post_when_open", {"euros": 2}, key="ann", on_conflict="replace")
-    set_flag("open")
-    await stage.settle()
 
 
 @scenario(begins_on_baseline=True)

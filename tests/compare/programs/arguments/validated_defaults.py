@@ -159,7 +159,7 @@ async def automatic_retries(stage: Stage) -> None:
     await fail_all(stage, max_retries=2)
 
 
-@scenario(begins_on_baseline=True, mode=["named"])
+@scenario(begins_on_baseline=True)
 async def upgrade(stage: Stage) -> None:
     await fail_all(stage, max_retries=0)
     await stage.upgrade()
@@ -182,7 +182,7 @@ async def book(booking: Booking, ctx: Context) -> None:
     await ctx.run("confirm", effect, "booked", booking.ref)
 
 
-@scenario(mode=["named"])
+@scenario()
 async def made_in_init(stage: Stage) -> None:
     await stage.start_worker()
     await stage.client.submit("book", {"booking": {}})

@@ -33,7 +33,7 @@ def view(steps: str) -> None:
                 getattr(session, step)()
 
 
-@scenario(real=True, mode=["named"], steps=["close", "commit", "write_commit", "write_rollback"])
+@scenario(real=True, steps=["close", "commit", "write_commit", "write_rollback"])
 async def read_first(stage: Stage, steps: str) -> None:
     await stage.start_worker()
     await asyncio.to_thread(view, steps)

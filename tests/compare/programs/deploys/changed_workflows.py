@@ -64,7 +64,7 @@ async def roll_out(stage: Stage, release: str, change: str = "") -> None:
         await stage.command("apps promote", "shop", release)
 
 
-@scenario(mode=["named"])
+@scenario()
 async def retry_after_a_new_step(stage: Stage) -> None:
     """Without `continue_runs`, the retry succeeds and waits for the old release."""
     await roll_out(stage, "v1")
@@ -81,7 +81,7 @@ async def retry_after_a_new_step(stage: Stage) -> None:
     effect("with the old worker", (await run.wait(30)).status)
 
 
-@scenario(mode=["named"])
+@scenario()
 async def abandoned_queue(stage: Stage) -> None:
     """Without `--strict`, a promotion is red once."""
     await roll_out(stage, "v1")
@@ -93,7 +93,7 @@ async def abandoned_queue(stage: Stage) -> None:
         await stage.command("apps promote", "shop", "v2")
 
 
-@scenario(mode=["named"], retries=[None, 2])
+@scenario(retries=[None, 2])
 async def new_task_of_a_canary(stage: Stage, retries: int | None) -> None:
     await roll_out(stage, "v1")
     await admit(stage, "v2", "task")
@@ -102,7 +102,7 @@ async def new_task_of_a_canary(stage: Stage, retries: int | None) -> None:
     await stage.settle()
 
 
-@scenario(mode=["named"], caller=["nobody", "schedule", "both"])
+@scenario(caller=["nobody", "schedule", "both"])
 async def deleted_schedule(stage: Stage, caller: str) -> None:
     await roll_out(stage, "v1")
     if caller != "nobody":

@@ -60,14 +60,14 @@ async def observe(stage: Stage) -> None:
     effect("releases", [(each.name, each.state) for each in releases])
 
 
-@scenario(mode=["named"], change=["member", "serializer", "typed_serializer"])
+@scenario(change=["member", "serializer", "typed_serializer"])
 async def same_json(stage: Stage, change: str) -> None:
     await start_first_release(stage)
     await stage.record_deploy("v2", {"changed": change})
     await observe(stage)
 
 
-@scenario(mode=["named"], canary=["running", "stopped", "retired"])
+@scenario(canary=["running", "stopped", "retired"])
 async def hotfix_beside_canary(stage: Stage, canary: str) -> None:
     """The hotfix lacks the canary's new task, which nothing calls yet."""
     await start_first_release(stage)
@@ -82,7 +82,7 @@ async def hotfix_beside_canary(stage: Stage, canary: str) -> None:
     await observe(stage)
 
 
-@scenario(mode=["named"], release=["v1", "v3"], workers=["restored", "kept"])
+@scenario(release=["v1", "v3"], workers=["restored", "kept"])
 async def revert(stage: Stage, release: str, workers: str) -> None:
     """The code of v1 returns, under its own name or as a new release."""
     await start_first_release(stage)
@@ -95,7 +95,7 @@ async def revert(stage: Stage, release: str, workers: str) -> None:
     await observe(stage)
 
 
-@scenario(mode=["named"])
+@scenario()
 async def hotfix_after_rollback(stage: Stage) -> None:
     """The worker of the withdrawn release is still running."""
     await start_first_release(stage)

@@ -40,9 +40,8 @@ async def export_in_pages(export: Export, ctx: Context, page_size: int = PAGE_SI
     await write_pages(ctx, export.file_id, page_size)
 
 
-@scenario(mode=["named"], default_of=["field", "parameter"], next_size=[2, 4])
+@scenario(default_of=["field", "parameter"], next_size=[2, 4])
 async def next_release(stage: Stage, default_of: str, next_size: int) -> None:
-    """The deploy is not recorded, because the plan of 0.5.0 would run the export."""
     await stage.start_worker(release="v1")
     task = "export_table" if default_of == "field" else "export_in_pages"
     await stage.client.submit(task, {"export": {"table": "orders"}})

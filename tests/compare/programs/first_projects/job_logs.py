@@ -15,7 +15,7 @@ async def import_file(name: str, ctx: Context) -> None:
     ctx.logger.warning("%s is empty", name, extra={"rows": 0})
 
 
-@scenario(mode=["named"], has_filter=[False, True])
+@scenario(has_filter=[False, True])
 async def context_logger(stage: Stage, has_filter: bool) -> None:
     if has_filter:
         logging.getLogger("quorate.task.import_file").addFilter(lambda record: True)
@@ -32,7 +32,7 @@ async def charge(debug_extra: dict[str, str], ctx: Context) -> None:
     effect("charges", "ann")
 
 
-@scenario(mode=["named"], key=["customer", "order", "name"])
+@scenario(key=["customer", "order", "name"])
 async def disabled_call(stage: Stage, key: str) -> None:
     """The filter needs the key "customer", and `logging` reserves the key "name"."""
     logging.getLogger("quorate.task.charge").addFilter(lambda record: record.customer != "test")
@@ -56,7 +56,7 @@ class WithoutRepeats(logging.Filter):
         return previous != self.last
 
 
-@scenario(mode=["named"])
+@scenario()
 async def deduplicating_filter(stage: Stage) -> None:
     logging.getLogger("quorate.task.poll").addFilter(WithoutRepeats())
     await stage.start_worker()

@@ -39,14 +39,14 @@ class Blocking:
 DECORATORS: dict[str, Any] = {"function": blocking, "class": Blocking}
 
 
-@scenario(mode=["named"], decorator=DECORATORS)
+@scenario(decorator=DECORATORS)
 async def blocking_wrapper(stage: Stage, decorator: str) -> None:
     """FastAPI and asgiref ask `inspect` whether a call belongs on the event loop."""
     wrapper = DECORATORS[decorator](send_receipt)
     effect("runs on the event loop", inspect.iscoroutinefunction(wrapper))
 
 
-@scenario(mode=["named"], autospec=[None, True])
+@scenario(autospec=[None, True])
 async def patched_task(stage: Stage, autospec: bool | None) -> None:
     tasks = SimpleNamespace(send_receipt=send_receipt)
     with mock.patch.object(tasks, "send_receipt", autospec=autospec) as patched:

@@ -14,7 +14,6 @@ STYLES = [each for each in Style if each is not Style.CALLED_TASK]
 
 app = application()
 if release := setting("code"):
-    release = replace(release, stops_on_error=False)  # 0.4.0 lacks that option.
     retry = {"strategy": "fixed", "base_seconds": 1, "jitter": False}
     app.task(retry=retry, **release.options)(release.function(setting("orders"), None))
 

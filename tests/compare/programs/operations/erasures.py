@@ -24,7 +24,7 @@ async def is_allowed() -> bool:
     return True
 
 
-@scenario(mode=["named"])
+@scenario()
 async def unmarked_child_stays(stage: Stage) -> None:
     await stage.start_worker()
     await stage.client.submit("order", {"total": 5}, metadata=ANN)
@@ -34,7 +34,7 @@ async def unmarked_child_stays(stage: Stage) -> None:
     effect("metadata", [each.metadata for each in await stage.jobs()])
 
 
-@scenario(mode=["named"])
+@scenario()
 async def nothing_matches(stage: Stage) -> None:
     answer = await stage.client.jobs.erase(metadata=ANN)
     effect("erased", answer.complete, answer.erasure, len(await stage.client.jobs.erasures()))
@@ -42,7 +42,7 @@ async def nothing_matches(stage: Stage) -> None:
     effect("proof", status.clean_to, status.last_erasure)
 
 
-@scenario(mode=["named"], is_erased=[False, True])
+@scenario(is_erased=[False, True])
 async def repeated_workflow(stage: Stage, is_erased: bool) -> None:
     await stage.start_worker()
     run = await flow.submit(key="k", metadata=ANN, client=stage.client)
@@ -54,7 +54,7 @@ async def repeated_workflow(stage: Stage, is_erased: bool) -> None:
         effect("result", await run.result())
 
 
-@scenario(mode=["named"])
+@scenario()
 async def rerun_with_a_graph(stage: Stage) -> None:
     await stage.start_worker()
     run = await flow.submit(metadata=ANN, client=stage.client)

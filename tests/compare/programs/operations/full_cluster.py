@@ -41,7 +41,7 @@ async def is_refused(client: Client) -> bool:
     return False
 
 
-@scenario(real=True, mode=["plain"], lists_jobs=False, enlarged=[1, 2])
+@scenario(real=True, lists_jobs=False, enlarged=[1, 2])
 async def enlarged_followers(stage: Stage, enlarged: int) -> None:
     apis = {f"127.0.0.1:{free_port()}": f"127.0.0.1:{free_port()}" for _ in range(3)}
     async with AsyncExitStack() as stack:

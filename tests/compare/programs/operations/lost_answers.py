@@ -31,7 +31,7 @@ async def order(ctx: Context) -> None:
     await ctx.run("ship", effect, "ship", "done")
 
 
-@scenario(mode=["named"], error=ERRORS, command=["jobs retry", "dlq replay"])
+@scenario(error=ERRORS, command=["jobs retry", "dlq replay"])
 async def repair(stage: Stage, command: str) -> None:
     set_flag("slow")
     await stage.start_worker()

@@ -20,7 +20,7 @@ async def monitor(stage: Stage) -> None:
     await stage.command("problems", "--check")
 
 
-@scenario(mode=["named"], workers=["other_settings", "other_release"])
+@scenario(workers=["other_settings", "other_release"])
 async def after_a_deploy(stage: Stage, workers: str) -> None:
     await stage.record_deploy("v1")
     if workers == "other_settings":

@@ -17,7 +17,7 @@ async def nightly() -> None:
     raise ValueError("the source is gone")
 
 
-@scenario(mode=["named"], lists_jobs=False)
+@scenario(lists_jobs=False)
 async def refused_tenant(stage: Stage) -> None:
     first = await stage.client.access.init()
     async with Client(key=first.key) as admin:
@@ -35,7 +35,7 @@ async def refused_tenant(stage: Stage) -> None:
         await stage.command("problems", "--check")
 
 
-@scenario(real=True, mode=["named"], lists_jobs=False)
+@scenario(real=True, lists_jobs=False)
 async def failures_around_a_restart(stage: Stage) -> None:
     await stage.client.alerts.set("failing", "failures", 3, task="*")
     await stage.start_worker()

@@ -36,7 +36,7 @@ def flags(is_guarded: bool) -> list[str]:
     return ["--if-unmarked"] if is_guarded else []
 
 
-@scenario(mode=["named"], is_guarded=[False, True])
+@scenario(is_guarded=[False, True])
 async def item_after_a_timeout(stage: Stage, is_guarded: bool) -> None:
     await stage.start_worker()
     set_flag("outage")
@@ -47,7 +47,7 @@ async def item_after_a_timeout(stage: Stage, is_guarded: bool) -> None:
     await stage.settle()
 
 
-@scenario(mode=["named"], is_guarded=[False, True])
+@scenario(is_guarded=[False, True])
 async def order_after_a_refund(stage: Stage, is_guarded: bool) -> None:
     await stage.start_worker()
     set_flag("outage")

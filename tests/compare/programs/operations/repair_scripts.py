@@ -75,7 +75,7 @@ async def run_script(stage: Stage, script: str, ids: dict[str, str]) -> None:
         await stage.settle()
 
 
-@scenario(mode=["named"], script=SCRIPTS)
+@scenario(script=SCRIPTS)
 async def repair(stage: Stage, script: str) -> None:
     await run_script(stage, script, await fail_orders(stage))
 
@@ -92,7 +92,7 @@ LAUNCHERS = {
 }
 
 
-@scenario(real=True, mode=["named"], launcher=LAUNCHERS)
+@scenario(real=True, launcher=LAUNCHERS)
 async def unattended_terminal(stage: Stage, launcher: str) -> None:
     """Some CI services, `ssh -t` and `docker run -t` provide a terminal at which nobody types."""
     job_ids = await fail_orders(stage)
@@ -102,7 +102,7 @@ async def unattended_terminal(stage: Stage, launcher: str) -> None:
     await stage.settle()
 
 
-@scenario(real=True, mode=["named"])
+@scenario(real=True)
 async def closed_stdin(stage: Stage) -> None:
     job_ids = await fail_orders(stage)
     retry = [sys.executable, "-m", "quorate", "jobs", "retry", job_ids["ship"]]
@@ -117,7 +117,7 @@ BROKEN_STDERR = {
 }
 
 
-@scenario(real=True, mode=["named"], stderr=BROKEN_STDERR)
+@scenario(real=True, stderr=BROKEN_STDERR)
 async def broken_stderr(stage: Stage, stderr: str) -> None:
     job_ids = await fail_orders(stage)
     retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--from", "charge"]
@@ -138,7 +138,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 
 
-@scenario(real=True, mode=["named"])
+@scenario(real=True)
 async def broken_stdout(stage: Stage) -> None:
     """The previews of these jobs fill the output buffer, as in `quorate jobs retry ... | head`."""
     set_flag("down")
@@ -163,7 +163,7 @@ os._exit(1)
 """
 
 
-@scenario(real=True, mode=["named"])
+@scenario(real=True)
 async def extension_without_a_reader(stage: Stage) -> None:
     """An extension's command that prints for ever relies on `| head` to end it."""
     loop = [sys.executable, "-c", PRINTING_IN_A_LOOP]

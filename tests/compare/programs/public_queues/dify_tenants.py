@@ -46,7 +46,7 @@ POLICIES = {
 }
 
 
-@scenario(mode=["named"], policy=list(POLICIES))
+@scenario(policy=list(POLICIES))
 async def large_import(stage: Stage, policy: str) -> None:
     for command in POLICIES[policy]:
         await stage.command(command)
@@ -70,7 +70,7 @@ async def broken_worker(stage: Stage) -> None:
     await stage.settle()
 
 
-@scenario(mode=["named"], workers=[1, 2], cause=["empty", "down"])
+@scenario(workers=[1, 2], cause=["empty", "down"])
 async def healthy_workers_after_failures(stage: Stage, workers: int, cause: str) -> None:
     for _ in range(workers):
         await stage.start_worker()

@@ -42,7 +42,6 @@ def drain(pages: list[str], folder: str, ctx: Context) -> int:
 
 
 @scenario(
-    mode=["named"],
     incident=[
         "automatic_retry",
         "timeout",
@@ -57,7 +56,7 @@ async def interrupted(stage: Stage, incident: str) -> None:
     await undergo(stage, incident, job.id)
 
 
-@scenario(mode=["plain"], incident=["dlq_merge", "jobs_change"], dropped=["blog", "news"])
+@scenario(incident=["dlq_merge", "jobs_change"], dropped=["blog", "news"])
 async def bookmark_removed(stage: Stage, incident: str, dropped: str) -> None:
     pages = ["blog", "news", "wiki"]
     job = await drain.submit(pages, "assets")

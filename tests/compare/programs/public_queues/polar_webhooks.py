@@ -23,7 +23,6 @@ async def deliver(kind: str, body: bytes, ctx: Context) -> None:
 
 
 @scenario(
-    mode=["named"],
     order=["in_order", "in_strict_order"],
     incident=["dlq_merge", "jobs_change", "killed_node", "jobs_cancel"],
 )
@@ -35,7 +34,7 @@ async def one_endpoint(stage: Stage, order: str, incident: str) -> None:
     await undergo(stage, incident, jobs[0].id, body="W10=")
 
 
-@scenario(mode=["plain"], order=["in_order", "in_strict_order"])
+@scenario(order=["in_order", "in_strict_order"])
 async def cancelled_by_mistake(stage: Stage, order: str) -> None:
     for kind in ("created", "paid", "refunded"):
         await deliver.submit(kind, b"{}", key="endpoint-1", on_conflict=order)

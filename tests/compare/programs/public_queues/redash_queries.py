@@ -37,7 +37,6 @@ async def refresh(widget: int, ctx: Context) -> None:
 
 
 @scenario(
-    mode=["named"],
     incident=["nothing", "jobs_cancel", "jobs_retry", "dlq_merge", "jobs_change", "deploy"],
 )
 async def two_viewers(stage: Stage, incident: str) -> None:

@@ -36,13 +36,13 @@ async def edit(revision: int) -> str:
     return job.id
 
 
-@scenario(mode=["plain"], incident=["timeout", "killed_worker", "jobs_change", "killed_node"])
+@scenario(incident=["timeout", "killed_worker", "jobs_change", "killed_node"])
 async def burst(stage: Stage, incident: str) -> None:
     ids = [await edit(revision) for revision in range(3)]
     await undergo(stage, incident, ids[-1], author="ann")
 
 
-@scenario(mode=["named"], trouble=["slow", "down"], restart=[False, True])
+@scenario(trouble=["slow", "down"], restart=[False, True])
 async def edits_during_a_commit(stage: Stage, trouble: str, restart: bool) -> None:
     set_flag(trouble)
     await stage.start_worker()
@@ -57,7 +57,7 @@ async def edits_during_a_commit(stage: Stage, trouble: str, restart: bool) -> No
     await stage.settle()
 
 
-@scenario(mode=["named"], priority=["normal", "high"])
+@scenario(priority=["normal", "high"])
 async def pushes_before_a_backlog(stage: Stage, priority: str) -> None:
     pushes = [await push.submit(priority=priority) for _ in range(4)]
     await statistics.submit_many(range(60))

@@ -29,7 +29,6 @@ def record(visits: list[Visit]) -> list[int | Exception]:
 
 
 @scenario(
-    mode=["named"],
     incident=[
         "automatic_retry",
         "timeout",

@@ -54,9 +54,7 @@ async def receive(activity: Annotated[Known, Field(discriminator="type")]) -> Kn
     return activity
 
 
-@scenario(
-    mode=["named"], form=["model", "json"], incident=["nothing", "dlq_merge", "plan", "deploy"]
-)
+@scenario(form=["model", "json"], incident=["nothing", "dlq_merge", "plan", "deploy"])
 async def review(stage: Stage, form: str, incident: str) -> None:
     job = await receive.submit(Review(**REVIEW) if form == "model" else REVIEW)
     await undergo(stage, incident, job.id, inReplyTo="book/7")

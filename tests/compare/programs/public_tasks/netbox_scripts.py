@@ -40,7 +40,7 @@ async def housekeeping(runs_left: int, interval: timedelta) -> None:
     await provider()
 
 
-@scenario(mode=["named"], incident=["nothing", "automatic_retry", "jobs_change", "jobs_cancel"])
+@scenario(incident=["nothing", "automatic_retry", "jobs_change", "jobs_cancel"])
 async def job_log(stage: Stage, incident: str) -> None:
     job = await audit.submit(IPv4Network("192.0.2.0/28"))
     await undergo(stage, incident, job.id, commit=True)
@@ -49,7 +49,7 @@ async def job_log(stage: Stage, incident: str) -> None:
         effect(f"log lines with {text}", shown.output.count(f"audit: {text}"))
 
 
-@scenario(mode=["plain"], incident=["nothing", "automatic_retry", "killed_worker", "killed_node"])
+@scenario(incident=["nothing", "automatic_retry", "killed_worker", "killed_node"])
 async def recurrence(stage: Stage, incident: str) -> None:
     await housekeeping.submit(9, timedelta(hours=1), key="site", delay="1h")
     job = await housekeeping.submit(2, timedelta(seconds=8), key="site", on_conflict="replace")

@@ -55,7 +55,7 @@ async def intake(stage: Stage, incident: str) -> None:
     await undergo(stage, incident, job.id, upload={"origin": 1, "path": "bill.tiff"})
 
 
-@scenario(mode=["named"], owner=[None, 7])
+@scenario(owner=[None, 7])
 async def web_server_is_deployed_first(stage: Stage, owner: int | None) -> None:
     newer = stage.load(version=2)
     await stage.start_worker(release="v1")

@@ -52,7 +52,6 @@ async def export(request: Export) -> str:
 
 
 @scenario(
-    mode=["named"],
     sender=["model", "name"],
     incident=["dlq_merge", "jobs_change", "deploy", "jobs_clone"],
 )

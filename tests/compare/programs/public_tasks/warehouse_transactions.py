@@ -54,7 +54,6 @@ async def purge_async(project: str, token: str = TOKEN) -> None:
 
 
 @scenario(
-    mode=["named"],
     task=["purge", "purge_async"],
     incident=["timeout", "jobs_cancel", "other_settings", "dlq_merge", "jobs_retry"],
 )

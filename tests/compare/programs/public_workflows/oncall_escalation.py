@@ -39,7 +39,6 @@ async def escalate(alert: int, title: str, ctx: Context) -> str | None:
 
 
 @scenario(
-    mode=["named"],
     incident=["automatic_retry", "hotfix_and_retry", "dlq_merge", "deploy", "killed_node"],
 )
 async def nobody_answers(stage: Stage, incident: str) -> None:
@@ -47,7 +46,7 @@ async def nobody_answers(stage: Stage, incident: str) -> None:
     await undergo(stage, incident, job.id, title="disk full on db1")
 
 
-@scenario(mode=["plain"], after_s=[2, 20], kill=[False, True])
+@scenario(after_s=[2, 20], kill=[False, True])
 async def acknowledged_without_workers(stage: Stage, after_s: int, kill: bool) -> None:
     await escalate.submit(1, "disk full")
     await stage.start_worker()

@@ -52,7 +52,6 @@ async def backfill(bucket: str, days: int, ctx: Context) -> int:
 
 
 @scenario(
-    mode=["named"],
     incident=[
         "timeout",
         "jobs_cancel",
@@ -75,7 +74,7 @@ REPAIRS = {
 }
 
 
-@scenario(mode=["plain"], repair=list(REPAIRS), rotated=[False, True])
+@scenario(repair=list(REPAIRS), rotated=[False, True])
 async def failed_day(stage: Stage, repair: str, rotated: bool) -> None:
     set_flag("down")
     job = await backfill.submit("lake", 3)

@@ -49,7 +49,6 @@ async def provision(domain: str, contact: str, ctx: Context) -> date:
 
 
 @scenario(
-    mode=["named"],
     incident=[
         "timeout",
         "jobs_retry",

@@ -44,7 +44,6 @@ def checkout(count: int, address: str, ctx: SyncContext) -> str:
 
 
 @scenario(
-    mode=["plain"],
     incident=["jobs_retry", "dlq_merge", "jobs_change", "jobs_cancel", "killed_worker"],
 )
 async def paid(stage: Stage, incident: str) -> None:
@@ -53,7 +52,7 @@ async def paid(stage: Stage, incident: str) -> None:
     await undergo(stage, incident, job.id, address="Oak Street")
 
 
-@scenario(mode=["named"], answer=["accepted", "declined", "garbled"])
+@scenario(answer=["accepted", "declined", "garbled"])
 async def payment_during_a_deploy(stage: Stage, answer: str) -> None:
     await stage.start_worker(release="v1")
     job = await checkout.submit(2, "Elm Street", key="cart-1")

@@ -21,7 +21,7 @@ def using(key: str) -> AbstractContextManager[object]:
     return patch.dict(os.environ, QUORATE_KEY=key)
 
 
-@scenario(mode=["named"], lists_jobs=False)
+@scenario(lists_jobs=False)
 async def plan(stage: Stage) -> None:
     first = await stage.client.access.init()
     async with Client(key=first.key) as admin:
@@ -34,7 +34,7 @@ async def plan(stage: Stage) -> None:
     effect("findings", printed["affected"], printed["findings"])
 
 
-@scenario(mode=["named"], lists_jobs=False, cell=["", "home", "all"])
+@scenario(lists_jobs=False, cell=["", "home", "all"])
 async def scrub_proof(stage: Stage, cell: str) -> None:
     first = await stage.client.access.init()
     with using(first.key):
@@ -43,7 +43,7 @@ async def scrub_proof(stage: Stage, cell: str) -> None:
     effect("fields of the proof", [sorted(each) for each in objects])
 
 
-@scenario(mode=["named"], lists_jobs=False, cell=["home", "c2"])
+@scenario(lists_jobs=False, cell=["home", "c2"])
 async def key_with_cell(stage: Stage, cell: str) -> None:
     first = await stage.client.access.init()
     async with Client(key=f"{first.key}@{cell}") as client:

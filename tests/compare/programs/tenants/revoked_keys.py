@@ -14,7 +14,7 @@ async def save_page(api_key: str, queue: str, version: int) -> None:
         )
 
 
-@scenario(mode=["named"], lists_jobs=False, last_queue=["red.default", "red.urgent"])
+@scenario(lists_jobs=False, last_queue=["red.default", "red.urgent"])
 async def debounce(stage: Stage, last_queue: str) -> None:
     first = await stage.client.access.init()
     async with Client(key=first.key) as admin:

@@ -9,7 +9,7 @@ from tests.compare.program import application, effect, scenario, shared_file
 from tests.compare.stage import Stage
 
 app = application()
-sharing = scenario(mode=["named"], lists_jobs=False)
+sharing = scenario(lists_jobs=False)
 LABELS: set[str] = set()
 
 
@@ -99,7 +99,7 @@ async def fair_queue_under_a_rate(stage: Stage) -> None:
     await count_starts(stage, 60)
 
 
-@scenario(mode=["named"], lists_jobs=False, export_s=[48, 90], every=[1, 2])
+@scenario(lists_jobs=False, export_s=[48, 90], every=[1, 2])
 async def mail_with_a_time_limit(stage: Stage, export_s: float, every: int) -> None:
     await stage.command("limits set customer --concurrency 1")
     await stage.start_worker(queues=["exports"], slots=1)

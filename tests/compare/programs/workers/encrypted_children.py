@@ -26,7 +26,6 @@ async def order(is_outside: bool) -> str:
 
 
 @scenario(
-    mode=["plain"],
     is_outside=[False, True],
     lists_jobs=False,
     node_settings={"encryption_key": f"red={'cd' * 32}"},

@@ -19,7 +19,7 @@ def export() -> None:
     subprocess.Popen(["sh", "-c", SCRIPT])
 
 
-@scenario(real=True, mode=["named"], kind=["thread", "process"])
+@scenario(real=True, kind=["thread", "process"])
 async def restart(stage: Stage) -> None:
     await stage.start_worker()
     await export.submit()
@@ -31,7 +31,7 @@ async def restart(stage: Stage) -> None:
     effect("is exported", flag("exported"))
 
 
-@scenario(real=True, mode=["named"])
+@scenario(real=True)
 async def timeout(stage: Stage) -> None:
     await stage.start_worker()
     await export.submit(timeout=4)

@@ -90,7 +90,7 @@ async def restart(stage: Stage, task: str) -> None:
     await stage.settle()
 
 
-@scenario(real=True, mode=["named"], task=["continues", "hands_over"])
+@scenario(real=True, task=["continues", "hands_over"])
 async def continuation(stage: Stage, task: str) -> None:
     await restart.play(stage, task)
 
@@ -125,7 +125,7 @@ def log_in() -> None:
     log.warning("welcome")
 
 
-@scenario(mode=["named"])
+@scenario()
 async def filtered_log(stage: Stage) -> None:
     await stage.start_worker()
     job = await log_in.submit()

@@ -29,7 +29,7 @@ async def observe(stage: Stage, moment: str) -> None:
     effect(f"releases {moment}", [(each.name, each.state) for each in releases])
 
 
-@scenario(mode=["named"], lists_jobs=False, change=["schedule", "queue", "runner"])
+@scenario(lists_jobs=False, change=["schedule", "queue", "runner"])
 async def forth_and_back(stage: Stage, change: str) -> None:
     """With `runner`, only the workers have the setting that changes the schedule."""
     new = {"release": "v2", "cron": "0 4 1 7 *"}
@@ -47,7 +47,7 @@ async def forth_and_back(stage: Stage, change: str) -> None:
     await observe(stage, "after the rollback")
 
 
-@scenario(mode=["named"], lists_jobs=False, canary=["v1", "v2"])
+@scenario(lists_jobs=False, canary=["v1", "v2"])
 async def withdrawn_canary(stage: Stage, canary: str) -> None:
     await stage.record_deploy("v1")
     await stage.start_worker(release="v1")

@@ -11,7 +11,7 @@ PACKAGE = "tests.same_as_rq"
 MODULES = ["basic_logging", "decimal_prices", "main_thread", "sqlalchemy_sessions"]
 
 
-@scenario(real=True, mode=["named"], module=MODULES, way=["threads", "processes"])
+@scenario(real=True, module=MODULES, way=["threads", "processes"])
 async def samples(stage: RealStage, module: str, way: str) -> None:
     os.environ.update(SAMPLE_MODULE=f"{PACKAGE}.samples.{module}", SAMPLE_WAY=way)
     options = {"processes": 2} if way == "processes" else {}

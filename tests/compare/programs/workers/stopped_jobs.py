@@ -50,7 +50,7 @@ async def in_thread(name: str, patience: float | None) -> None:
         await asyncio.wait_for(asyncio.to_thread(write, name), patience)
 
 
-@scenario(mode=["named"], how=["locked", "unlocked", "gives_up"])
+@scenario(how=["locked", "unlocked", "gives_up"])
 async def thread(stage: Stage, how: str) -> None:
     await stage.start_worker()
     for name in ("first", "second"):
@@ -60,7 +60,7 @@ async def thread(stage: Stage, how: str) -> None:
     await asyncio.sleep(6)
 
 
-@scenario(begins_on_baseline=True, mode=["named"])
+@scenario(begins_on_baseline=True)
 async def old_worker_with_locks(stage: Stage) -> None:
     await stage.start_worker()
     await stage.upgrade()
@@ -102,7 +102,7 @@ def submits_after_stop(ctx: Context) -> None:
     in_transaction(ctx, submits_first=False)
 
 
-@scenario(real=True, mode=["named"], task=["raises", "submits_before_stop", "submits_after_stop"])
+@scenario(real=True, task=["raises", "submits_before_stop", "submits_after_stop"])
 async def restart(stage: Stage, task: str) -> None:
     await stage.start_worker()
     await app.submit(task)

@@ -1,1 +1,1 @@
-"""The application of the production rig. It also runs on earlier releases of Quorate."""
+"""The application of the production rig. It also runs on the last release of Quorate."""

@@ -20,15 +20,8 @@ LEDGER = os.open(FOLDER / "ledger", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 COOLING_S = 15
 DAY_S = 86_400
 RETRY_S = 60  # Longer than the stalls of the nodes' disks, and than their restarts.
-APPLICATION = os.environ["SHOP_APPLICATION"]
 
-match APPLICATION:
-    case "named":
-        app = Scheduler(name="shop", retry_seconds=RETRY_S)
-    case "strict":
-        app = Scheduler(strict=True, retry_seconds=RETRY_S)
-    case "plain":
-        app = Scheduler(retry_seconds=RETRY_S)
+app = Scheduler(name="shop", retry_seconds=RETRY_S)
 
 
 @dataclass
@@ -89,7 +82,7 @@ async def checkout(order: Order, ctx: Context) -> None:
 @app.task(name="booking")
 async def booking(order: Order, ctx: Context) -> None:
     # If a cancellation must end the cooling, the cooling must not end before it arrives.
-    is_interrupted = "cancelled-in-finally" in order.id and APPLICATION != "plain"
+    is_interrupted = "cancelled-in-finally" in order.id
     try:
         await ctx.run("reserve", call_provider, "reserve", order)
         await ctx.sleep("stay", order.seconds)
