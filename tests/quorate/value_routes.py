@@ -27,9 +27,9 @@ def exact(value: Any) -> Any:
     return type(value), value
 
 
-def send(route: str, kind: Any, value: Any, **mode: Any) -> Any:
-    """Sends the value along one route, and returns what arrives. `mode` is for the Scheduler."""
-    app, arrived = Scheduler(**mode), []
+def send(route: str, kind: Any, value: Any) -> Any:
+    """Sends the value along one route, and returns what arrives."""
+    app, arrived = Scheduler(name="shop"), []
 
     @app.task()
     async def one(item: kind) -> None:

@@ -19,11 +19,11 @@ class Site:
 
     def __init__(self, url: str, stack: AsyncExitStack) -> None:
         self.url, self._stack = url, stack
-        self.client = self.app(None).client
+        self.client = self.app("caller").client
         self.ran: list[Any] = []
         self.workers: list[Worker] = []
 
-    def app(self, name: str | None = "shop", key: str | None = None) -> Scheduler:
+    def app(self, name: str = "shop", key: str | None = None) -> Scheduler:
         app = Scheduler(self.url, name=name, key=key)
         # A module keeps its workflows alive. Those of a test must not depend on the collector.
         app._flows = {}
@@ -43,7 +43,7 @@ class Site:
         return app
 
     def ticking(
-        self, mark: str, name: str | None = "shop", payload: Any = None, **options: Any
+        self, mark: str, name: str = "shop", payload: Any = None, **options: Any
     ) -> Scheduler:
         """Returns a release with the task `cleanup`, which runs every two seconds."""
         app = self.app(name, options.pop("key", None))

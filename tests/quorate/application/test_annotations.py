@@ -22,13 +22,11 @@ from observed_nodes import ObservedNode, StartWorker
 
 from quorate import Batch, Context, Scheduler, Worker
 from quorate.application.manifest import manifest_of
-from quorate.clients import payloads, strict_mode
+from quorate.clients import one_time_warnings, payloads
 from quorate.clients.values.messages import checked_message
-from quorate.clients.values.type_structure import contents_of
 from quorate.errors import JobFailed, NonRetryable, PayloadInvalid, RetryLater, ValidationError
 from quorate.executors import Tools, external_engine_function
 from quorate.testing import ContextStub, eager, run_task
-from quorate.wire.compatibility import Mode
 from tests.nightly import size
 
 pytest.importorskip("pydantic")
@@ -135,7 +133,7 @@ class Alarm(Enum):
 
 @pytest.fixture(autouse=True)
 def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
 
 
 def pass_argument(
@@ -143,7 +141,6 @@ def pass_argument(
     value: Any,
     *,
     is_alone: bool = True,
-    name: str | None = "shop",
     default: Any = NO_DEFAULT,
 ) -> Any:
     """Returns what a worker makes of the job that `submit` builds."""
@@ -151,7 +148,7 @@ def pass_argument(
     def one(item: kind = default) -> None: ...
     def two(item: kind = default, *, price: Decimal) -> None: ...
 
-    task = Scheduler(name=name, strict=True).task()(one if is_alone else two)
+    task = Scheduler(name="shop").task()(one if is_alone else two)
     given = {} if value is msgspec.UNSET else {"item": value}
     request = task.job(*given.values()) if is_alone else task.job(**given, price=Decimal(1))
     return task.signature().bind(bytes(request.payload or b""))["item"]
@@ -188,23 +185,20 @@ CONSTRAINED = [  # an annotation, a valid value, and an invalid one
 
 @pytest.mark.parametrize("is_alone", [True, False])
 @pytest.mark.parametrize(("kind", "valid", "invalid"), CONSTRAINED)
-def test_a_named_application_checks_constraints(
+def test_constraints_are_checked(
     kind: Any, valid: Any, invalid: Any, is_alone: bool, caplog: Log
 ) -> None:
     assert exact(pass_argument(kind, valid, is_alone=is_alone)) == exact(valid)
     with pytest.raises(PayloadInvalid, match="are invalid" if is_alone else r"at `\$\.item"):
         pass_argument(kind, invalid, is_alone=is_alone)
     assert not caplog.text
-    for _ in range(2):
-        pass_argument(kind, invalid, is_alone=is_alone, name=None)
-    assert caplog.text.count("which are not checked") == 1
 
 
 @pytest.mark.parametrize("route", ARGUMENT_ROUTES)
 def test_every_way_to_submit_checks_constraints(route: str) -> None:
-    assert send(route, Lower, "Ann", name="shop") == "ann"
+    assert send(route, Lower, "Ann") == "ann"
     with pytest.raises(PayloadInvalid, match="greater than 0"):
-        send(route, Cents, -500, name="shop")
+        send(route, Cents, -500)
 
 
 def test_the_worker_checks_constraints_too() -> None:
@@ -286,7 +280,7 @@ def test_a_pydantic_dataclass_that_changes_again_is_refused() -> None:
 
 def test_metadata_without_a_constraint_changes_nothing(caplog: Log) -> None:
     kind = Annotated[int, Field(description="cents"), msgspec.Meta(title="Cents"), "a note"]
-    assert pass_argument(kind, 1, name=None) == 1
+    assert pass_argument(kind, 1) == 1
     assert not caplog.text
 
 
@@ -294,12 +288,10 @@ def test_metadata_without_a_constraint_changes_nothing(caplog: Log) -> None:
 
 
 @pytest.mark.parametrize("is_alone", [True, False])
-def test_a_field_as_the_default_has_its_constraints_checked(is_alone: bool, caplog: Log) -> None:
+def test_a_field_as_the_default_has_its_constraints_checked(is_alone: bool) -> None:
     field = Field(default=5, gt=0)
     with pytest.raises(PayloadInvalid, match="greater than 0"):
         pass_argument(int, -500, is_alone=is_alone, default=field)
-    assert pass_argument(int, -500, is_alone=is_alone, default=field, name=None) == -500
-    assert "which are not checked" in caplog.text
 
 
 @pytest.mark.parametrize("name", ["shop", None])
@@ -390,16 +382,15 @@ def test_a_valid_value_arrives(route: str, kind: Any, value: Any) -> None:
 def test_a_union_of_string_like_types_keeps_its_member_beside_a_model() -> None:
     value = Path("a"), Patch()
     assert exact(pass_argument(tuple[Path | str, Patch], value)) == exact(value)
-    assert pass_argument(tuple[Path | str, Patch], value, name=None)[0] == "a"
 
 
-def test_a_type_of_pydantic_is_checked_in_every_application() -> None:
+def test_a_type_of_pydantic_is_checked() -> None:
     with pytest.raises(PayloadInvalid, match="timezone"):
-        pass_argument(AwareDatetime, NOON.replace(tzinfo=None), name=None)
+        pass_argument(AwareDatetime, NOON.replace(tzinfo=None))
 
 
 def test_other_readers_of_a_result_keep_its_computed_fields() -> None:
-    @Scheduler().task()
+    @Scheduler(name="shop").task()
     def bill() -> Invoice:
         return Invoice(net=1)
 
@@ -450,7 +441,7 @@ def test_an_unlisted_conversion_is_refused_in_a_named_application(
     route: str, kind: Any, value: Any, caplog: Log
 ) -> None:
     with pytest.raises(REFUSALS, match=r"is sent as .* but arrives as"):
-        send(route, kind, value, name="shop")
+        send(route, kind, value)
     for _ in range(2):
         send(route, kind, value, strict=True)
     assert caplog.text.count("Scheduler(name=...) makes this an error") == 1
@@ -459,22 +450,19 @@ def test_an_unlisted_conversion_is_refused_in_a_named_application(
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_string_is_not_read_as_base64(route: str) -> None:
     with pytest.raises(REFUSALS, match="would be read as base64"):
-        send(route, bytes, "test", name="shop")
+        send(route, bytes, "test")
 
 
 @pytest.mark.parametrize("text", ["test", "no base64"])
-def test_a_thread_may_not_return_a_string_for_bytes(text: str, caplog: Log) -> None:
-    def status_of(app: Scheduler) -> str:
-        @app.task()
-        def render() -> bytes:
-            return text  # type: ignore[return-value]
+def test_a_thread_may_not_return_a_string_for_bytes(text: str) -> None:
+    app = Scheduler(name="shop")
 
-        with eager(app):
-            return render.submit_sync().wait().status
+    @app.task()
+    def render() -> bytes:
+        return text  # type: ignore[return-value]
 
-    assert status_of(Scheduler(name="shop")) == "failed"
-    assert status_of(Scheduler(strict=True)) == "completed"
-    assert "Scheduler(name=...) makes this an error" in caplog.text
+    with eager(app):
+        assert render.submit_sync().wait().status == "failed"
 
 
 @pytest.mark.parametrize(("kind", "output"), [(bytes, "/w=="), (list[bytes], ["/w=="])])
@@ -516,7 +504,7 @@ def test_a_model_does_not_get_bytes_as_base64(
     route: str, kind: Any, value: Any, caplog: Log
 ) -> None:
     with pytest.raises(REFUSALS, match="has bytes"):
-        send(route, kind, value, name="shop")
+        send(route, kind, value)
     send(route, kind, value, strict=True)
     assert "Scheduler(name=...) makes this an error" in caplog.text
 
@@ -557,7 +545,7 @@ def test_a_mapping_arrives_as_its_items_show_it(form: Any) -> None:
     assert pass_argument(dict, form) == pass_argument(dict[str, str], form, is_alone=False) == items
     assert pass_argument(list[Packed], [Packed(1, form)]) == [Packed(1, items)]
     text = payloads.encode_payload([form])
-    assert checked_message([form], text, Mode(True, True)) == b'[{"status":"paid"}]'
+    assert checked_message([form], text) == b'[{"status":"paid"}]'
 
 
 async def test_a_job_of_another_program_gets_the_items_of_a_form(observed: ObservedNode) -> None:
@@ -618,7 +606,7 @@ def test_calls_by_name_and_checkpoints_get_the_items_of_a_form() -> None:
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_form_keeps_its_lists_in_an_application_without_a_name(route: str, caplog: Log) -> None:
-    assert send(route, dict, FORMS[0], name="shop") == {"status": "paid"}
+    assert send(route, dict, FORMS[0]) == {"status": "paid"}
     for _ in range(2):
         assert send(route, dict[str, Any], FORMS[0], strict=True) == {"status": ["paid"]}
     assert caplog.text.count("differs from its items()") == 1
@@ -670,7 +658,7 @@ def draw_type(draw: Any, depth: int) -> tuple[Any, Any]:
 @pytest.mark.slow
 @settings(max_examples=size(200, 2_000), derandomize=True, deadline=None)
 @given(data=st.data())
-def test_a_job_gets_what_validate_call_or_a_direct_call_gives(data: st.DataObject) -> None:
+def test_a_job_gets_what_validate_call_gives(data: st.DataObject) -> None:
     kind, values = draw_type(data.draw, data.draw(st.integers(0, 3)))
     value, is_alone = data.draw(values), data.draw(st.booleans())
 
@@ -684,10 +672,6 @@ def test_a_job_gets_what_validate_call_or_a_direct_call_gives(data: st.DataObjec
             pass_argument(kind, value, is_alone=is_alone)
         return
     assert exact(pass_argument(kind, value, is_alone=is_alone)) == exact(expected)
-    if Patch in contents_of(kind) and any(each in contents_of(kind) for each in (UUID, Path)):
-        return  # Without a name, pydantic chooses the member of such a union.
-    # Without a name, no validator runs, so the task gets the value of a direct call.
-    assert exact(pass_argument(kind, value, is_alone=is_alone, name=None)) == exact(direct(value))
 
 
 FIELDS = [

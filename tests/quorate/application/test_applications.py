@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 from quorate import Client, Conflict, Context, Scheduler
-from quorate.application import declaration_sync
 from quorate.application.workflow_functions import Flow
 from quorate.cli import main
 from quorate.clients.resources.workflows import Run
@@ -29,9 +28,17 @@ __all__ = ["site"]  # a fixture
 # -- ownership -------------------------------------------------------------------------------------
 
 
-def test_a_named_application_is_strict_unless_it_says_otherwise() -> None:
-    assert Scheduler(name="shop").strict and not Scheduler(name="shop", strict=False).strict
-    assert not Scheduler().strict
+@pytest.mark.parametrize("options", [{}, {"name": None}])
+def test_an_application_without_a_name_is_told_what_to_write(options: dict[str, Any]) -> None:
+    with pytest.raises(TypeError, match=r'Scheduler\(name="shop"\).*docs/run/upgrade\.md'):
+        Scheduler("http://127.0.0.1:1", **options)
+
+
+def test_an_application_knows_the_module_that_created_it() -> None:
+    assert Scheduler(name="shop").module == __name__
+
+
+def test_an_invalid_name_is_refused() -> None:
     with pytest.raises(ValueError, match="not a valid name"):
         Scheduler(name="red.shop")
 
@@ -121,7 +128,7 @@ async def test_tenants_have_their_own_applications(site: Site) -> None:
             await site.start(site.ticking(tenant, key=key, payload=tenant))
         assert {*await site.during(3)} == {("a", "a"), ("b", "b")}
         assert [each.name for each in await admin.apps.list()] == ["a.shop", "b.shop"]
-        (own,) = await site.app(None, keys["a"]).client.apps.list()
+        (own,) = await site.app("caller", keys["a"]).client.apps.list()
         assert (own.name, own.workers, own.declarations[0].stored_as) == ("shop", 1, "cleanup")
 
 
@@ -376,17 +383,6 @@ async def test_a_rerun_of_a_scheduled_run_has_the_deployed_payload_unless_told_o
     assert site.ran[1:] == [("publish", "v1"), ("publish", sql)]
 
 
-async def test_a_rerun_without_a_name_warns_of_a_changed_payload(site: Site) -> None:
-    (old, before), (new, after) = (pipeline(site, each, name=None) for each in ("v1", "v2"))
-    old.cron("0 2 1 1 *")(before)
-    new.cron("0 2 1 1 *")(after)
-    await site.start(old)
-    run = Run(site.client.workflows, str(await site.client.schedules.trigger("sales")))
-    assert not (await run.rerun(dry_run=True)).warnings
-    await new.sync_schedules()
-    assert "--current-graph" in (await run.rerun(dry_run=True)).warnings[0]
-
-
 async def test_the_workflow_of_a_withdrawn_canary_does_not_run_again(site: Site) -> None:
     def release(sql: str) -> Scheduler:
         app = site.app()
@@ -493,55 +489,6 @@ async def test_the_commands(
 
 
 # -- applications without a name -------------------------------------------------------------------
-
-
-def unnamed(
-    site: Site, task: str, key: str | None = None, *, is_scheduled: bool = True
-) -> Scheduler:
-    app = site.app(None, key)
-    app.name = "tasks:app"
-    declared = site.task(app, task, task)
-    if is_scheduled:
-        app.every("1h")(declared)
-    return app
-
-
-async def test_prune_spares_what_a_connected_worker_declares(site: Site) -> None:
-    other = await site.start(unnamed(site, "theirs"))
-    await site.stop(await site.start(unnamed(site, "ours")))
-    app = unnamed(site, "ours", is_scheduled=False)
-    await site.start(app)
-    assert await declaration_sync.prune(app, site.client) == ["ours"]
-    await site.stop(other)
-
-
-async def test_prune_deletes_a_schedule_that_left_the_code_when_it_got_its_name(site: Site) -> None:
-    await site.stop(await site.start(app := unnamed(site, "cleanup")))
-    site.task(named := site.app(), "cleanup", "new")
-    await site.start(named)
-    assert await declaration_sync.prune(unnamed(site, "cleanup", is_scheduled=False), app.client)
-
-
-async def test_prune_spares_the_schedules_of_tenants(site: Site) -> None:
-    key = (await site.client.access.init()).key
-    app = unnamed(site, "daily", key)
-    red = await app.client.access.create("red", "admin", tenant="red")
-    await unnamed(site, "daily", red.key).sync_schedules()
-    assert not await declaration_sync.undeclared_schedules(app, app.client)
-    assert not await declaration_sync.prune(app, app.client)
-
-
-async def test_an_embedded_worker_warns_of_a_removed_schedule_which_prune_deletes(
-    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    module = types.ModuleType("embedded_shop")
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    for is_scheduled in (True, False):
-        module.app = app = unnamed(site, "cleanup", is_scheduled=is_scheduled)
-        app.name, app.module = "", module.__name__
-        await site.stop(await site.start(app))
-    assert "schedule cleanup is no longer in the code of embedded_shop:app" in caplog.text
-    assert await declaration_sync.prune(app, site.client) == ["cleanup"]
 
 
 async def test_replacing_a_different_definition_is_logged(

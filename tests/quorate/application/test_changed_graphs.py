@@ -15,9 +15,9 @@ from quorate.clients.resources.workflows import Run
 from quorate.testing import local_node
 
 
-def release(url: str, change: str, *, strict: bool = True) -> tuple[Scheduler, Flow]:
+def release(url: str, change: str) -> tuple[Scheduler, Flow]:
     """extract -> a wait for the event `go` -> load"""
-    app = Scheduler(url, strict=strict)
+    app = Scheduler(url, name="shop")
     flow = app.workflow("sales")
 
     @flow.task()
@@ -51,11 +51,9 @@ def release(url: str, change: str, *, strict: bool = True) -> tuple[Scheduler, F
 
 
 @asynccontextmanager
-async def releases(
-    *changes: str, strict: bool = True
-) -> AsyncIterator[list[tuple[Scheduler, Flow]]]:
+async def releases(*changes: str) -> AsyncIterator[list[tuple[Scheduler, Flow]]]:
     async with local_node(deploy_wait_seconds=1) as url, AsyncExitStack() as stack:
-        found = [release(url, change, strict=strict) for change in changes]
+        found = [release(url, change) for change in changes]
         for app, _ in found:
             stack.push_async_callback(app.close)
         yield found
@@ -97,29 +95,6 @@ async def test_a_step_fails_with_both_versions_and_is_rerun_with_the_current_gra
             assert cleared.steps == [*after.steps][2:]
             assert await run.result(60) == rows
             assert (await run.view()).graph_version == after.version
-
-
-@pytest.mark.slow
-async def test_without_strict_a_step_runs_with_the_inputs_of_its_run() -> None:
-    async with releases("", "dedupe", strict=False) as ((_, before), (new, _)), Worker(new):
-        run = await before.submit()
-        await new.client.events.send("go")
-        assert await run.result(60) == [1, 1, 2]
-
-
-@pytest.mark.slow
-async def test_without_strict_a_removed_step_waits_for_a_rollback() -> None:
-    async with releases("", "rename", strict=False) as ((old, before), (new, after)):
-        old.cron("0 2 1 1 *")(before)
-        new.cron("0 2 1 1 *")(after)
-        await old.sync_schedules()
-        run = Run(new.client.workflows, str(await old.client.schedules.trigger("sales")))
-        async with Worker(new):
-            await new.client.events.send("go")
-            await asyncio.sleep(10)
-            assert (await run.view()).status == "running"
-        async with Worker(old):
-            assert await run.result(60) == [1, 1, 2]
 
 
 async def test_a_change_that_leaves_the_inputs_alone_lets_a_run_continue() -> None:

@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from quorate import Scheduler, Worker
+from quorate import Scheduler
 from quorate.application.workflow_functions import Flow
 from quorate.clients.resources.workflows import Run
 from quorate.deploys.plan import plan_deploy
-from quorate.testing import local_node
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.pipeline_steps import admit, replace_workers, roll_out
 
@@ -475,21 +474,3 @@ async def test_another_pool_of_the_release_runs_its_steps(site: Site) -> None:
     await site.client.apps.promote("shop", "2")
     await run.retry()
     assert (await run.wait(30)).status == "completed"
-
-
-async def test_below_the_level_the_worker_runs_and_says_what_is_missing(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    async with local_node(feature_level_max=16) as url:
-        app = Scheduler(url, name="shop")
-        flow = app.workflow("billing", continue_runs=True)
-
-        @flow.task()
-        async def charge() -> int:
-            return 1
-
-        async with Worker(app):
-            assert await (await flow.submit()).result(30) == 1
-        assert (await app.client.apps.get("shop")).current
-        await app.close()
-    assert "continue_runs has no effect" in caplog.text

@@ -228,23 +228,6 @@ async def test_an_old_pool_runs_a_schedule_whose_call_is_unchanged(
     assert len((await site.client.jobs.list(status="completed")).items) >= 3
 
 
-async def test_a_cluster_at_level_14_gets_no_contracts() -> None:
-    async with local_node(feature_level_max=14) as url:
-        for count in (1, 20):
-            async with AsyncExitStack() as stack:
-                app = Site(url, stack).app()
-                task = declare(app, by_days)
-                async with Worker(app):
-                    for job in await task.submit_many([7] * count, on_failure=task.job(8)):
-                        assert await job.result(10) == by_days(7)
-                        assert (await job.job()).contract is None
-                    first = await app.client.submit("work", 7, on_success=task.job(8))
-                    assert await first.result(10) == by_days(7)
-                    run = await app.chain(task.job(7)).submit()
-                    assert await run.result(10) == by_days(7)
-                    assert (await app.client.apps.get("shop")).workers == 1
-
-
 async def test_a_later_job_for_a_release_without_workers_is_stranded(site: Site) -> None:
     task = declare(site.app(), by_order)
     await site.start(task.app, release="v2")
@@ -274,7 +257,7 @@ async def test_the_job_of_an_encrypted_tenant_goes_to_the_version_that_fits() ->
         AsyncExitStack() as stack,
     ):
         site = Site(url, stack)
-        access = site.app(None, (await site.client.access.init()).key).client.access
+        access = site.app("caller", (await site.client.access.init()).key).client.access
         key = (await access.create("red", "admin", tenant="red")).key
         await access.encrypt("red")
         old, new = (declare(site.app(key=key), each) for each in (by_user, by_order))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any, cast
 
 import pytest
 
@@ -17,15 +16,11 @@ from quorate import (
     ResultTimeout,
     Scheduler,
     TooManyWaiting,
-    ValidationError,
     Worker,
 )
 from quorate.application import context
-from quorate.clients import wait_reports_for_deadlocks as endless
 from quorate.clients.resources.workflows import Run
-from quorate.clients.transport import Transport
-from quorate.testing import ContextStub, local_node
-from quorate.wire.workers import WaitsRequest
+from quorate.testing import local_node
 
 
 @pytest.fixture
@@ -257,18 +252,3 @@ async def test_a_workflow_step_that_needs_the_lock_of_the_waiting_job(app: Sched
 
     async with Worker(app, slots=2):
         assert await (await parent.submit(locks=["db"])).result(60) == "Deadlock"
-
-
-async def test_a_wait_is_reported_again_without_keeps_slot_to_an_older_node() -> None:
-    told = list[bytes]()
-
-    class OldNode:
-        async def request(self, method: str, path: str, body: bytes) -> None:
-            told.append(body)
-            if b"keeps_slot" in body:
-                raise ValidationError("unknown field")
-
-    context: Any = ContextStub()
-    wait = WaitsRequest(job_id="7", keeps_slot=True)
-    await endless._report_wait(cast(Transport, OldNode()), context, wait)
-    assert told == [b'{"job_id":"7","keeps_slot":true}', b'{"job_id":"7"}']

@@ -5,35 +5,30 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from quorate import Scheduler
 from quorate.application import declaration_sync as declared
+from quorate.deploys.deploying import deploy
 from quorate.testing import local_node
 from quorate.utils.source_change_detection import SourceWatcher
 from quorate.worker.served_tasks_and_queues import default_queues
 
 
-def release(url: str, *names: str, name: str = "shop:app") -> Scheduler:
-    app = Scheduler(url, name=None)  # the old VERSIONED_CODE
-    app.name = name
+def release(url: str, *names: str, name: str = "shop") -> Scheduler:
+    app = Scheduler(url, name=name)
     for each in names:
-        app.cron("0 3 * * *", id=each, tags=["night"])(app.task(each)(lambda: None))
+        app.cron("0 3 * * *", id=each)(app.task(each)(lambda: None))
     return app
 
 
-async def test_a_schedule_removed_from_the_code_is_reported_and_can_be_pruned(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+async def test_a_schedule_removed_from_the_code_can_be_pruned() -> None:
     async with local_node() as url:
         old, new = release(url, "clean", "report"), release(url, "report")
-        other = release(url, "others", name="blog:app")
+        other = release(url, "others", name="blog")
+        assert await declared.prune(new, new.client) == []
         for app in (old, other):
             await app.sync_schedules()
-        assert "in the code" not in caplog.text
-        (stored,) = await new.sync_schedules()
-        assert stored.tags == ["night", "declared-in:shop:app"]
-        assert "schedule clean is no longer in the code of shop:app, but still runs" in caplog.text
+        assert await declared.prune(new, new.client) == []  # The current version declares it.
+        await deploy(new, new.client, release="2", accept=["callers:clean"])
         assert await declared.prune(new, new.client) == ["clean"]
         left = [view.schedule_id for view in await new.client.schedules.list()]
         assert sorted(left) == ["others", "report"]

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from quorate import Argument, Batch, Client, Context, Scheduler, Worker
+from quorate import Argument, Batch, Client, Context, Scheduler
 from quorate.application.manifest import manifest_of
-from quorate.errors import Conflict, TaskDefinitionError, ValidationError, WorkerRefused
-from quorate.testing import eager, local_node
+from quorate.errors import Conflict, TaskDefinitionError, ValidationError
+from quorate.testing import eager
 from quorate.wire.applications import VersionRequest
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.pipeline_steps import admit, roll_out
@@ -158,7 +158,7 @@ async def test_on_shared_workers_a_task_limit_is_common_and_keys_are_each_tenant
     app.limit("customer", concurrency=1)
     keys = [await app.client.access.create(each, "admin", tenant=each) for each in ("red", "blue")]
     await site.start(app, queues=["*"])
-    clients = [site.app(None, each.key).client for each in keys]
+    clients = [site.app("caller", each.key).client for each in keys]
     await finish([job for each in clients for job in await submit(each, 4)])
     assert service.peak["shop"] == 2
     many = ["c1", "c2", "c3"]
@@ -551,15 +551,6 @@ async def test_no_limit_is_exceeded_or_left_idle_in_a_random_mix(site: Site, see
     assert max(count for label, count in service.peak.items() if " " in label) == 2
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-async def test_a_worker_is_refused_below_level_17(name: str | None) -> None:
-    async with local_node(feature_level_max=16) as url:
-        app = calling(Scheduler(url, name=name), Service(), rate="1/s")
-        with pytest.raises(WorkerRefused, match="limits in code need feature level 17"):
-            await Worker(app).run()
-        await app.close()
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -588,9 +579,7 @@ def test_a_limit_that_lets_no_batch_become_full_is_refused() -> None:
         def index(documents: list[int]) -> None: ...
 
 
-def test_a_key_limit_needs_a_name_and_one_declaration() -> None:
-    with pytest.raises(TaskDefinitionError, match="needs a named application"):
-        Scheduler().limit("api", rate="1/s")
+def test_a_key_limit_needs_one_declaration() -> None:
     app = Scheduler(name="shop")
     app.limit("api", rate="1/s")
     app.limit("api", rate="1/s")

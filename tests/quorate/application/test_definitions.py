@@ -132,9 +132,9 @@ def test_an_error_names_its_source_line(tmp_path: Path, monkeypatch: pytest.Monk
     sys.modules.pop("bad_crons", None)
 
 
-async def test_a_schedule_that_the_cluster_refuses_does_not_block_the_others() -> None:
+async def test_a_schedule_that_the_cluster_refuses_stores_none_of_the_others() -> None:
     async with local_node() as url:
-        app = Scheduler(url, name=None, retry_seconds=5)  # the old VERSIONED_CODE
+        app = Scheduler(url, name="shop", retry_seconds=5)
 
         @app.task()
         async def clean() -> None: ...
@@ -143,7 +143,7 @@ async def test_a_schedule_that_the_cluster_refuses_does_not_block_the_others() -
             app.cron("@daily", id=name, calendars=calendars)(clean)
         with pytest.raises(ValidationError, match="no calendar 'holidays'"):
             await app.sync_schedules()
-        assert [view.schedule_id for view in await app.client.schedules.list()] == ["a", "c"]
+        assert not await app.client.schedules.list()
         await app.close()
 
 

@@ -74,7 +74,10 @@ async def test_recent_jobs_that_the_current_release_can_run_do_not_count(site: S
 
 
 async def test_a_new_leader_watches_a_release_before_it_can_stop() -> None:
-    async with simulated(base := Scheduler(), nodes=3) as world, AsyncExitStack() as stack:
+    async with (
+        simulated(base := Scheduler(name="base"), nodes=3) as world,
+        AsyncExitStack() as stack,
+    ):
         site = Site(base.nodes, stack)
         await asyncio.sleep(5)
         for release, app in zip("12", two_releases(site), strict=True):

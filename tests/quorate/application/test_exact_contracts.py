@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from contextlib import AsyncExitStack
 from dataclasses import make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -27,7 +26,6 @@ from quorate.application.manifest import manifest_of
 from quorate.clients.values.markers import UNSET_FIELDS
 from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
-from quorate.testing import local_node
 from quorate.wire.applications import (
     AnnounceRequest,
     DeclaredTaskRequest,
@@ -273,14 +271,3 @@ async def test_an_sdk_without_exact_contracts_shares_the_version(
     assert answer.is_current and not answer.warnings
     plan = await plan_deploy(app, site.client, release="v2")
     assert not plan.changes and not plan.findings and not plan.strict_findings
-
-
-async def test_a_cluster_at_level_15_gets_no_exact_contracts() -> None:
-    async with local_node(feature_level_max=15) as url, AsyncExitStack() as stack:
-        site = Site(url, stack)
-        task = declare(site.app(), echoing(WithTotal))
-        await deploy(task.app, site.client, release="v1")
-        stack.push_async_callback(site.stop, await site.start(task.app, release="v1"))
-        assert (await (await task.submit(WithTotal())).result(10)).total == 5
-        schema = (await site.client.apps.contracts("shop")).tasks["work"].result_schema
-        assert schema is not None and "total" not in schema["properties"]

@@ -72,7 +72,7 @@ def test_a_worker_sets_up_the_project_of_django_that_is_named(tmp_path: Path) ->
     pytest.importorskip("django")
     models = "from django.contrib.contenttypes.models import ContentType\n"
     tmp_path.joinpath("shop_tasks.py").write_text(
-        f"{models}from quorate import Scheduler\napp = Scheduler(name=None)\n"
+        f"{models}from quorate import Scheduler\napp = Scheduler(name='shop')\n"
     )
     tmp_path.joinpath("shop_settings.py").write_text(
         'INSTALLED_APPS = ["django.contrib.contenttypes"]\n'
@@ -88,7 +88,7 @@ def test_a_worker_sets_up_the_project_of_django_that_is_named(tmp_path: Path) ->
         text=True,
         check=False,
     )
-    assert (run.stdout, run.stderr) == ("shop_tasks:app\n", "")
+    assert (run.stdout, run.stderr) == ("shop\n", "")
 
 
 @pytest.mark.real

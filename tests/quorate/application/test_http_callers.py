@@ -12,10 +12,8 @@ from pydantic import BaseModel, Field
 
 from quorate import Argument, Context, NonRetryable, Scheduler, Worker
 from quorate.application.manifest import manifest_of
-from quorate.clients.manifests_for_older_nodes import send_version
-from quorate.errors import QuorateError, TaskDefinitionError
+from quorate.errors import TaskDefinitionError
 from quorate.testing import local_node
-from quorate.wire.applications import VersionRequest
 
 pytestmark = pytest.mark.slow
 
@@ -210,18 +208,6 @@ def test_a_missing_extra_keyword_causes_a_warning(caplog: pytest.LogCaptureFixtu
 
     assert sync.job(account="main").keys is None
     assert "no argument `acount`" in caplog.text
-
-
-async def test_an_older_cluster_gets_no_paths() -> None:
-    async def send(request: VersionRequest) -> bytes:
-        options = b"".join(task.options for task in request.manifest.tasks.values())
-        if b"key_paths" in options:
-            raise QuorateError("too new", code="feature_level")
-        return options
-
-    assert b"openai" in await send_version(
-        send, VersionRequest(manifest_of(app, None)), lambda _: []
-    )
 
 
 async def change_payload(http: Caller, way: str, payload: Any) -> Any:

@@ -49,7 +49,7 @@ async def test_a_new_field_reaches_the_release_that_reads_it(site: Site, release
     old, new = await refunds(site, *releases)
     await site.start(old.app, release="v1")
     await site.start(new.app, release="v2", slots=1)
-    for job in await site.app(None).submit_many([("work", BODY)] * 20):
+    for job in await site.app("caller").submit_many([("work", BODY)] * 20):
         assert await job.result(30) == BODY
 
 
@@ -107,10 +107,10 @@ async def test_a_job_that_the_cluster_starts_keeps_a_field(
 async def test_a_rolled_back_release_gets_only_the_jobs_of_its_time(site: Site) -> None:
     old, new = await refunds(site, "v1", "v2")
     await site.client.queues.pause("default")
-    before = await site.app(None).submit_many([("work", BODY)] * 8)
+    before = await site.app("caller").submit_many([("work", BODY)] * 8)
     await asyncio.sleep(1)
     await deploy(old, "v1")
-    after = await site.app(None).submit_many([("work", BODY)] * 8)
+    after = await site.app("caller").submit_many([("work", BODY)] * 8)
     await site.start(old.app, release="v1", slots=20)
     await site.start(new.app, release="v2")
     await site.client.queues.resume("default")
@@ -151,7 +151,7 @@ async def test_a_stored_job_waits_for_the_release_that_reads_its_field(
     site: Site, sender: str
 ) -> None:
     old, new = await refunds(site, "v2")
-    outside = site.app(None)
+    outside = site.app("caller")
     if sender == "follow-up":
         follow_up = job_request("work", BODY, {})
         first = await outside.submit("command", {}, delay=60, on_failure=follow_up)
@@ -327,7 +327,7 @@ async def test_an_encrypted_job_waits_for_its_reader(rolls_back: bool) -> None:
         AsyncExitStack() as stack,
     ):
         site = Site(url, stack)
-        access = site.app(None, (await site.client.access.init()).key).client.access
+        access = site.app("caller", (await site.client.access.init()).key).client.access
         key = (await access.create("red", "admin", tenant="red")).key
         await access.encrypt("red")
         old, new = (declare(site.app(key=key), taking(each)) for each in (Refund, PartialRefund))

@@ -8,7 +8,6 @@ import pytest
 
 import quorate
 from quorate import Scheduler
-from quorate.celery import Celery
 from quorate.testing import run_task
 
 if sys.version_info < (3, 14):
@@ -37,10 +36,6 @@ def build() -> None: ...
 
 @flow.task()
 def tell(build: EndedJob) -> None: ...
-
-
-@Celery("shop").task
-def sell(order: Order) -> None: ...
 
 
 class Order(msgspec.Struct):

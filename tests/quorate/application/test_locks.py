@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from contextlib import nullcontext
 from contextvars import Context
 
 import pytest
 
 from quorate import Conflict, LockLost, QuorateError, Scheduler, SyncClient
-from quorate.clients import strict_mode
 from quorate.clients.resources.locks import Lock
 from quorate.testing import local_node
 
@@ -125,79 +123,12 @@ async def test_the_holder_can_reenter_under_a_timeout() -> None:
         await app.close()
 
 
-@pytest.mark.parametrize("strict", [False, True])
-async def test_a_task_that_the_holder_starts_shares_the_lock_unless_strict(
-    strict: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+async def test_a_task_that_the_holder_starts_does_not_share_the_lock() -> None:
     async with local_node() as url:
-        app = Scheduler(url, strict=strict)
+        app = Scheduler(url, name="shop")
         lock = app.lock("db", wait=0)
-
-        async def enter() -> int:
-            async with lock, lock:
-                await asyncio.sleep(1)
-                return Context().run(lambda: lock.fence)
-
-        async with lock as held:
-            with pytest.raises(Conflict) if strict else nullcontext():
-                assert await asyncio.gather(enter(), enter()) == [held.fence] * 2
-            with pytest.raises(Conflict):  # The holder has not started this task.
-                await asyncio.create_task(enter(), context=Context())
-        assert await app.client.locks.list() == []
-        await app.close()
-    assert caplog.text.count("shares that block's lock") == (not strict)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_lost", [False, True])
-async def test_a_shared_lock_is_held_until_its_last_block_ends(is_lost: bool) -> None:
-    async with local_node() as url:
-        app = Scheduler(url, name=None)  # the old SHARED_LOCK_OBJECTS
-        lock = app.lock("db", ttl=3, wait=0)
-
-        async def outlive() -> None:
-            async with lock:
-                await asyncio.sleep(20)
-
         async with lock:
-            child = asyncio.create_task(outlive())
-            await asyncio.sleep(1)
-        await asyncio.sleep(10)
-        with pytest.raises(Conflict):
-            await lock.__aenter__()
-        if is_lost:
-            await app.client.locks.release("db", (await app.client.locks.get("db")).owner)
-        with pytest.raises(LockLost) if is_lost else nullcontext():
-            await child
-        assert await app.client.locks.list() == []
-        await app.close()
-
-
-async def test_a_holder_that_awaits_a_sharing_task_learns_of_the_loss() -> None:
-    async with local_node() as url:
-        app = Scheduler(url, name=None)  # the old SHARED_LOCK_OBJECTS
-        lock = app.lock("db", ttl=3, wait=0)
-
-        async def lose() -> None:
-            async with lock:
-                await app.client.locks.release("db", (await app.client.locks.get("db")).owner)
-                await asyncio.sleep(60)
-
-        with pytest.raises(LockLost):
-            async with lock:
-                await asyncio.gather(lose())
-        await app.close()
-
-
-@pytest.mark.real
-async def test_a_thread_with_the_holders_context_can_be_the_last_to_leave() -> None:
-    async with local_node() as url:
-        app = Scheduler(url, name=None, retry_seconds=10)  # the old SHARED_LOCK_OBJECTS
-        lock = app.lock("db", wait=0)
-        async with lock as held:
-            shared = await asyncio.to_thread(lock.__enter__)
-        assert (await app.client.locks.get("db")).fence == shared.fence == held.fence
-        await asyncio.to_thread(shared.__exit__, None, None, None)
+            with pytest.raises(Conflict):
+                await asyncio.create_task(lock.__aenter__())
         assert await app.client.locks.list() == []
         await app.close()

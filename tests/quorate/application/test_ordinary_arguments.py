@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from quorate import Context, PayloadInvalid, Scheduler, TaskDefinitionError, Worker
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.testing import local_node, run_task
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def shop() -> Scheduler:
-    strict_mode._warned.clear()
+    one_time_warnings._warned.clear()
     return Scheduler("http://127.0.0.1:1", name="shop")
 
 

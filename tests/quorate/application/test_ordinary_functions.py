@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 
 from quorate import Context, JobFailed, PayloadInvalid, Scheduler, TaskDefinitionError
 from quorate.application.arguments.argument_fit import argument_problem, fit_of
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.testing import eager
 from quorate.wire.jobs import JobView, Progress
 
@@ -364,7 +364,7 @@ class Bill:
 def test_a_parameter_that_does_not_restore_a_result_gets_a_warning(
     returns: Any, value: Any, kind: Any, advice: str | None, caplog: Any, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     app = Scheduler(NOWHERE, name="shop")
 
     def first() -> returns:

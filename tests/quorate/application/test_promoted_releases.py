@@ -9,12 +9,9 @@ from typing import Any
 
 import pytest
 
-from quorate import Client, Conflict, QuorateError, Scheduler, Worker
-from quorate.application.manifest import manifest_of
+from quorate import Conflict, Scheduler, Worker
 from quorate.cli import main
 from quorate.errors import AccessDenied, JobFailed, NotFound
-from quorate.testing import local_node
-from quorate.wire.applications import DeployRequest
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.pipeline_steps import admit, replace_workers, roll_out
 
@@ -232,15 +229,17 @@ async def test_an_http_caller_is_warned_of_a_field_that_a_rollback_has_removed(
 
 
 async def test_roles_tenants_and_the_audit_trail(site: Site) -> None:
-    admin = site.app(None, (await site.client.access.init()).key).client
+    admin = site.app("caller", (await site.client.access.init()).key).client
     worker = (await admin.access.create("w", "worker", tenant="red")).key
-    red = site.app(None, (await admin.access.create("ci", "operator", tenant="red")).key).client
-    blue = site.app(None, (await admin.access.create("b", "operator", tenant="blue")).key).client
+    red = site.app("caller", (await admin.access.create("ci", "operator", tenant="red")).key).client
+    blue = site.app(
+        "caller", (await admin.access.create("b", "operator", tenant="blue")).key
+    ).client
     await admit(red, site.app(), "1")
     for name in ("mail", "video"):
         await site.start(pool(site, name, key=worker), release="1")
     with pytest.raises(AccessDenied):
-        await site.app(None, worker).client.apps.promote("shop", "1")
+        await site.app("caller", worker).client.apps.promote("shop", "1")
     with pytest.raises(NotFound):
         await blue.apps.promote("red.shop", "1")
     done = await admin.apps.promote("red.shop", "1")
@@ -254,7 +253,7 @@ async def test_roles_tenants_and_the_audit_trail(site: Site) -> None:
 
 
 async def test_a_promotion_lends_no_rights_to_a_key_for_some_queues(site: Site) -> None:
-    admin = site.app(None, (await site.client.access.init()).key).client
+    admin = site.app("caller", (await site.client.access.init()).key).client
 
     async def start(queue: str, *names: str) -> Worker:
         key = (await admin.access.create("-".join(names), "worker", queues=[queue])).key
@@ -268,17 +267,6 @@ async def test_a_promotion_lends_no_rights_to_a_key_for_some_queues(site: Site) 
     await start("video", "video", "payouts")
     with pytest.raises(AccessDenied, match="the schedule payouts"):
         await admin.apps.promote("shop", "1", accept=["unserved:payouts"])
-
-
-async def test_a_cluster_below_the_level_says_how_to_upgrade() -> None:
-    async with local_node(feature_level_max=15) as url, Client(url) as client:
-        app = Scheduler(url, name="shop")
-        with pytest.raises(QuorateError, match="quorate cluster upgrade"):
-            await admit(client, app, "1")
-        assert not await client.apps.list()
-        await client.apps._deploy("shop", DeployRequest(manifest_of(app, "1")))
-        with pytest.raises(QuorateError, match="quorate cluster upgrade"):
-            await client.apps.promote("shop", "1")
 
 
 async def test_the_command_with_a_pool_at_zero(

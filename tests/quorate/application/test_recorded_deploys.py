@@ -166,7 +166,7 @@ async def test_a_tenants_operator_deploys_and_the_audit_trail_records_it(site: S
     async with Client(site.url, key=(await site.client.access.init()).key) as admin:
         worker = (await admin.access.create("w", "worker", tenant="red")).key
         operator = (await admin.access.create("ci", "operator", tenant="red")).key
-        app, client = site.ticking("red", key=worker), site.app(None, operator).client
+        app, client = site.ticking("red", key=worker), site.app("caller", operator).client
         with pytest.raises(AccessDenied):
             await deploy(app, app.client, release="1")
         await deploy(app, client, release="1")

@@ -1,4 +1,4 @@
-"""Jobs store contracts, so unchanged classes keep those that release 0.5.0 has computed."""
+"""Jobs store contracts, so unchanged classes keep those that release 0.7.0 has computed."""
 
 from dataclasses import InitVar, dataclass, field
 from typing import Any, Generic, TypeVar
@@ -12,7 +12,6 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field
 
 from quorate import Scheduler
 from quorate.application.arguments.contracts import short_digest
-from quorate.application.arguments.type_digests import describe_type
 
 T = TypeVar("T")
 
@@ -64,18 +63,18 @@ def digest_of(kind: Any) -> str:
     def take(value: kind) -> None: ...
 
     contract = Scheduler(name="shop").task()(take)._contract.text
-    return short_digest(f"{contract} {describe_type(kind)}".encode())
+    return short_digest(contract.encode())
 
 
 @pytest.mark.parametrize(
     ("kind", "digest"),
     [
-        (Plain, "70b3a937c5bf"),
-        (Attrs, "aed8de15ac41"),
-        (Struct, "b3838aad5d86"),
-        (Model, "981a153dfa05"),
-        (ByAlias, "e8c1e37217f2"),
-        (Validated[Plain], "83b32b8776fc"),
+        (Plain, "a1c6d8081b30"),
+        (Attrs, "232ababbdcfa"),
+        (Struct, "3464da8a9485"),
+        (Model, "af36a8e98ec7"),
+        (ByAlias, "e4c21e160b86"),
+        (Validated[Plain], "18f7fbd3e7ec"),
     ],
 )
 def test_a_class_keeps_its_digests(kind: Any, digest: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import datetime
 import math
 from typing import Any
 
@@ -37,7 +36,6 @@ class Name(str):
 
 
 app = Scheduler("http://127.0.0.1:1", name="shop", retry_seconds=0)
-unnamed_app = Scheduler("http://127.0.0.1:1", name=None, retry_seconds=0)  # the old CHANGED_VALUES
 
 
 @app.task(queue="photos", max_retries=2, keys={"owner": "a"})
@@ -46,10 +44,6 @@ async def text(path: str) -> None: ...
 
 @app.task()
 async def anything(value) -> None: ...  # type: ignore[no-untyped-def]
-
-
-@unnamed_app.task()
-async def converted(value) -> None: ...  # type: ignore[no-untyped-def]
 
 
 @app.task()
@@ -83,7 +77,7 @@ async def together(items: list[int]) -> None: ...
 MANY: list[tuple[Task[Any], list[Any]]] = [
     (text, ["a", "b {", "null", "", Name("c")]),
     (anything, [None, {"a": None}, {}, [1, {"b": 2}], "x", 1.5]),
-    (converted, [None, {"a": None}, {}, [1, {"b": 2}], "x", 1.5, datetime.date(2030, 1, 2)]),
+    (anything, [None, {"a": None}, {}, [1, {"b": 2}], "x", 1.5]),
     (anything, [msgspec.Raw(b'{"a": 1}'), msgspec.Raw(b"2")]),
     (shrink, [Photo("a"), Photo("b", 2.5), {"path": "c"}]),
     (render, [Page(number=1), {"number": 2}]),
@@ -105,8 +99,7 @@ def bodies(monkeypatch: pytest.MonkeyPatch) -> list[list[bytes]]:
         ids = [str(number) for number, _ in enumerate(found[-1], 1)]
         return Response(201, {}, msgspec.json.encode({"ids": ids, "errors": [], "existing": [1]}))
 
-    for each in (app, unnamed_app):
-        monkeypatch.setattr(each.client.transport, "request", request)
+    monkeypatch.setattr(app.client.transport, "request", request)
     return found
 
 

@@ -10,10 +10,8 @@ import pytest
 from quorate import Client, Context, EndedJob, Scheduler, Worker
 from quorate.cli import main
 from quorate.clients.resources.queues import TaskNames
-from quorate.errors import QuorateError
 from quorate.testing import local_node
 from quorate.wire.parsing.job_fields import TaskOptions
-from quorate.worker import task_declarations
 from quorate.worker.task_declarations import TaskDeclarer, declarable_options
 
 
@@ -77,20 +75,17 @@ def test_functions_and_releases_are_not_declared(monkeypatch: pytest.MonkeyPatch
     assert (options.on_failure.priority, options.on_failure.requires) == ("high", None)
 
 
-async def test_a_worker_declares_after_an_upgrade_and_fills_gaps_after_a_restore(
+async def test_a_worker_declares_its_tasks_and_fills_gaps_after_a_restore(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(task_declarations, "UPGRADE_PAUSE_SECONDS", 0.001)
-    declare, refusals, calls = TaskNames.declare, ["feature_level"], asyncio.Queue[bool]()
+    declare, calls = TaskNames.declare, asyncio.Queue[bool]()
 
-    async def after_upgrade(self: TaskNames, tasks: Any, **more: Any) -> Any:
-        if refusals:
-            raise QuorateError("upgrade first", code=refusals.pop())
+    async def recording(self: TaskNames, tasks: Any, **more: Any) -> Any:
         answer = await declare(self, tasks, **more)
         calls.put_nowait(more["replace"])
         return answer
 
-    monkeypatch.setattr(TaskNames, "declare", after_upgrade)
+    monkeypatch.setattr(TaskNames, "declare", recording)
     async with local_node() as url, Client(url) as client, asyncio.timeout(60):
         tasks = release_with(max_retries=20).tasks
         declarer = TaskDeclarer(tasks, ["default"], None, lambda: Client(url))

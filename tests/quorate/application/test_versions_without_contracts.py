@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
 
 from quorate.deploys.plan import plan_deploy
-from quorate.testing import local_node
-from quorate.wire.applications import (
-    VERSION_LABEL,
-)
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.contract_tasks import (
     announce_by_days,
@@ -26,32 +21,17 @@ from tests.quorate.application.contract_tasks import (
 __all__ = ["site"]  # a fixture
 
 
-@pytest.mark.parametrize("level", [14, 15])
-async def test_unchanged_code_has_no_changes(level: int) -> None:
-    async with local_node(feature_level_max=level) as url, AsyncExitStack() as stack:
-        site = Site(url, stack)
-        await announce_by_days(site)
-        plan = await plan_deploy(declare(site.app(), by_days).app, site.client, release="v2")
-        assert not plan.changes
-        assert not plan.findings
-
-
-@pytest.mark.parametrize(("kind", "findings"), [(int | None, []), (str, ["callers:work"])])
-async def test_types_are_compared_at_level_14(kind: Any, findings: list[str]) -> None:
-    def changed(days: Any = 30) -> None: ...
-
-    changed.__annotations__["days"] = kind
-    async with local_node(feature_level_max=14) as url, AsyncExitStack() as stack:
-        site = Site(url, stack)
-        await announce_by_days(site)
-        plan = await plan_deploy(declare(site.app(), changed).app, site.client, release="v2")
-        assert [each.id for each in plan.findings] == findings
+async def test_unchanged_code_has_no_changes(site: Site) -> None:
+    await announce_by_days(site)
+    plan = await plan_deploy(declare(site.app(), by_days).app, site.client, release="v2")
+    assert not plan.changes
+    assert not plan.findings
 
 
 @pytest.mark.parametrize("count", [1, 20])
 async def test_an_argument_keeps_its_name(site: Site, count: int) -> None:
     await announce_by_days(site)
-    jobs = await site.app(None).submit_many([("work", 365)] * count)
+    jobs = await site.app("caller").submit_many([("work", 365)] * count)
     await deploy(declare(site.app(), by_days), "v2")
     new = declare(site.app(), by_batch)
     await deploy(new, "v3")
@@ -80,19 +60,6 @@ async def test_a_renamed_parameter_is_reported_and_its_job_waits(site: Site) -> 
     await site.start(new.app, release="v2")
     await asyncio.sleep(5)
     assert await job.status() == "pending"
-
-
-async def test_the_workers_are_needed_by_the_jobs_of_their_time(site: Site) -> None:
-    labels = {VERSION_LABEL: await announce_by_days(site)}
-    await site.start(declare(site.app(None), by_days).app, labels=labels)
-    await site.client.submit("work", 365, delay=600)
-    await declare(site.app(), by_days).submit(365, delay=600)
-    new = declare(site.app(), by_order)
-    await deploy(new, "v2")
-    await site.start(new.app, release="v2")
-    await new.submit(1, delay=600)
-    old = (await site.client.apps.retire("shop")).releases[-1]
-    assert "2 jobs of work whose arguments may not fit the current release" in old.needed_by
 
 
 @pytest.mark.parametrize("function", [by_days, by_order])

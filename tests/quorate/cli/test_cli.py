@@ -15,7 +15,7 @@ from observed_nodes import ObservedNode, Request, StartWorker
 
 from cluster.actors.history.member_removal_check import HistoryAtRisk
 from cluster.consensus import MembershipError
-from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate import Client, JobRequest
 from quorate.cli import main
 from quorate.cli.cluster import commands
@@ -279,11 +279,13 @@ async def test_the_feature_level_is_raised(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
     raise_level = partial(typed, capsys, observed.urls, "cluster", "upgrade")
-    observed.api.node.set_level(2)
-    trial = await raise_level("--to", "4", "--dry-run")
-    assert trial.json == [{"before": 2, "level": 4, "dry_run": True}]
+    observed.api.node.set_level(OLDEST_SERVED_LEVEL)
+    trial = await raise_level("--to", str(HIGHEST_LEVEL), "--dry-run")
+    assert trial.json == [{"before": OLDEST_SERVED_LEVEL, "level": HIGHEST_LEVEL, "dry_run": True}]
     raised = await raise_level()
-    assert raised.json == [{"before": 2, "level": HIGHEST_LEVEL, "dry_run": False}]
+    assert raised.json == [
+        {"before": OLDEST_SERVED_LEVEL, "level": HIGHEST_LEVEL, "dry_run": False}
+    ]
     refused = await raise_level("--to", "99")
     assert (refused.code, "supports only feature levels up to" in refused.err) == (1, True)
 
@@ -292,8 +294,14 @@ async def test_the_feature_level_is_raised(
     ("answer", "sentence"),
     [
         ({"before": 3, "level": 3, "dry_run": False}, "at feature level 3 already"),
-        ({"before": 2, "level": 3, "dry_run": True}, "can be raised from feature level 2 to 3"),
-        ({"before": 2, "level": 3, "dry_run": False}, "raised from feature level 2 to 3"),
+        (
+            {"before": OLDEST_SERVED_LEVEL, "level": 3, "dry_run": True},
+            "can be raised from feature level 2 to 3",
+        ),
+        (
+            {"before": OLDEST_SERVED_LEVEL, "level": 3, "dry_run": False},
+            "raised from feature level 2 to 3",
+        ),
     ],
 )
 def test_the_summary_of_an_upgrade(answer: dict[str, Any], sentence: str) -> None:
@@ -303,6 +311,17 @@ def test_the_summary_of_an_upgrade(answer: dict[str, Any], sentence: str) -> Non
 def test_tables_are_aligned(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(("id", "name"), [["1", "a"], ["200", "bb"]])
     assert capsys.readouterr().out == "ID   NAME\n1    a\n200  bb\n"
+
+
+def test_a_worker_explains_a_missing_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    Path("nameless.py").write_text("import quorate\napp = quorate.Scheduler()")
+    with pytest.raises(UsageError, match=r'Scheduler\(name="shop"\).*docs/run/upgrade\.md'):
+        load_app("nameless:app")
+    assert 'nameless.py", line 2' in capsys.readouterr().err
 
 
 def app_file(folder: Path, body: str) -> None:

@@ -100,7 +100,7 @@ async def interrupted(module: str, call: str) -> tuple[bytes, bytes, int | None]
     code = (
         "import sys, runpy, quorate.cli\n"
         "loaded = {m for m in sys.modules if m.startswith('quorate.')}\n"
-        "assert loaded == {'quorate.aliases', 'quorate.cli'}\n"
+        "assert loaded == {'quorate.cli'}\n"
         "class Interrupt:\n"
         "    def find_spec(self, name, *_):\n"
         f"        if name == {module!r}: raise KeyboardInterrupt\n"

@@ -13,11 +13,11 @@ KEYS = "keys-per-queue,expired-keys,waits-in-tenant"
 @pytest.mark.parametrize(
     ("command", "route", "meaning", "strict"),
     [
-        ("submit t --key k", "POST jobs", KEYS, None),
-        ("jobs list --name t --key k", "GET jobs", KEYS, None),
+        ("submit t --key k", "POST jobs/batch", KEYS, None),
+        ("jobs list --name t --unique-key k", "GET jobs", KEYS, None),
         ("access delete red", "DELETE tenants/red", "existing-tenant", None),
         (
-            "schedules backfill s --from 2030-01-01 --to 2030-01-05",
+            "schedules backfill s 2030-01-01 2030-01-05",
             "POST schedules/s/backfill",
             KEYS,
             "true",

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from msgspec.structs import fields
 
-from quorate import Client, Scheduler
+from quorate import Client
 from quorate.cli import command_helpers as irreversible
 from quorate.cli import main
 from quorate.cli.schedules.definition_file import READ_ONLY_FIELDS
@@ -144,15 +144,12 @@ async def test_a_script_is_warned_of_what_an_unknown_tenant_would_lose(
         assert [each.queue for each in (await client.dlq.list()).items] == ["deadly.mail"]
 
 
-async def test_only_a_named_application_refuses_to_delete_an_unknown_tenant(url: str) -> None:
-    named, strict = Scheduler(url, name="shop"), Scheduler(url, strict=True)
-    await named.client.access.set_quotas("red", Quotas(jobs=5))
-    await named.client.access.delete_tenant("red")
-    with pytest.raises(NotFound, match="no tenant is named red"):
-        await named.client.access.delete_tenant("red")
-    await strict.client.access.delete_tenant("red")
-    await named.close()
-    await strict.close()
+async def test_a_client_refuses_to_delete_an_unknown_tenant(url: str) -> None:
+    async with Client(url) as client:
+        await client.access.set_quotas("red", Quotas(jobs=5))
+        await client.access.delete_tenant("red")
+        with pytest.raises(NotFound, match="no tenant is named red"):
+            await client.access.delete_tenant("red")
 
 
 async def test_submit_tells_a_terminal_why_the_job_cannot_start(

@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 PROGRAM = """
 import os, signal, subprocess, sys, time
-from quorate.cli.processes.first_process import fork_under_supervisor
+from quorate.cli.processes.worker_supervisor import fork_under_supervisor
 
 fork_under_supervisor()
 assert os.getpid() != 1

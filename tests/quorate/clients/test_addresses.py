@@ -222,8 +222,8 @@ async def test_discovery_polls_longer_while_nothing_changes(
         client.transport.session()
         await canned.until(lambda: len(canned.requests) >= 12)
     waits = [float(each.query.get("wait", 0)) for each in canned.requests[:12]]
-    # A failure makes the next poll short. An older node refuses long polls for good.
-    assert waits == [0, 2, 4, 8, 16, 32, 50, 2, 0, 2, 0, 0]
+    # A failure makes the next poll short.
+    assert waits == [0, 2, 4, 8, 16, 32, 50, 2, 0, 2, 0, 2]
     assert [canned.requests[index].query["epoch"] for index in (1, 7)] == ["1", "2"]
 
 

@@ -320,14 +320,12 @@ from django.core.wsgi import get_wsgi_application
 from django.db import connection
 from django.http import HttpResponse
 from django.urls import path
-from quorate.celery import Celery
-from quorate.django.tasks_api import PACKAGE
+from quorate import Scheduler
+from quorate.contrib.django.django_tasks_imports import PACKAGE
 
-app = Celery("web", broker=NODE)
-app.scheduler.use_nodes(NODE)
-app.scheduler._retry_seconds = 30
+app = Scheduler(NODE, name="web", retry_seconds=30)
 
-@app.task
+@app.task()
 def work(): ...
 
 @import_module(PACKAGE).task
@@ -339,13 +337,13 @@ def answer(text):
     return HttpResponse(text)
 
 def locked(request):
-    with app.scheduler.lock("gevent"):  # The lock is renewed on the background loop.
+    with app.lock("gevent"):  # The lock is renewed on the background loop.
         return answer("locked")
 
 urlpatterns = [
-    path("delay", lambda request: answer(work.delay().id)),
-    path("wait/<id>", lambda request, id: answer(app.scheduler.handle_sync(id).wait(60).status)),
-    path("cancel/<id>", lambda request, id: answer(app.scheduler.handle_sync(id).cancel().status)),
+    path("delay", lambda request: answer(work.submit_sync().id)),
+    path("wait/<id>", lambda request, id: answer(app.handle_sync(id).wait(60).status)),
+    path("cancel/<id>", lambda request, id: answer(app.handle_sync(id).cancel().status)),
     path("enqueue", lambda request: answer(mail.enqueue().id)),
     path("lock", locked),
 ]

@@ -162,7 +162,7 @@ def test_unusable_certificate_files_are_refused_at_once(tmp_path: Path) -> None:
         ({"tls_cert": ca, "tls_key": key}, "belong together"),
     ):
         with pytest.raises(ValueError, match=message):
-            Scheduler("https://127.0.0.1:1", **options)
+            Scheduler("https://127.0.0.1:1", name="shop", **options)
 
 
 @pytest.mark.real
@@ -229,7 +229,10 @@ def test_relative_paths_survive_chdir_and_fork(
         for name in files:
             monkeypatch.setenv(f"QUORATE_{name.upper()}", options.pop(name))
     monkeypatch.chdir(tmp_path)
-    client, app = SyncClient("127.0.0.1:1", **options), Scheduler("127.0.0.1:1", **options)
+    client, app = (
+        SyncClient("127.0.0.1:1", **options),
+        Scheduler("127.0.0.1:1", name="shop", **options),
+    )
     monkeypatch.chdir("/")
     for in_child in (client._own._make(), app._new_client()):
         found = in_child.transport.credentials.tls.options()

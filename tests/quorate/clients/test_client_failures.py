@@ -9,7 +9,7 @@ import socket
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -26,12 +26,11 @@ from quorate import (
     Unavailable,
     ValidationError,
 )
-from quorate.clients import strict_mode, transport
+from quorate.clients import transport
 from quorate.clients.connection import sync_async_bridge
 from quorate.clients.connection.host_rotation import HostRotation
 from quorate.clients.resources import locks
 from quorate.testing import local_node
-from quorate.wire.compatibility import Mode
 from tests.quorate.clients.client_runs import BOTH, call
 
 LOST, FROZEN, SLOW, CREATED = (0, "lost"), (0, "frozen"), (0, ""), (201, "")
@@ -131,9 +130,8 @@ async def test_the_next_address_of_a_host_is_tried(
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("method", ["GET", "POST"])
-@pytest.mark.parametrize("strict", [False, True])
 async def test_frozen_nodes_cost_a_web_request_a_limited_time(
-    nodes: int, method: str, strict: bool, monkeypatch: pytest.MonkeyPatch
+    nodes: int, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits: list[float] = []
 
@@ -145,26 +143,21 @@ async def test_frozen_nodes_cost_a_web_request_a_limited_time(
     monkeypatch.setattr(transport.LoopConnections, "ask", time_out)
     monkeypatch.setattr(sync_async_bridge, "now", lambda: sum(waits))
     async with Client([f"127.0.0.1:{n + 1}" for n in range(nodes)], follow_members=False) as client:
-        client.transport._mode = Mode(strict)
         with pytest.raises(Unavailable):
             await client.transport.request(method, "/v1/jobs")
-    if strict:
-        assert sum(waits) == 2.0
-    else:
-        assert waits == [10.0, 0.5, 0.5][:nodes]
+    assert sum(waits) == 2.0
 
 
 @pytest.mark.parametrize("refusals", [0, 1])
-@pytest.mark.parametrize("strict", [False, True])
-async def test_a_web_request_waits_for_a_slow_answer_unless_strict(
-    refusals: int, strict: bool, monkeypatch: pytest.MonkeyPatch
+async def test_a_web_request_does_not_wait_for_a_slow_answer(
+    refusals: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "default_seconds", lambda: 2.0)
     async with answering(*[(503, "not_leader")] * refusals, SLOW) as server:
-        app = Scheduler(f"127.0.0.1:{server.port}", strict=strict)
+        app = Scheduler(f"127.0.0.1:{server.port}", name="shop")
         app.client.transport._follow_members = False
-        with pytest.raises(OutcomeUnknown) if strict else nullcontext():
-            assert (await app.submit("t")).id == "1"
+        with pytest.raises(OutcomeUnknown):
+            await app.submit("t")
         await app.close()
 
 
@@ -253,8 +246,8 @@ def test_an_interrupt_just_after_the_grant_releases_the_lock(
 
 @pytest.mark.counts_work
 @pytest.mark.real
-def test_one_key_for_different_items_is_refused_if_strict(quorate_node: str) -> None:
-    app = Scheduler(quorate_node, retry_seconds=30, strict=True)
+def test_one_key_for_different_items_is_refused(quorate_node: str) -> None:
+    app = Scheduler(quorate_node, name="shop", retry_seconds=30)
 
     @app.task(queue="one-key")
     def double(number: int) -> int:
@@ -270,26 +263,6 @@ def test_one_key_for_different_items_is_refused_if_strict(quorate_node: str) -> 
         == 2
     )
     app.sync_parts()[1].stop()
-
-
-async def test_one_key_for_different_items_submits_the_first_and_warns_once(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
-    async with local_node() as url:
-        app = Scheduler(url, name=None)  # the old ONE_KEY_FOR_MANY
-
-        @app.task()
-        def double(number: int) -> int:
-            return 2 * number
-
-        for key in "ab":
-            jobs = await double.submit_many([1, 2], key=key)
-            assert [(job.id, job.is_new) for job in jobs] == [
-                (jobs[0].id, n) for n in (True, False)
-            ]
-        await app.close()
-    assert caplog.text.count("its own key") == 1
 
 
 @pytest.mark.parametrize("page", ["proxy page", '{"ids": []}'])

@@ -368,7 +368,7 @@ from concurrent.futures import ThreadPoolExecutor
 from quorate import Scheduler
 from quorate.errors import Conflict
 
-app = Scheduler(strict=True)
+app = Scheduler(name="shop")
 lock = app.lock("shared-object", wait=0)
 
 def is_free():

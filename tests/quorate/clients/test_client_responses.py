@@ -29,7 +29,6 @@ from canned_node import (
 from quorate import Client, Scheduler, errors
 from quorate.clients import submission_batching, wait_for_many
 from quorate.clients.job_request_builder import JobRequest
-from quorate.clients.resources.access import Quotas
 from quorate.clients.resources.job_output_stream import Gap, Restart
 from quorate.clients.resources.job_progress_stream import RECONNECT_TIMEOUT_SECONDS
 from quorate.clients.resources.mailbox_messages import ByKey
@@ -634,12 +633,6 @@ async def test_an_undo_continues_until_its_last_part(canned: CannedNode, client:
     canned.on("POST undo/4", {"undone": 2, "more": True}, {"undone": 3})
     progress: list[int] = []
     assert ((await client.undo.run("4", tell=progress.append)).undone, progress) == (3, [2])
-
-
-async def test_quotas_without_a_weight_suit_older_nodes(canned: CannedNode, client: Client) -> None:
-    with pytest.raises(errors.NotFound):
-        await client.access.set_quotas("t", Quotas(jobs=1))
-    assert "weight" not in canned.requests[0].json
 
 
 async def test_a_revocation_names_the_cells_that_still_accept_the_key(

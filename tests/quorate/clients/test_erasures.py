@@ -20,7 +20,7 @@ from cluster.machine.erasures.table import erasures
 from quorate import Context, NonRetryable, OutcomeUnknown, SyncClient
 from quorate.clients.large_outputs import LargeOutputStore
 from quorate.clients.transport import Transport
-from quorate.errors import QuorateError, ValidationError
+from quorate.errors import QuorateError
 from quorate.wire.erasures import EraseAnswer
 from quorate.worker import erased_files
 from quorate.worker.erased_files import ErasedFileRemover
@@ -381,9 +381,8 @@ async def test_a_large_removed_run_is_erased_in_parts(
         assert (answer.jobs, reasons(answer)) == ([job_id], left)
 
 
-@pytest.mark.parametrize("has_old_nodes", [False, True])
 async def test_a_file_that_the_store_still_lists_is_not_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_old_nodes: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(erased_files, "run_in_thread", AsyncMock(side_effect=lambda work: work()))
     store = LargeOutputStore(f"file://{tmp_path}")
@@ -395,8 +394,6 @@ async def test_a_file_that_the_store_still_lists_is_not_reported(
     async def post(path: str, body: Any, kind: type) -> Any:
         if path == "files":
             return kind()
-        if has_old_nodes and body.versioning:
-            raise ValidationError("unknown field")
         reports.append((body.deleted, body.versioning or None))
         return kind([gone, staying])
 
@@ -405,4 +402,4 @@ async def test_a_file_that_the_store_still_lists_is_not_reported(
     monkeypatch.setattr(remover, "_post", post)
     with pytest.raises(QuorateError, match="still has 1"):
         await remover.remove_pending()
-    assert reports == [([], None), ([gone], None if has_old_nodes else "off")]
+    assert reports == [([], None), ([gone], "off")]

@@ -14,7 +14,6 @@ from canned_node import NO_QUORUM, SILENCE, CannedNode, Reply, canned_node, prob
 from quorate import Client, errors
 from quorate.clients.connection import default_retry_duration
 from quorate.clients.connection.http1 import Response
-from quorate.wire.compatibility import Mode
 from tests.quorate.clients.client_runs import BOTH, call
 
 BATCH = "POST jobs/batch"
@@ -32,10 +31,9 @@ async def client(canned: CannedNode, request: pytest.FixtureRequest) -> AsyncIte
 
 
 @pytest.fixture
-def in_web_server(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def in_web_server(monkeypatch: pytest.MonkeyPatch) -> None:
     """Gives each call two seconds."""
     monkeypatch.setattr(default_retry_duration, "is_in_web_server", lambda: True)
-    client.transport._mode = Mode(True, True)
 
 
 async def submit(client: Client) -> Response:

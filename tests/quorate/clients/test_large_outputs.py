@@ -328,34 +328,12 @@ async def test_many_jobs_wait_out_a_store_outage_that_is_logged_once(
     assert "answers again" in told[1]
 
 
-async def test_a_store_outage_uses_no_retry(
-    url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
-    monkeypatch.setattr("quorate.worker.large_output_store.AGAIN_SECONDS", 0.01)
-    # the old UNSTORED_OUTPUTS
-    app, runs = Scheduler(url, name=None, retry_seconds=10, large_outputs="flaky://outputs"), []
-
-    @app.task(max_retries=1)
-    async def write() -> str:
-        runs.append(None)
-        flaky.fail(100 if len(runs) < 4 else 0, ConnectionError("no route"))
-        if len(runs) == 4:
-            monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 60.0)
-        return "x" * 100_000
-
-    async with Worker(app):
-        assert len(await (await write.submit()).result(60)) == 100_000
-    assert len(runs) == 4
-    await app.close()
-
-
-@pytest.mark.parametrize(("strict", "max_retries"), [(True, 1), (False, 0)])
+@pytest.mark.parametrize("max_retries", [1, 0])
 async def test_an_output_that_cannot_be_stored_uses_a_retry(
-    url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch, strict: bool, max_retries: int
+    url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch, max_retries: int
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
-    app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs", strict=strict)
+    app = Scheduler(url, name="shop", retry_seconds=10, large_outputs="flaky://outputs")
 
     @app.task(max_retries=max_retries)
     async def write() -> str:

@@ -89,7 +89,7 @@ async def test_a_refused_job_is_identified_by_its_index(rig: Rig) -> None:
     ]
 
 
-async def test_an_older_node_gets_the_plain_format(rig: Rig) -> None:
+async def test_a_node_that_refuses_the_compact_format_gets_the_plain_one(rig: Rig) -> None:
     await rig.task.submit_many([1, 2])
     rig.is_old = True
     assert len(await rig.task.submit_many([1, 2])) == 2

@@ -18,15 +18,12 @@ from hypothesis import strategies as st
 
 from quorate import Context, Scheduler, Secret, Worker
 from quorate.application.durable.step_result_encoding import decode_step_result
-from quorate.clients import payloads, strict_mode
+from quorate.clients import one_time_warnings, payloads
 from quorate.clients.values.codec import Codec
 from quorate.clients.values.comparison import is_plain
-from quorate.clients.values.markers import needs_markers
 from quorate.clients.values.messages import check_received, checked_message
-from quorate.contrib.celery import serialization
 from quorate.errors import JobFailed, MessageRejected, NonRetryable, PayloadInvalid
 from quorate.testing import ContextStub, local_node, run_task
-from quorate.wire.compatibility import Mode
 
 pytest.importorskip("pydantic")
 from pydantic import (
@@ -133,7 +130,7 @@ class Indexed(BaseModel):
 
 @pytest.fixture(autouse=True)
 def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
 
 
 PRESERVED = [
@@ -169,38 +166,25 @@ CHANGED = [
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), PRESERVED)
 def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> None:
-    assert exact(send(route, kind, value, strict=True)) == exact(value)
-    is_plain_json = route == "step" and needs_markers(kind)  # as in release 0.2.0
-    if route != "result" and not is_plain_json:
-        assert exact(send(route, kind, value, strict=False)) == exact(value)
+    assert exact(send(route, kind, value)) == exact(value)
 
 
 @pytest.mark.matrix(2)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value", "message"), CHANGED)
-def test_a_change_warns_once_and_is_refused_when_strict(
-    route: str, kind: Any, value: Any, message: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    for _ in range(2):
-        send(route, kind, value, strict=False)
-    assert caplog.text.count("makes this an error") == 1
-    assert "hunter2" not in caplog.text
-    with pytest.raises((NonRetryable, JobFailed), match=message.replace("$", r"\$")):
-        send(route, kind, value, strict=True)
-
-
-def test_a_result_keeps_its_json_unless_strict(caplog: pytest.LogCaptureFixture) -> None:
-    assert "email" in send("result", Patch, Patch(name="Ann"), strict=False).model_fields_set
-    assert "is unset but arrives as set" in caplog.text
+def test_a_change_is_refused(route: str, kind: Any, value: Any, message: str) -> None:
+    with pytest.raises((NonRetryable, JobFailed), match=message.replace("$", r"\$")) as refusal:
+        send(route, kind, value)
+    assert "hunter2" not in str(refusal.value)
 
 
 def test_a_conversion_that_the_annotation_asks_for_is_no_loss() -> None:
-    assert send("argument", Paid, {"amount": Decimal(1)}, strict=True) == Paid(Decimal(1))
-    assert send("argument", list[str], (Colour.RED,), strict=True) == ["red"]
+    assert send("argument", Paid, {"amount": Decimal(1)}) == Paid(Decimal(1))
+    assert send("argument", list[str], (Colour.RED,)) == ["red"]
 
 
-def test_payloads_stay_readable_without_markers_and_keep_secrets_and_cache_keys() -> None:
-    app = Scheduler(name=None)  # the old CHANGED_VALUES
+def test_markers_keep_secrets_and_cache_keys() -> None:
+    app = Scheduler(name="shop")
 
     @app.task(cache="1h")
     def task(patch: Patch, closed: Closed, answer: Approved | Declined) -> None: ...
@@ -210,27 +194,11 @@ def test_payloads_stay_readable_without_markers_and_keep_secrets_and_cache_keys(
     assert jobs[0].unique_key != jobs[1].unique_key
     sent = json.loads(bytes(jobs[0].payload))
     assert vars(Patch.model_validate(sent["patch"])) == vars(patch)
-    assert sent["closed"] == {"name": "Ann"}
-
-
-def test_a_union_of_closed_models_stays_readable_without_markers() -> None:
-    class Phoned(BaseModel, extra="forbid"):
-        name: str
-        phone: str | None = None
-
-    value = Phoned(name="Ann")
-    text, lost = Codec(Closed | Phoned).preserve(value, payloads.encode_payload(value), Mode())
-    assert json.loads(text) == {"name": "Ann", "phone": None}
-    assert lost is not None
-    assert "unset" in lost.problem
-
-
-def test_celery_values_are_plain_and_so_get_no_warning() -> None:
-    assert is_plain(serialization.encode({"$ref": (Decimal(1), Colour.RED)}))
+    assert sent["closed"] == {"name": "Ann", "email": None, "$quorate_unset": ["email"]}
 
 
 async def test_the_test_kit_marks_messages_like_a_client() -> None:
-    @Scheduler(strict=True).task()
+    @Scheduler(name="shop").task()
     async def listen(ctx: Context) -> str:
         message = await ctx.receive("next", list[Paid | Refused], timeout=0)
         assert message is not None
@@ -251,7 +219,7 @@ def test_a_marker_selects_only_a_member_of_the_annotation(name: object) -> None:
 @pytest.mark.real
 async def test_values_cross_a_real_node_and_worker() -> None:
     async with local_node() as url:
-        app = Scheduler(url, strict=True)
+        app = Scheduler(url, name="shop")
 
         def charge(amount: "OnlyForTypeCheckers") -> "Paid | Refused":  # type: ignore[name-defined]  # noqa: F821
             return Refused(amount)
@@ -280,7 +248,7 @@ async def test_values_cross_a_real_node_and_worker() -> None:
 async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
     kind: Any = Paid | Refused if isinstance(value, Refused) else Approved | Declined | Patch
     async with local_node() as url:
-        app = Scheduler(url, strict=True)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def echo(ctx: Context) -> None:
@@ -296,9 +264,9 @@ async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
         await app.client.close()
 
 
-def deliver(value: Any, kind: Any, *, strict: bool) -> Any:
-    text, codec = checked_message(value, payloads.encode_payload(value), Mode(strict)), Codec(kind)
-    check_received(codec, codec(text), text, "a message", strict=strict, place="test")
+def deliver(value: Any, kind: Any) -> Any:
+    text, codec = checked_message(value, payloads.encode_payload(value)), Codec(kind)
+    check_received(codec, codec(text), text, "a message")
     return codec(text)
 
 
@@ -314,33 +282,42 @@ def deliver(value: Any, kind: Any, *, strict: bool) -> Any:
 def test_records_inside_a_message_are_preserved(
     kind: Any, value: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert exact(deliver(value, kind, strict=True)) == exact(value)
+    assert exact(deliver(value, kind)) == exact(value)
     assert not caplog.text
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "strict", "warning"),
+    ("value", "warning"),
     [
-        (Any, Decimal(1), True, "the Decimal in a message"),
-        (Any, {"a": [Colour.RED]}, False, "the Colour in a message"),
-        (Any, {1: 2}, False, "the int key in a message"),
-        (Approved | dict, {"order": 1, "z": 2}, False, "fits several members"),
-        (Approved | Decimal | str, "007", False, "fits several members"),
-        (list[Cents], [Cents(amount=1)], False, "arrives with another value"),
-        (list[Approved | Declined], [Declined(order=1)], False, "fits several members"),
+        (Decimal(1), "the Decimal in a message"),
+        ({"a": [Colour.RED]}, "the Colour in a message"),
+        ({1: 2}, "the int key in a message"),
     ],
 )
-def test_a_message_that_may_change_warns_once(
-    kind: Any, value: Any, strict: bool, warning: str, caplog: pytest.LogCaptureFixture
+def test_a_message_that_needs_the_receivers_type_warns_once(
+    value: Any, warning: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
-        deliver(value, kind, strict=strict)
+        deliver(value, Any)
     assert caplog.text.count(warning) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "problem"),
+    [
+        (Approved | dict, {"order": 1, "z": 2}, "fits several members"),
+        (Approved | Decimal | str, "007", "fits several members"),
+        (list[Cents], [Cents(amount=1)], "arrives with another value"),
+    ],
+)
+def test_a_message_that_may_change_is_refused(kind: Any, value: Any, problem: str) -> None:
+    with pytest.raises(PayloadInvalid, match=problem):
+        deliver(value, kind)
 
 
 async def test_a_message_or_reply_of_another_class_is_refused() -> None:
     async with local_node() as url:
-        app = Scheduler(url, strict=True)
+        app = Scheduler(url, name="shop")
 
         @app.task()
         async def approve(ctx: Context) -> None:
@@ -369,7 +346,7 @@ def test_one_odd_value_is_found_among_many_plain_ones(odd: Any) -> None:
 
 @pytest.mark.parametrize("kind", ["OnlyForTypeCheckers", list[int] | set[int]])
 async def test_an_unusable_annotation_is_refused_before_the_work(kind: Any) -> None:
-    app = Scheduler(strict=True)
+    app = Scheduler(name="shop")
 
     def charge() -> kind:
         raise AssertionError("the step ran")
@@ -445,7 +422,7 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
 def test_a_loss_is_reported_exactly_if_the_value_changes(erases: bool, data: st.DataObject) -> None:
     kind, values = draw_type(data.draw, data.draw(st.integers(1, 4)), erases)
     value = data.draw(values)
-    text, lost = Codec(kind).preserve(value, payloads.encode_payload(value), Mode(strict=True))
+    text, lost = Codec(kind).preserve(value, payloads.encode_payload(value))
     assert (exact(Codec(kind).decode(text)) == exact(value)) == (lost is None)
     assert erases or lost is None
 
@@ -459,9 +436,6 @@ def test_the_advice_for_an_unvalidated_enum_default_works() -> None:
 
     text = b'{"colour":"red"}'
     with pytest.raises(PayloadInvalid, match="validate_default=True"):
-        Codec(Paint).checked(Paint(), text, "the paint", Mode(strict=True))
+        Codec(Paint).checked(Paint(), text, "the paint")
     codec = Codec(Validated)
-    assert (
-        codec.decode(codec.checked(Validated(), text, "the paint", Mode(strict=True)))
-        == Validated()
-    )
+    assert codec.decode(codec.checked(Validated(), text, "the paint")) == Validated()

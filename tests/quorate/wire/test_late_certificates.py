@@ -33,11 +33,11 @@ PROGRAM = """
 import asyncio, sys
 import cluster.main
 import aiohttp
-from quorate.wire import late_certificates
+from quorate.wire import lazy_ca_loading
 
-(context,) = late_certificates._unloaded_contexts
+(context,) = lazy_ca_loading._unloaded_contexts
 print(context.cert_store_stats()["x509"], asyncio.run(ask(sys.argv[1])))
-print(context.cert_store_stats()["x509"], late_certificates._unloaded_contexts)
+print(context.cert_store_stats()["x509"], lazy_ca_loading._unloaded_contexts)
 """
 
 
