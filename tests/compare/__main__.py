@@ -6,9 +6,9 @@ import argparse
 import sys
 from pathlib import Path
 
-from tests.releases import ROOT
+from tests.releases import LAST_RELEASE, ROOT
 
-from .comparison import LAST_RELEASE, CannotCompare, compare
+from .comparison import CannotCompare, compare
 from .selection import selected_programs
 
 

@@ -13,14 +13,13 @@ from pathlib import Path
 
 from chaos.live.databases import PostgreSQL
 from chaos.live.processes import free_ports
-from tests.releases import RELEASES, ROOT, unpack
+from tests.releases import LAST_RELEASE, RELEASES, ROOT, unpack
 
 from .differences import read_intentions
 from .facts import Facts
 from .report import report
 from .selection import selected_programs
 
-LAST_RELEASE = [*RELEASES][-1]
 SOURCES = ROOT / "build/compare/sources"
 INHERITED_VARIABLES = ("PATH", "LANG", "TMPDIR")
 

@@ -37,7 +37,7 @@ async def submit(cluster: LocalCluster, count: int) -> None:
 
 async def takes_the_job(cluster: LocalCluster) -> dict[str, Any]:
     """Registers a worker over HTTP and polls for the job. Returns the ids of the attempt."""
-    spec = {"name": "by-hand", "slots": 1, "queues": ["*"], "tasks": ["charge"]}
+    spec = {"name": "by-hand", "slots": 1, "queues": ["*"], "tasks": ["charge"], "speaks": []}
     worker = (await insist(cluster, "POST", "/v1/workers", json=spec))[1]["worker_id"]
     path = f"/v1/workers/{worker}/poll"
     (job,) = (await insist(cluster, "POST", path, json={"max": 1, "wait": 20}))[1]["jobs"]

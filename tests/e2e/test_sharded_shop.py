@@ -15,7 +15,7 @@ import pytest
 from bench.harness import requiring_keys
 from chaos.live.processes import WORKER, Child
 from quorate import ByKey, Client
-from quorate.children import stop_children
+from quorate.utils.child_processes import stop_children
 from quorate.wire.public_ids import CELL_SHIFT
 from tests.e2e import sharded_tasks
 from tests.e2e.conftest import FLAGS, quorate

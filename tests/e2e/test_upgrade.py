@@ -1,104 +1,239 @@
-"""Tests a rolling upgrade, a rollback, and that no rollback works after the feature level rises."""
+"""Tests upgrades from the real earlier releases: node by node, and with all nodes stopped."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+import json
+import secrets
+import sys
+from asyncio.subprocess import Process
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from chaos.live.processes import NODE, ROOT, LocalCluster, NodeChild
-from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
+from chaos.live.processes import NODE, ROOT, Child, LocalCluster, NodeChild, loopback_places
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate import Client, Conflict
-from tests.e2e.conftest import FLAGS, TASKS, submitting
+from tests.e2e.conftest import FLAGS, QUICK_FAILOVER, quorate
+from tests.releases import LAST_RELEASE, RELEASES, unpack
 
-pytestmark = [
-    pytest.mark.counts_work,
-    pytest.mark.real,
-    pytest.mark.nightly,
-    pytest.mark.timeout(180),
-]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(600)]
 
-OLDER = ROOT / "chaos" / "live" / "programs" / "older_node.py"
-PAUSE_S = 0.05
+APP = "tests.e2e.upgraded_tasks"
+EFFECTS = ("mail", "charge", "ship")
 READY_S = 90.0  # A start is mostly imports, and test machines are busy.
+STOPPED_UPGRADE = "stop every node, standby and cell"
 
 
-def install(node: NodeChild, program: Path) -> None:
-    """Sets the program with which the node starts from now on."""
-    at = next(at for at, word in enumerate(node.argv) if word in (str(NODE), str(OLDER)))
-    node.argv[at] = str(program)
+async def launch_from(
+    source: Path, argv: Sequence[str], log_path: Path, env: Mapping[str, str]
+) -> Process:
+    """Starts a process with the product in `source`, and with the tests of this checkout."""
+    words = [str(source / "node.py") if word == str(NODE) else word for word in argv]
+    with log_path.open("ab") as log:
+        return await asyncio.create_subprocess_exec(
+            *words,
+            stdout=log,
+            stderr=log,
+            cwd=source,
+            env={**env, "PYTHONPATH": f"{source}:{ROOT}"},
+        )
 
 
-async def roll(cluster: LocalCluster, node: NodeChild, program: Path) -> None:
+def source_of(release: str, folder: Path) -> Path:
+    return unpack(RELEASES[release], folder / release, "node.py", "cluster", "quorate")
+
+
+async def restart(node: NodeChild, source: Path) -> None:
     assert await node.stop() == 0, node.log_text()[-2_000:]
-    install(node, program)
+    node.launch = partial(launch_from, source)
     await node.start()
-    await cluster.ready(READY_S)
 
 
-async def levels(cluster: LocalCluster) -> list[int]:
-    answers = [await cluster.get("/v1/cluster", node) for node in cluster.nodes]
-    return [answer["feature_level"]["level"] for answer in answers]
+def level_on_disk(node: NodeChild) -> int:
+    return int(json.loads((node.data / "feature-level.json").read_text())["level"])
 
 
-async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
+async def until_logged(cluster: LocalCluster, nodes: Sequence[NodeChild], text: str) -> None:
+    async def is_logged() -> bool:
+        return any(text in node.log_text() for node in nodes)
+
+    await cluster.until(is_logged, f"the message {text!r}", READY_S)
+
+
+async def until_level(cluster: LocalCluster, level: int) -> None:
+    async def is_reached() -> bool:
+        return {*map(level_on_disk, cluster.nodes)} == {level}
+
+    await cluster.until(is_reached, f"level {level} on all nodes", READY_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("release", "cap"),
+    [("0.6.0", []), pytest.param("0.7.0", ["--feature-level-max=16"], marks=pytest.mark.nightly)],
+)
+async def test_the_level_of_an_older_cluster_rises_only_once_no_older_node_answers(
+    tmp_path: Path, release: str, cap: list[str]
+) -> None:
+    launch = partial(launch_from, source_of(release, tmp_path))
     async with (
-        LocalCluster(tmp_path, flags=FLAGS, env={"E2E_FOLDER": str(tmp_path)}, program=OLDER) as up,
-        Client(up.urls, retry_seconds=30) as client,
+        LocalCluster(tmp_path, flags=[*QUICK_FAILOVER, *cap], launch=launch) as cluster,
+        Client(cluster.urls, retry_seconds=60) as client,
     ):
-        await up.worker("w1", TASKS, slots=20)
-        first, second, third = up.nodes
-        async with submitting(client, "quick", PAUSE_S) as ids:
-            await roll(up, first, NODE)
-            await roll(up, first, OLDER)  # A rollback is still possible.
-            for node in (first, second):
-                await roll(up, node, NODE)
-            with pytest.raises(
-                Conflict, match=f"{third.raft} supports only feature levels up to {BASE_LEVEL}"
-            ):
-                await client.upgrade()
-            await roll(up, third, NODE)
-            assert await levels(up) == [BASE_LEVEL] * 3
-            assert (await client.upgrade(dry_run=True))["level"] == HIGHEST_LEVEL
-            assert (await client.upgrade())["level"] == HIGHEST_LEVEL
-            await up.until(lambda: _all_at(up, HIGHEST_LEVEL), "the new level everywhere")
-            await second.stop()
-            install(second, OLDER)
-            await second.start()
-            assert await second.wait() == 1
-            assert (
-                f"cannot start on {second.data}: the data is at feature level {HIGHEST_LEVEL}, "
-                f"but this release knows levels up to {BASE_LEVEL}" in second.log_text()
-            )
-            install(second, NODE)
-            await second.start()
-            await up.ready(READY_S)
-            await up.until(_more(ids, 20), "jobs at the new level")
-        await up.until(_completed(client, len(ids)), "every acknowledged job to end", 60)
-        executed = (tmp_path / "executions").read_text().split("\n")[:-1]
-        assert set(ids) <= {line.split()[0] for line in executed}
-        for node in up.nodes:
-            assert "cannot read" not in node.log_text()
+        first, second, third = cluster.nodes
+        for node in cluster.nodes:
+            node.argv = [word for word in node.argv if word not in cap]
+        jobs = [await client.submit("charge", key="order-7")]
+
+        await restart(first, ROOT)
+        await until_logged(cluster, [first], STOPPED_UPGRADE)
+        async with Client([second.url, third.url], retry_seconds=60) as of_old_nodes:
+            jobs.append(await of_old_nodes.submit("ship"))
+
+        await restart(second, ROOT)
+        await until_logged(cluster, [first, second], f"still runs on {third.raft}")
+        assert all(node.is_running and level_on_disk(node) == 16 for node in cluster.nodes)
+        for path in ("/readyz", "/v1/jobs?consistency=stale"):
+            assert (await cluster.request("GET", path, second))[0] == 503
+
+        await restart(third, ROOT)
+        await until_level(cluster, OLDEST_SERVED_LEVEL)
+        assert (await client.submit("charge", key="order-7")).id == jobs[0].id
+        assert {job.job_id async for job in client.jobs.iterate()} == {job.id for job in jobs}
 
 
-async def _all_at(cluster: LocalCluster, level: int) -> bool:
-    return set(await levels(cluster)) == {level}
+class Site:
+    """The cell `home` with a standby, and the cell `c2` with a tenant, on the last release."""
+
+    def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
+        self.folder, self._stack = folder, stack
+        self.old = source_of(LAST_RELEASE, folder)
+        self.admin_key = f"qrt_0_{secrets.token_hex(32)}"
+        (key_file := folder / "admin.key").write_text(self.admin_key)
+        self._flags = [*FLAGS, f"--access-key-file={key_file}"]
+        self._flags += [f"--cluster-secret={secrets.token_hex(16)}"]
+        self.customers: list[Child] = []
+
+    async def start(self) -> None:
+        self.home = await self._cell("home", "--region=eu")
+        self.c2 = await self._cell("c2")
+        self.admin = await self._stack.enter_async_context(Client(self.home.urls, retry_seconds=60))
+        (place,) = loopback_places(1)
+        flags = [*self._flags, "--region=us", "--join"]
+        peers = [node.raft for node in self.home.nodes]
+        self.standby = NodeChild(4, place, peers, self.home.folder, flags, {})
+        self.standby.launch = partial(launch_from, self.old)
+        self.home.nodes.append(self.standby)
+        await self.standby.start()
+        await self.admin.members.add(self.standby.raft, learner=True)
+        await self.home.ready(READY_S)
+        await self.admin.cells.add("c2", self.c2.urls)
+        await quorate("cells", "place", "red", "c2", "--nodes", self.home.urls)
+        red = await self.admin.access.create("red", "admin", tenant="red")
+        await quorate("access", "quotas", "red", "--submissions=none", "--nodes", self.home.urls)
+        self._keys = {self.home: self.admin_key, self.c2: red.key}
+
+    async def _cell(self, name: str, *flags: str) -> LocalCluster:
+        (folder := self.folder / name).mkdir()
+        launch = partial(launch_from, self.old)
+        cell = LocalCluster(folder, flags=[*self._flags, *flags], launch=launch)
+        return await self._stack.enter_async_context(cell)
+
+    async def start_programs(self, source: Path, label: str) -> list[Child]:
+        """Starts a worker and a customer for each cell, and returns the workers."""
+        workers = []
+        for cell, key in self._keys.items():
+            env = {"E2E_FOLDER": str(self.folder), "QUORATE_NODES": cell.urls, "QUORATE_KEY": key}
+            name = f"{label}-{cell.folder.name}"
+            worker = ["-m", "quorate", "worker", f"{APP}:app", "--slots=50"]
+            workers.append(await self._run(f"worker-{name}", worker, source, env))
+            self.customers.append(await self._run(name, ["-m", APP, name], source, env))
+        return workers
+
+    async def _run(self, name: str, words: list[str], source: Path, env: dict[str, str]) -> Child:
+        child = Child(name, [sys.executable, *words], self.folder, env)
+        child.launch = partial(launch_from, source)
+        await child.start()
+        self._stack.push_async_callback(child.kill)
+        return child
+
+    def lines(self, file: str) -> list[str]:
+        path = self.folder / file
+        return path.read_text().split("\n")[:-1] if path.exists() else []
+
+    async def take_orders(self) -> None:
+        """Returns once each customer has placed ten further orders."""
+        before = self._orders_by_customer()
+
+        async def are_placed() -> bool:
+            now = self._orders_by_customer()
+            return all(now[each.name] >= before[each.name] + 10 for each in self.customers)
+
+        await self.home.until(are_placed, "orders of all customers", READY_S)
+
+    def _orders_by_customer(self) -> Counter[str]:
+        return Counter(order.rpartition("-")[0] for order in self.lines("orders"))
+
+    async def roll(self, cell: LocalCluster, node: NodeChild, source: Path) -> None:
+        await restart(node, source)
+        await cell.ready(READY_S)
+        await self.take_orders()
 
 
-def _completed(client: Client, count: int) -> Callable[[], Awaitable[bool]]:
-    async def reached() -> bool:
-        by_status = (await client.stats())["jobs_by_status"]
-        return bool(by_status["completed"] >= count)
+@pytest.mark.nightly
+async def test_cells_and_a_standby_are_upgraded_node_by_node_under_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with AsyncExitStack() as stack:
+        site = Site(tmp_path, stack)
+        monkeypatch.setenv("QUORATE_KEY", site.admin_key)
+        await site.start()
+        home, c2 = site.home, site.c2
+        monkeypatch.setenv("QUORATE_NODES", home.urls)
+        old_workers = await site.start_programs(site.old, "old")
+        await site.take_orders()
 
-    return reached
+        await site.roll(home, home.nodes[0], ROOT)
+        await site.start_programs(ROOT, "new")
+        await site.roll(home, home.nodes[0], site.old)  # The way back is still open.
+        for node in home.nodes[:-1]:
+            await site.roll(home, node, ROOT)
+        with pytest.raises(Conflict, match=f"{site.standby.raft} supports only feature levels"):
+            await site.admin.upgrade()
+        await site.roll(home, site.standby, ROOT)
+        await site.admin.upgrade()
+        await until_level(home, HIGHEST_LEVEL)
+        for node in c2.nodes:
+            await site.roll(c2, node, ROOT)
+        await until_level(c2, OLDEST_SERVED_LEVEL)
+        await quorate("cluster", "upgrade", "--cell", "c2")
+        await until_level(c2, HIGHEST_LEVEL)
+        await site.take_orders()
+
+        await restart(c2.nodes[0], site.old)
+        assert await c2.nodes[0].wait() == 1
+        assert f"the data is at feature level {HIGHEST_LEVEL}" in c2.nodes[0].log_text()
+        c2.nodes[0].launch = partial(launch_from, ROOT)
+        await c2.start_nodes()
+        assert [await worker.stop() for worker in old_workers] == [0, 0]
+        await site.take_orders()
+
+        (tmp_path / "stop").touch()
+        assert [await customer.wait() for customer in site.customers] == [0] * 4
+        for cell in (home, c2):
+            assert (await cell.finished(READY_S))["failed"] == 0
+        orders = site.lines("orders")
+        expected = [f"{effect} {order}" for order in orders for effect in EFFECTS]
+        assert Counter(site.lines("effects")) == Counter(expected)
+        for cell in (home, c2):
+            await cell.until(partial(has_one_digest, cell), "equal states on all nodes")
+        print(f"{len(orders)} orders")
 
 
-def _more(ids: list[str], count: int) -> Callable[[], Awaitable[bool]]:
-    """Returns a condition that holds once `count` more jobs have been acknowledged."""
-    wanted = len(ids) + count
-
-    async def reached() -> bool:
-        return len(ids) >= wanted
-
-    return reached
+async def has_one_digest(cell: LocalCluster) -> bool:
+    return len({(await cell.get("/v1/cluster", node))["digest"] for node in cell.nodes}) == 1

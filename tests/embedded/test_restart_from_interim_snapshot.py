@@ -73,7 +73,7 @@ async def test_the_counts_of_alerts_survive(tmp_path: Path) -> None:
         await send("PUT", "/v1/alerts/failures", watch="failure_rate", limit=0.05)
         job = await send("POST", "/v1/jobs", name="task", queue_timeout_seconds=0.01)
         await send("GET", f"/v1/jobs/{job['job_id']}?wait=20")
-        worker = await send("POST", "/v1/workers", tasks=["other"], slots=1)
+        worker = await send("POST", "/v1/workers", tasks=["other"], slots=1, speaks=[])
         await send("DELETE", f"/v1/workers/{worker['worker_id']}")
         (departure,) = outcomes_of(node).departures
         await take_interim_snapshot(node)

@@ -22,7 +22,6 @@ import tempfile
 from dataclasses import fields
 from math import inf
 from pathlib import Path
-from typing import get_args
 
 from chaos.live.processes import ROOT
 from chaos.live.production.deploys import Deploys

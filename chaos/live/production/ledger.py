@@ -7,18 +7,11 @@ from pathlib import Path
 
 # Each constant lists the sequences of side effects that are right for one kind of order.
 RAN = ("begin end",)
-RELEASED = (*RAN, "begin begin end", "begin begin end end", "begin end begin end")
 SHIPPED = ("charge ship",)
 # The cancellation may arrive before the function begins, or just before its first step.
 REFUNDED = ("charge refund", "refund", "")
 ARCHIVED = ("archive",)
 FAILED = ("",)
-
-
-def with_one_repeat(effects: str) -> tuple[str, ...]:
-    """Returns these side effects, and each way to repeat one of them."""
-    words = effects.split()
-    return (effects, *(" ".join(words[: at + 1] + words[at:]) for at in range(len(words))))
 
 
 class Ledger:

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import aiohttp
 
@@ -26,7 +26,6 @@ from chaos.live.production.ledger import Ledger
 from quorate import Client
 from quorate.utils.child_processes import Process, stop_children
 from quorate.wire.tenants import Quotas
-
 
 TENANTS = ("red", "blue")  # The payloads of red are encrypted.
 NODE = Path(__file__).with_name("cloud_node.py")

@@ -8,8 +8,6 @@ earlier release, are cancelled on the new one.
 from __future__ import annotations
 
 import asyncio
-import json
-import re
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,8 +17,6 @@ from chaos.live.production.deploys import QUEUES, send_orders
 from chaos.live.production.fixed_orders import failing_jobs, fixed_orders, place
 from chaos.live.production.installation import install
 from chaos.live.production.rig import PATIENCE_S, Rig
-from cluster.machine.base.feature_levels import LEVEL_13
-from quorate import Client
 
 FIXED_ORDERS = fixed_orders(240)
 STAGES = 16  # The upgrade has eight stages, and the restarts may take as long again.

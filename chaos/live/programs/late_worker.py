@@ -37,7 +37,7 @@ class Latecomer:
     async def run(self) -> None:
         """Polls for jobs, and registers again whenever the cluster has dropped this worker."""
         while True:
-            offer = {"name": self._name, "slots": self._slots, "tasks": ["linger"]}
+            offer = {"name": self._name, "slots": self._slots, "tasks": ["linger"], "speaks": []}
             _, answer = await self._insist("POST", "/v1/workers", offer)
             path, ask = f"/v1/workers/{answer['worker_id']}/poll", {"max": self._slots}
             while True:

@@ -7,7 +7,6 @@ release offers, because it also runs with that.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
 import sys
 import time

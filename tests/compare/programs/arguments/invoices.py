@@ -7,9 +7,9 @@ from uuid import UUID, uuid4
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
-from quorate import Context, RetryLater
+from quorate import Context
 from tests.compare.incidents import INCIDENTS, OPTIONS, blocking_provider, provider, undergo
-from tests.compare.program import application, effect, flag, scenario, set_flag, setting
+from tests.compare.program import application, effect, scenario, set_flag, setting
 from tests.compare.stage import Stage
 
 app = application()
