@@ -113,7 +113,7 @@ class InterruptionCheck:
         with track_coroutine_origins():
             self._expected = await self._run(self._stub)
             self._finished_steps = store.ended
-            if isinstance(self._expected.error, StepRefused | StepNameError | NeverAwaited):
+            if isinstance(self._expected.error, StepRefused | ReplayDiverged | StepNameError | NeverAwaited):
                 return self._expected  # That error must be fixed first.
             for submitted in self._stub.recorder.submitted if store.ended else ():
                 raise NotDurable(

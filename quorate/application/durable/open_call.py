@@ -32,6 +32,7 @@ class OpenCall(Struct, eq=False):
     has_undo: bool = False
     is_named_by_wording: bool = False  # A question without a name.
     is_cut_off_again: bool = False  # Its cancellation is recorded already.
+    is_done_without_result: bool = False  # The step has run, and the code needs no result of it.
     result: StepView | None = None  # Saved, but not received by the code yet.
     wait: int = 0  # The number of the wait that is open for it at the cluster.
     ended: asyncio.Future[None] | None = None

@@ -3,8 +3,7 @@ same branches. Such a record is a *decision*.
 
 A result alone does not tell which way a function went. The call may have been cancelled before the
 result reached the code, or a timer may have let the code go on without it. Each such decision is
-saved as an ordinary completed step with a reserved name, so every cluster stores decisions, and
-workers of earlier releases ignore them.
+saved as an ordinary completed step with a reserved name.
 
 A decision is saved only when the function builds on it, that is, before it starts anything new,
 saves a result or leaves its worker. So if the `TimeoutError` of an `asyncio.timeout` fails the
@@ -76,6 +75,7 @@ class SavedInterruption(FunctionDecision, msgspec.Struct, omit_defaults=True):
     is_call: bool = False  # For KEY_USED: a called job has failed, and has keys of its own.
     key_name: Any = None  # For KEY_USED, HAS_UNDO and RENAMED: the name in the idempotency key.
     resumed: list[Any] = []  # For SKIPPED: work that was skipped before, and is in use again.
+    settles: Any = None  # For ADDED: the step whose `RefusedResult` the job has gone past.
     timers: list[int] = []
     outer_timers: list[int] = []
     is_late: bool = False

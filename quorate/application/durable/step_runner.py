@@ -19,15 +19,16 @@ from ...wire.durable_values import (
     NO_KEY_READ,
     PUBLIC_ID_READ,
     RANDOM_RESULT,
+    RefusedResult,
 )
-from . import saved_errors, step_keys, stream_chunks
+from . import refused_results, saved_errors, step_keys, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
 from .interruptible_thread_call import is_thread_stopped
 from .open_call import WAITS
 from .step_result_encoding import StepRefused, encode_step_result
 from .step_retries import Options, StepRetries
-from .step_store_interface import DurableRequest, confirm_ownership
+from .step_store_interface import DurableRequest, NullStepStorage, confirm_ownership
 from .step_threads import REINTERRUPT_SECONDS, STEP, StepThreads
 
 if TYPE_CHECKING:
@@ -59,6 +60,8 @@ class StepRunner:
         """Returns the saved result, or raises the saved error. `record` has the earlier tries."""
         function, key, journal = self._function, step.key, self._journal
         step.state = "running"
+        if step.is_done_without_result:
+            call = _no_result
         began = known = journal.seen + journal.own
         tries = StepRetries(self._context, key, options)
         if record is not None or key in journal.first_names or key in self._cancelled_steps:
@@ -83,8 +86,6 @@ class StepRunner:
                         raise
                     finally:
                         STEP.reset(token)
-                        if threads.is_discarded:
-                            raise asyncio.CancelledError
                     if self._context._cancelled and self._has_given_up(step, threads, value):
                         raise asyncio.CancelledError
                 except Exception as error:
@@ -126,21 +127,22 @@ class StepRunner:
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
                         self._context.has_saved_step = not self._context.is_stopped
-                except StepRefused as refusal:
-                    text = None
-                    try:
-                        await self._save_refusal(step, refusal, value, began)
-                    finally:
-                        if deferred is not None:
-                            raise deferred
+                except StepRefused as error:
+                    refused = refused_results.refusal_of(step, value, error)
+                else:
+                    return text
             except asyncio.CancelledError:
                 is_unknown = text is None and not function.is_lost
                 if is_unknown and (use := self._key_use(threads, began)) is not None:
                     function.keep_in_background(use.name, self._save_key_use(use))
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
-            assert text is not None  # `_save_refusal` raises.
-            return text
+            if isinstance(self._store, NullStepStorage):  # A direct call has no job to stop.
+                raise StepRefused(refused[0].problem)
+            saving = self._save_refused(step, threads, tries, began, *refused)
+            function.keep_in_background(key, saving)
+            step.state = "held"
+            await function.stop_after_running_steps(refused[0].problem)
 
     def _has_given_up(self, step: OpenCall, threads: StepThreads, value: Any) -> bool:
         """Returns whether a step has seen a shutdown's stop or a timeout, and has returned nothing,
@@ -197,15 +199,11 @@ class StepRunner:
         return task.result(), deferred
 
     async def _save_failure(
-        self,
-        step: OpenCall,
-        move: DurableRequest,
-        error: Exception,
-        tries: StepRetries | None = None,
+        self, step: OpenCall, move: DurableRequest, error: Exception, tries: StepRetries
     ) -> None:
         """Returns when the next try is due, or raises the copy that later attempts raise too."""
         answer = await self._function.send_move(move, step)
-        if answer.uses_no_retry and tries is not None:
+        if answer.uses_no_retry:
             tries.excuse(error)
         elif move.kind == "failed":
             assert isinstance(move.value, Raw)
@@ -216,15 +214,32 @@ class StepRunner:
         stream_chunks.invalidate_chunks(self._context, step.key)
         await self._wait_before_retry(step, self._store.time() + answer.seconds)
 
-    async def _save_refusal(
-        self, step: OpenCall, refusal: StepRefused, value: Any, began: int
+    async def _save_refused(
+        self,
+        step: OpenCall,
+        threads: StepThreads,
+        tries: StepRetries,
+        began: int,
+        refusal: RefusedResult,
+        text: bytes,
     ) -> None:
-        """Fails a step whose result cannot be saved, so that no replay runs it again."""
-        if step.has_undo:
-            outcome = await self._function.undos.undo_unsaved(step.key, value, began)
-            refusal = StepRefused(f"{str(refusal).rstrip('.')}. {outcome}")
-        saved = saved_errors.encode_error(refusal, names.format_key(step.key))
-        await self._save_failure(step, DurableRequest("failed", step.key, saved, began), refusal)
+        """Saves that a step has run although its result was refused, so that no replay runs it
+        again. If the job has no room even for that, it fails, because a stopped job is replayed."""
+        function = self._function
+        try:
+            await function.decisions.save()
+            await refused_results.save(function, refusal, began)
+            if not refusal.is_lost:
+                try:
+                    await self._save_result(step, threads, tries, began, text)
+                    return
+                except StepRefused as error:
+                    lost = refused_results.lost_result(step.key, error)
+                    await refused_results.save(function, lost, began)
+            if (use := self._key_use(threads, began)) is not None:
+                await function.send_move(use)
+        except StepRefused as error:
+            function.halt(error)
 
     async def _resume_step(
         self, step: OpenCall, tries: StepRetries, record: StepView | None
@@ -303,8 +318,8 @@ class StepRunner:
         began: int,
         text: bytes | None,
     ) -> None:
-        """Saves the result of a step whose call was cancelled, as soon as there is one."""
-        key = step.key
+        """Saves the result of a step whose call was cancelled, as soon as there is one. A refused
+        result stops the job only if the code calls the step again, or its undo needs the result."""
         try:
             if running := threads.running:
                 await asyncio.wait(running)
@@ -315,12 +330,29 @@ class StepRunner:
                 step, threads, returned[0]
             ):
                 return
-            text = encode_step_result(returned[0], step.key, step.codec)
-            self._log_saved_after_stop(key)
+            value = returned[0]
+        try:
+            if text is None:
+                text = encode_step_result(value, step.key, step.codec)
+                self._log_saved_after_stop(step.key)
+            await self._save_result(step, threads, tries, began, text)
+        except StepRefused as error:
+            if text is None:
+                refusal, text = refused_results.refusal_of(step, value, error)
+            else:
+                refusal = refused_results.lost_result(step.key, error)
+            if step.has_undo:
+                self._function.halt_after_running_steps(refusal.problem)
+            await self._save_refused(step, threads, tries, began, refusal, text)
+
+    async def _save_result(
+        self, step: OpenCall, threads: StepThreads, tries: StepRetries, began: int, text: bytes
+    ) -> None:
+        """Saves a result that the step's call does not return, for the next call with its name."""
         await stream_chunks.wait_for_acks(self._context)
-        self._function.undos.note_result(key, self._function.known + 1, text)
+        self._function.undos.note_result(step.key, self._function.known + 1, text)
         await self._function.send_move(self._completion(step, threads, text, began, tries.seconds))
-        self._journal.saved[key] = _completed_record(text, began)
+        self._journal.saved[step.key] = _completed_record(text, began)
 
     async def stop_threads(self) -> None:
         """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
@@ -367,6 +399,10 @@ class StepRunner:
                 continue
             if not (is_stopped or context._cancelled):  # The event loop is shutting down.
                 return
+
+
+async def _no_result() -> None:
+    """Stands in for a step that has already run."""
 
 
 def _completed_record(text: bytes, began: int) -> StepView:

@@ -58,7 +58,6 @@ class StepThreads(Struct, eq=False):
     left: tuple[StepThread, ...] = ()
     has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
     has_read_key: bool = False
-    is_discarded: bool = False  # The try has stopped its function, so its outcome is not saved.
 
     @property
     def running(self) -> list[asyncio.Future[ValueOrError]]:
@@ -78,7 +77,7 @@ class StepThreads(Struct, eq=False):
         """Returns the value that the step's abandoned thread has returned, in a 1-tuple. Returns
         None if the thread failed, or if its value is not the step's result. The thread must have
         ended."""
-        if self.has_nested_steps or self.is_discarded or len(self.left) != 1:
+        if self.has_nested_steps or len(self.left) != 1:
             return None
         value, error = self.left[0].ended.result()
         if asyncio.iscoroutine(value):

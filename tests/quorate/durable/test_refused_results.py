@@ -15,7 +15,7 @@ import pytest
 from attempts import Attempts
 from shop_releases import Shop, open_shop
 
-from quorate import Context, Scheduler, StepRefused, SyncContext, current
+from quorate import Context, Scheduler, StepRefused, SyncContext
 from quorate.errors import QuorateError, ReplayDiverged
 from quorate.testing import eager, run_task, survives_interruptions
 from quorate.testing.memory_step_store import MemoryStepStore
@@ -327,7 +327,7 @@ async def test_the_kit_reports_the_stop_of_a_plain_function(kind: str) -> None:
 async def test_a_direct_call_has_no_job_to_stop() -> None:
     @Scheduler(name="shop").task()
     async def order(ctx: Context) -> None:
-        await current().run("book", lambda: DEPARTURE)
+        await ctx.run("book", lambda: DEPARTURE)
 
     with pytest.raises(StepRefused, match="`-> datetime`"):
-        await order()
+        await order(Context(0, 1, "order"))

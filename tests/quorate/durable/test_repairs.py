@@ -344,34 +344,8 @@ async def test_undos_are_exempt_from_the_limit(shop: Shop, monkeypatch: pytest.M
 # -- outcomes --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", ["nan", "large", "decimal"])
-async def test_a_refused_result_is_the_error_of_its_step(shop: Shop, kind: str) -> None:
-    async def tool() -> Any:
-        await shop.effect("tool")
-        return {"nan": float("nan"), "large": "x" * (5 << 20), "decimal": Decimal(1)}[kind]
-
-    async def function(ctx: Context) -> None:
-        with pytest.raises(StepRefused, match="was undone"):
-            await ctx.with_options(undo=lambda _: shop.effect("undo")).run("tool", tool)
-        await shop.wait()
-
-    await shop.begin(function)
-    await shop.send()
-    assert (shop.done, await shop.job.status()) == (["tool", "undo"], "completed")
 
 
-async def test_a_result_that_never_fitted_its_type_does_not_stop_the_job(shop: Shop) -> None:
-    async def tool() -> int:
-        return "seven"  # type: ignore[return-value]
-
-    async def function(ctx: Context) -> None:
-        with pytest.raises(StepRefused):
-            await ctx.run("tool", tool)
-        await shop.wait()
-
-    await shop.begin(function)
-    await shop.send()
-    assert await shop.job.status() == "completed"
 
 
 async def test_an_expired_function_cleans_up(shop: Shop) -> None:
