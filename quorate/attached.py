@@ -41,7 +41,7 @@ class Attached:
         self._result_checksum: int | None = None
         self.is_attached = bool(self._marker)
         self.id = os.environ.get("QUORATE_JOB_ID", "")
-        self.public_id = os.environ.get("QUORATE_PUBLIC_ID")  # None below feature level 14
+        self.public_id = os.environ.get("QUORATE_PUBLIC_ID")
         self.attempt = int(os.environ.get("QUORATE_ATTEMPT") or 1)
         self.name = os.environ.get("QUORATE_TASK", "")
         self.queue = os.environ.get("QUORATE_QUEUE", "")

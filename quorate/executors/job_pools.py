@@ -28,7 +28,6 @@ class JobPool:
         # A live view, because an executor forgets its workers when it is shut down.
         self._workers = pool._processes.values() if self._is_executor else pool._pool
         self._calls: WeakSet[Any] = WeakSet()  # The pool keeps the unfinished ones alive.
-        self._awaited: list[Any] = []  # the calls whose waiters were woken
 
     def add_call(self, call: Any) -> None:
         """Records a future, or a result of a `Pool`."""
@@ -44,13 +43,11 @@ class JobPool:
             return [each for each in futures if each in self._calls and not each.done()]
         return [each for each in [*self._pool._cache.values()] if each in self._calls]
 
-    def is_busy(self, *, only_awaited: bool = False) -> bool:
+    def is_busy(self) -> bool:
         """Returns whether a call of the job may still run."""
-        if only_awaited and not self._awaited:
-            return False
         if self._is_ended or getattr(self._pool, "_state", None) == "TERMINATE":
             return any(each.is_alive() for each in [*self._workers])  # Threads finish their calls.
-        return any(not only_awaited or each in self._awaited for each in self.open_calls())
+        return bool(self.open_calls())
 
     def cancel_calls(self) -> None:
         """Cancels the calls that have not started. A `Pool` cannot do that."""
@@ -63,9 +60,7 @@ class JobPool:
         for call in self.open_calls():
             for condition in _conditions(call):
                 with condition:
-                    if condition._waiters:  # type: ignore[attr-defined]
-                        self._awaited.append(call)
-                        condition.notify_all()
+                    condition.notify_all()
 
     def end(self) -> None:
         """Ends the workers, and wakes the threads that wait for their results. It may block."""

@@ -142,7 +142,3 @@ def main() -> int:
         Process(process_end).serve()
     thread.join()
     return worker.exit_code
-
-
-if __name__ == "__main__":
-    sys.exit(main())

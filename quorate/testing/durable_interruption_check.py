@@ -21,6 +21,7 @@ from ..application.durable.step_result_encoding import StepRefused
 from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.unawaited_calls import NeverAwaited
 from ..clients import payloads
+from ..errors import ReplayDiverged
 from ..wire.durable import MoveAnswer, StepView
 from .memory_mailbox import MemoryMailbox
 from .memory_step_store import MemoryStepStore
@@ -113,7 +114,9 @@ class InterruptionCheck:
         with track_coroutine_origins():
             self._expected = await self._run(self._stub)
             self._finished_steps = store.ended
-            if isinstance(self._expected.error, StepRefused | ReplayDiverged | StepNameError | NeverAwaited):
+            if isinstance(
+                self._expected.error, StepRefused | ReplayDiverged | StepNameError | NeverAwaited
+            ):
                 return self._expected  # That error must be fixed first.
             for submitted in self._stub.recorder.submitted if store.ended else ():
                 raise NotDurable(

@@ -42,7 +42,7 @@ NOT_UNDONE = (
     "had an effect, declare the undo with finish_calls=True"
 )
 
-DIVERGED_DELAY_MS = 60_000  # From feature level 13 on, the leader chooses the delay.
+DIVERGED_DELAY_MS = 60_000  # The leader chooses the delay of a function that has declared itself.
 
 
 def _has_returned(run: RunningAttempt, error: BaseException | None) -> bool:
@@ -149,7 +149,7 @@ class OutcomeReporter:
 
     def _release(self, run: RunningAttempt) -> None:
         """A release carries no log. If the log has the notice that a step's result may be partial,
-        the worker sends a postponement instead, which older nodes understand."""
+        the worker sends a postponement instead."""
         if run.created_context is None or not run.created_context._has_saved_after_stop():
             self._reports.released(run.key)
             return

@@ -58,8 +58,7 @@ class StepOutbox:
 
     def __init__(self, wake: asyncio.Event, mask: SecretMask = NO_MASK) -> None:
         self.mask = mask
-        self.is_supported = False  # whether the node takes steps
-        self.takes_public_id_reads = True  # False if a node is known not to record them
+        self.is_connected = False  # whether a WebSocket takes the frames
         self.hold = JobLease()
         self._wake = wake
         self._ready: dict[WorkerStepStore, None] = {}  # stores with unsent moves
@@ -80,7 +79,7 @@ class StepOutbox:
     async def begin(self, key: AttemptKey, start: FunctionStart | None) -> Opened:
         """Announces an attempt's first step to the leader. Returns the job's empty journal, or None
         if it must be read by HTTP, and whether the cluster has committed `start`."""
-        if not self.is_supported:
+        if not self.is_connected:
             return None, False
         answer: asyncio.Future[Opened] = asyncio.get_running_loop().create_future()
         item = key if start is None else (*key, start.release, start.clean_up)
@@ -173,7 +172,7 @@ class StepOutbox:
 
     def close(self) -> None:
         """Resends everything unacknowledged by HTTP, because the link is lost."""
-        self.is_supported = False
+        self.is_connected = False
         self.hold.lost()
         announcements, self._unacked_begins = (
             [*self._unacked_begins.values(), self._unsent_begins],

@@ -19,7 +19,7 @@ from ..clients.large_outputs import LargeOutputStore, StoredName, parse_file_nam
 from ..clients.resources.locks import Locks
 from ..clients.response_types import read
 from ..clients.transport import Transport
-from ..errors import Conflict, NotFound, QuorateError, Unavailable
+from ..errors import Conflict, QuorateError, Unavailable
 from ..utils.minimal_thread_pool import run_in_thread
 from ..wire import large_value_store as wire
 
@@ -54,7 +54,7 @@ class ErasedFileRemover:
         """Raises Conflict if another worker is deleting the same files."""
         try:
             addresses = await self._report([], [])
-        except (NotFound, Unavailable):  # The nodes are of an earlier release, or are down.
+        except Unavailable:
             return
         while addresses:
             lock_name = f"erased-files-{wire.file_id_of(addresses[0])}"
@@ -83,12 +83,7 @@ class ErasedFileRemover:
                     "versions. Add a lifecycle rule that expires noncurrent versions",
                     self._outputs.public_address,
                 )
-            try:
-                with_versioning = msgspec.structs.replace(body, versioning=versioning)
-                return (await self._post("erased", with_versioning, wire.ErasedFilesAnswer)).pending
-            except QuorateError as error:
-                if error.code != "validation":  # Nodes of release 0.6.0 refuse the field.
-                    raise
+            body = msgspec.structs.replace(body, versioning=versioning)
         return (await self._post("erased", body, wire.ErasedFilesAnswer)).pending
 
     async def _remove(self, file_ids: Collection[str]) -> tuple[set[str], set[str]]:

@@ -110,7 +110,7 @@ class JobPort:
 
     def _send_public_id_read(self, key: AttemptKey) -> None:
         """The fact goes out at once, because a cancelled attempt reports no outcome."""
-        if key in self.running and self._reports.takes_public_id_reads:
+        if key in self.running:
             self._reports.measures.put_public_id_read(key)
             self._reports.wake.set()
 

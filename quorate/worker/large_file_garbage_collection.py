@@ -94,8 +94,6 @@ class StoreSweeper:
     async def _try_sweep(self) -> None:
         try:
             await self.sweep()
-        except NotFound:  # The nodes are of an earlier release.
-            return
         except Conflict:  # It is another worker's turn.
             return
         except (QuorateError, OSError, sqlite3.Error) as error:

@@ -66,7 +66,6 @@ POLL_JOBS_MAX = 1000
 REGISTERING_SECONDS = 1.0  # how long a leaving worker waits for a registration that is under way
 PAUSE_SECONDS = 0.5  # after an error, to avoid a busy loop
 DENIED_PAUSE_SECONDS = 2.0  # before a refused key is tried again
-USAGE_PAUSE_SECONDS = 600.0  # before usage is offered again to a node that has refused it
 REPORTS_AT_ONCE = 16
 NOTHING = msgspec.Raw(b"null")
 VERBS = {  # the last path segment, by request type
@@ -127,10 +126,6 @@ class PollLink:
         self._unwanted: set[AttemptKey] = set()  # The last heartbeat's answer cancelled these.
         self._register_lock = asyncio.Lock()
         self._loops: list[asyncio.Task[None]] = []
-        self._reports_overruns = True
-        self._report_usage_from = (
-            0.0  # the loop time from which heartbeats carry the worker's usage
-        )
         self._heartbeat_now = asyncio.Event()
 
     async def run(self) -> None:
@@ -218,11 +213,7 @@ class PollLink:
                     )
                     break
                 except ValidationError as error:
-                    if body.speaks is None:
-                        raise WorkerRefused(error.message, code=error.code) from error
-                    # A node of an earlier release lacks the newest of these fields.
-                    speaks = body.speaks if body.lost_as else None
-                    body = replace(body, speaks=speaks, lost_as=None, running=[])
+                    raise WorkerRefused(error.message, code=error.code) from error
                 except AccessDenied as error:
                     if previous_id is None:
                         raise WorkerRefused(error.message, code=error.code) from error
@@ -307,28 +298,16 @@ class PollLink:
                 await self._heartbeat_now.wait()
         self._heartbeat_now.clear()
         runner, reports = self._parts.runner, self._parts.reports
-        overrunning = reports.overrunning if self._reports_overruns else ()
         body = HeartbeatRequest(
             running=self._held_attempts(),
-            over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in overrunning],
+            over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in reports.overrunning],
         )
         sent_at, meter = asyncio.get_running_loop().time(), self._parts.usage
-        usage = meter.read() if meter is not None and sent_at >= self._report_usage_from else None
-        if usage is not None:
+        if meter is not None and (usage := meter.read()) is not None:
             body = msgspec.structs.replace(body, cpu_cores=usage[0], memory_bytes=usage[1])
-        try:
-            response = await self._transport.request(
-                "POST", self._path("heartbeat"), msgspec.json.encode(body), may_arrive_late=True
-            )
-        except ValidationError:
-            if usage is not None:  # A node of an earlier release: repeat the heartbeat without it.
-                self._report_usage_from = sent_at + USAGE_PAUSE_SECONDS
-                self._heartbeat_now.set()
-                return
-            if not body.over:
-                raise
-            self._reports_overruns = False  # a node of an earlier release
-            return
+        response = await self._transport.request(
+            "POST", self._path("heartbeat"), msgspec.json.encode(body), may_arrive_late=True
+        )
         self._outage_log.end_outage()
         instructions = read(response.body, HeartbeatAnswer)
         cancelled = [(int(item.job_id), item.attempt) for item in instructions.cancel]
@@ -408,9 +387,7 @@ class PollLink:
         await self._chunk_poster.end(result.key)
         if result.kind != "done" and (saving := self._checkpoint_tasks.get(result.key)):
             await saving  # The next attempt resumes from the checkpoint.
-        original = report = self._with_usage(
-            _report_of(result, self._parts.identity.worker_id), result.key
-        )
+        report = self._with_usage(_report_of(result, self._parts.identity.worker_id), result.key)
         while True:
             try:
                 await self._put(result.key[0], report)
@@ -426,23 +403,19 @@ class PollLink:
                 continue
             except Conflict:  # Another attempt holds the job by now, or the worker was lost.
                 if await self._has_new_id(report.worker_id):
-                    original = report = replace(report, worker_id=self._parts.identity.worker_id)
+                    report = replace(report, worker_id=self._parts.identity.worker_id)
                     continue
             except NotFound:
                 pass
             except QuorateError as error:
-                legacy_report = _for_older_node(report)
-                if isinstance(error, ValidationError) and legacy_report != report:
-                    report = legacy_report
-                    continue
                 logger.error(
                     "the cluster refused the result that this worker reported for job %s: %s",
                     result.key[0],
                     error,
                 )
-                if isinstance(original, CompleteRequest) and not isinstance(report, FailRequest):
+                if isinstance(report, CompleteRequest):
                     # Without any result the job would run again and again.
-                    report = _failure_for_refusal(original, error)
+                    report = _failure_for_refusal(report, error)
                     continue
             self._parts.reports.release_acknowledged(result.key)
             return
@@ -525,22 +498,3 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
         is_outage=failure.is_outage,
         shares_call=failure.shares_call,
     )
-
-
-def _for_older_node(report: Ending) -> Ending:
-    """Returns the report without its newest fields, which an older node refuses."""
-    if report.read_public_id or report.saw_stop:
-        return replace(report, read_public_id=False, saw_stop=False)
-    if isinstance(report, FailRequest) and report.shares_call:
-        return replace(report, shares_call=False)
-    if report.killed_children:
-        return replace(report, killed_children=False)
-    if isinstance(report, FailRequest) and report.is_outage:
-        return replace(report, is_outage=False)
-    newer_fields = "cpu_seconds", "memory_bytes", "slotless_seconds", "took_seconds"
-    report = replace(report, **dict.fromkeys(newer_fields))
-    if isinstance(report, CompleteRequest):
-        return replace(report, log=None)
-    if isinstance(report, FailRequest):
-        return replace(report, log=None, retry_after_seconds=None, postpones=False)
-    return report

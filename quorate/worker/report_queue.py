@@ -80,7 +80,7 @@ class ReportQueue:
 
     def __init__(self, *, has_price: bool = False) -> None:
         self.wake = asyncio.Event()
-        self.columns = False  # whether the node reads successes in columns
+        self.columns = False  # whether the link has offered to send successes in columns
         self.held: set[AttemptKey] = set()  # results that are not acknowledged yet
         self.mask = SecretMask()  # hides all secrets that this worker's jobs have received
         register_log_mask(self.mask)
@@ -94,8 +94,6 @@ class ReportQueue:
         self._log_chars = 0
         self._has_report_timer = False
         self.checkpoints = CheckpointOutbox(self.wake)
-        self.takes_checkpoints = False  # whether the node supports checkpoints
-        self.takes_public_id_reads = True  # False if a node is known not to record them
         self.stream_chunks = ChunkOutbox(self.wake)
         self.measures = UsageOutbox(has_price)
         self.steps = StepOutbox(self.wake, self.mask)
@@ -256,7 +254,7 @@ class ReportQueue:
         `WorkerConnection._on_results`, and this queue holds them until `ack`."""
         self.wake.clear()
         frames = [*self.steps.frames(self._next_seq)] if self.steps.has_unsent else []
-        if self.checkpoints and self.takes_checkpoints:
+        if self.checkpoints:
             pending = self.checkpoints.take(self.held)
             for start in range(0, len(pending), CHECKPOINTS_AT_ONCE):
                 frames.append(encode(("checkpoint", pending[start : start + CHECKPOINTS_AT_ONCE])))
@@ -278,7 +276,7 @@ class ReportQueue:
 
     def _add_results(self, frames: list[bytes]) -> None:
         """Appends the result frames. The first of them also carries the credit. Successes go in
-        `Completed` frames, or in `Done` frames if the node is too old for those."""
+        `Completed` frames, or in `Done` frames if the link does not use columns."""
         self._merge_successes(always=not self.columns)
         credit, self._credit = max(self._credit, 0), min(self._credit, 0)
         for kind, queued in self._queued.items():
@@ -442,7 +440,6 @@ class UsageOutbox:
     only on the event loop."""
 
     def __init__(self, has_price: bool) -> None:
-        self.is_supported = False  # whether the node supports measurements
         self._has_price = has_price  # Then the time without a slot is reported, because it is free.
         self._measurements: dict[AttemptKey, MeasuredItem] = {}
         self._unsent: dict[AttemptKey, None] = {}
@@ -484,9 +481,7 @@ class UsageOutbox:
         return self._measurements.get(key)
 
     def frames(self) -> list[bytes]:
-        items = (
-            [_trimmed(self._measurements[key]) for key in self._unsent] if self.is_supported else []
-        )
+        items = [_trimmed(self._measurements[key]) for key in self._unsent]
         self._unsent.clear()
         parts = (
             items[start : start + MEASUREMENTS_PER_FRAME]

@@ -30,7 +30,6 @@ class ChunkOutbox:
     the event `wake` when chunks are due. Only the method `of` is thread-safe."""
 
     def __init__(self, wake: asyncio.Event) -> None:
-        self.is_supported = False  # whether the node takes pieces
         # whether an attempt may still send
         self.is_running: Callable[[AttemptKey], bool] = lambda key: False
         self._wake = wake
@@ -110,9 +109,6 @@ class ChunkOutbox:
         for key in self._take_due():
             buffer = self._by_key.get(key)
             if buffer is None:
-                continue
-            if not self.is_supported:
-                buffer.drop()
                 continue
             buffer.number(mask)
             for number, texts, step, restarts in buffer.unsent():
@@ -202,7 +198,7 @@ class ChunkPoster:
                     buffer.took(buffer.next_to_send - 1)
                     is_over = group is None
         except QuorateError:
-            buffer.drop()  # another worker has the job by now, or the node is of an older release
+            buffer.drop()  # Another worker has the job by now.
             if buffer.is_over:  # A new leader needs to know where the attempt has ended.
                 with suppress(QuorateError):
                     end_marker = PiecesRequest(

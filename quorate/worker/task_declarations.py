@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..application.announcing import NOT_UPGRADED
-from ..application.declared_limits import refusal_text
 from ..application.task_defaults import declarable_options
 from ..errors import OutcomeUnknown, QuorateError, Unavailable, WorkerRefused
 from ..wire.parsing.job_fields import TaskOptions
@@ -25,7 +23,6 @@ logger = logging.getLogger("quorate.worker")
 
 TASKS_AT_ONCE = 100
 UNAVAILABLE_PAUSE_SECONDS = 1.0
-UPGRADE_PAUSE_SECONDS = 30.0
 NO_OPTIONS = TaskOptions()
 LIMITS_REFUSED = "the cluster refused the limits of this worker's tasks"
 
@@ -76,7 +73,7 @@ class TaskDeclarer:
                 await asyncio.sleep(UNAVAILABLE_PAUSE_SECONDS)
                 continue
             except QuorateError as error:
-                raise WorkerRefused(f"{LIMITS_REFUSED}: {refusal_text(error)}") from error
+                raise WorkerRefused(f"{LIMITS_REFUSED}: {error}") from error
             if unstored := [each for each in refused if each.code != "forbidden"]:
                 raise WorkerRefused(f"{LIMITS_REFUSED}: {unstored[0].detail}")
             return
@@ -122,19 +119,10 @@ class TaskDeclarer:
         except Unavailable:
             return UNAVAILABLE_PAUSE_SECONDS
         except QuorateError as error:
-            if not self.has_options:
-                return 0.0
-            if error.code not in NOT_UPGRADED and error.status != 404:
+            if self.has_options:
                 logger.error(
                     "the declared options of this worker's tasks were not stored in the cluster: "
                     "%s",
                     error,
                 )
-                return 0.0
-            if not self.tried.is_set():
-                logger.warning(
-                    "the options of the tasks apply only to jobs submitted from Python until the "
-                    "cluster is upgraded: update the nodes and run `quorate cluster upgrade`"
-                )
-            return UPGRADE_PAUSE_SECONDS
         return 0.0

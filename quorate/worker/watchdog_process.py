@@ -180,9 +180,8 @@ class WatchedWorker:
         return any(_send(method, node + path, message, self._key, self._tls) for node in self.nodes)
 
     def hand_over(self) -> None:
-        """Returns to the cluster the attempts that the blocked worker cannot start. It sends one
-        request per attempt, which every release supports. If no node responds, the worker returns
-        them itself when its loop resumes."""
+        """Returns to the cluster the attempts that the blocked worker cannot start. If no node
+        responds, the worker returns them itself when its loop resumes."""
         while self._to_hand_back:
             job_id, attempt = self._to_hand_back.pop(0)
             message = {"worker_id": self.worker_id, "attempt": attempt}

@@ -79,7 +79,6 @@ class WebSocketLink:
         self._ping_due = False
         self._silent_rounds = 0  # of `_check_relay`, since the last frame or pong
         self._left_relay_at = -inf
-        self._node_supports_usage = False  # Nodes of earlier releases do not.
         self._usage: tuple[float, int | None] | None = None  # a reading that is not sent yet
         self._draining = False
         self._drain_sent = False
@@ -248,16 +247,9 @@ class WebSocketLink:
         parts.runner.drop(answer.stale)
         parts.reports.steps.hold.confirmed(sent_at, self._ttl_seconds)
         parts.reports.columns = frames.COLUMNS in answer.speaks
-        parts.reports.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
-        parts.reports.measures.is_supported = frames.MEASURES in answer.speaks
-        parts.reports.takes_public_id_reads = frames.PUBLIC_ID_READS in answer.speaks
-        parts.reports.steps.takes_public_id_reads = parts.reports.takes_public_id_reads
-        self._node_supports_usage = frames.CAP_USAGE in answer.speaks
-        parts.reports.stream_chunks.is_supported = frames.PIECES in answer.speaks
-        parts.reports.steps.is_supported = frames.STEPS in answer.speaks
+        parts.reports.steps.is_connected = True
         parts.reports.restart(answer.stale, parts.runner.free_slots)
-        if frames.WHOLE_LOGS in answer.speaks:
-            parts.runner.resend_reports()
+        parts.runner.resend_reports()
         wake_durable_functions(
             parts.runner.running, parts.runner.running
         )  # Wake-ups may have been missed.
@@ -411,11 +403,7 @@ class WebSocketLink:
                         f"the node was silent for {self._ttl_seconds:g} s, so the worker connects "
                         "again"
                     )
-            if (
-                self._node_supports_usage
-                and self._parts.usage
-                and (usage := self._parts.usage.read())
-            ):
+            if self._parts.usage and (usage := self._parts.usage.read()):
                 self._usage = usage
                 self._parts.reports.wake.set()
             # If a relay freezes, the worker has only the rest of the TTL to find another node.

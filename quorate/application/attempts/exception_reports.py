@@ -16,7 +16,6 @@ from math import isnan
 from pathlib import Path
 from types import TracebackType
 
-from ...aliases import stored_name
 from ...clients.durations import retry_delay_seconds
 from ...clients.texts import escape_surrogates
 from ...clients.texts.secret_masking import SecretMask, mask_urls
@@ -31,7 +30,13 @@ EXCEPTIONS_SHOWN = 10  # how many are listed if there are more than EXCEPTIONS_M
 RECORD_CHARS_MAX = 64 * 1024  # of a traceback in the worker's own log
 RETRY_AFTER_SECONDS_MAX = 86_400
 HERE = str(Path(__file__).parents[2])
-BUILT_IN = ("quorate.executors.", "quorate.worker.", "quorate.delegation.")
+BUILT_IN = (
+    "quorate.executors.",
+    "quorate.worker.",
+    "quorate.contrib.engines.",
+    "quorate.application.durable.interruptible_thread_call",
+    "quorate.utils.minimal_thread_pool",
+)
 THREADS = str(Path(futures.__file__).parent)
 
 MESSAGE_SUFFIX = "_quorate_message_suffix"
@@ -76,7 +81,7 @@ def is_built_in(error: BaseException) -> bool:
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
     name = trace.tb_frame.f_globals.get("__name__", "") if trace is not None else ""
-    return stored_name(str(name)).startswith(BUILT_IN)
+    return str(name).startswith(BUILT_IN)
 
 
 def type_name(error: BaseException) -> str:

@@ -74,7 +74,7 @@ class ChangedWaits:
         # Only a new wait can show whether an added event had arrived earlier.
         if (awaited := self._journal.awaited.get(str(record.event_number))) is not None:
             return not {*wanted.events} <= {*awaited}
-        # Below feature level 14, the cluster does not say which events the wait was open for.
+        # Rows that an earlier release stored do not say which events the wait was open for.
         may_be_new = len(wanted.events) > 1 and not self._is_of_this_release(record)
         return may_be_new and self._function.rule.covers_all_releases
 

@@ -27,8 +27,8 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from ...aliases import current_name, stored_name
 from . import http_exception_encoding
+from .moved_modules import MOVED_MODULES
 from .unsaved_error_fields import Place, Unsavable
 
 TAG = "$"
@@ -60,7 +60,7 @@ COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}
 
 
 def place_of(kind: type) -> str:
-    return f"{stored_name(kind.__module__)}:{kind.__qualname__}"
+    return f"{kind.__module__}:{kind.__qualname__}"
 
 
 def lookup_class(place: str) -> type | None:
@@ -70,7 +70,7 @@ def lookup_class(place: str) -> type | None:
     if module not in sys.modules and module in DRIVERS:
         with suppress(ImportError):
             import_module(module)
-    found: Any = sys.modules.get(current_name(module))
+    found: Any = sys.modules.get(MOVED_MODULES.get(module, module))
     for part in name.split("."):
         found = getattr(found, part, None)
     return found if isinstance(found, type) else None

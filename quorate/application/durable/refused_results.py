@@ -22,7 +22,7 @@ from ...clients import payloads
 from ...clients.values.codec import Codec
 from ...clients.values.comparison import SCALARS
 from ...errors import PayloadInvalid, QuorateError
-from ...wire.durable import StepView, decision_name
+from ...wire.durable import StepView, decision_name, size_fault
 from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
 from . import step_names as names
 from .step_result_encoding import StepRefused, result_decoder
@@ -46,6 +46,8 @@ def refusal_of(step: OpenCall, value: Any, error: StepRefused) -> tuple[RefusedR
         return lost_result(step.key, error), b""
     if lost is None:  # The cluster has refused the JSON.
         return lost_result(step.key, error), b""
+    if fault := size_fault(len(text)):
+        return lost_result(step.key, StepRefused(fault)), b""
     layout = _layout(value) if _needs_only_annotation(value) else ""
     if layout and layout != _layout_of_copy(step.codec, text):
         annotation = _annotation_for(value)[:ANNOTATION_CHARS_MAX]
@@ -74,7 +76,9 @@ def lost_result(key: bytes, error: StepRefused) -> RefusedResult:
 async def save(function: Function, refusal: RefusedResult, began: int) -> None:
     key = names.read(refusal.of)
     name, value = decision_name(key, REFUSED_RESULT), Raw(json.encode(refusal))
-    answer = await function.send_move(DurableRequest("completed", name, value, began, is_shown=True))
+    answer = await function.send_move(
+        DurableRequest("completed", name, value, began, is_shown=True)
+    )
     record = StepView(json.decode(name), "step", "completed", answer.number, began)
     function.journal.refusals[key] = record, refusal
 
@@ -128,7 +132,9 @@ def _layout(value: Any) -> str:
     layouts = [*map(_layout, parts)]
     if isinstance(value, set | frozenset):
         layouts.sort()
-    kind = "dict" if isinstance(value, dict) else type(value).__name__
+    kind = type(value).__name__
+    if isinstance(value, dict):  # JSON turns other keys into strings.
+        kind = " ".join(["dict", *(type(key).__name__ for key in value)])
     return blake2b(json.encode([kind, layouts]), digest_size=16).hexdigest()
 
 

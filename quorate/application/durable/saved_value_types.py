@@ -1,9 +1,9 @@
 """Notices when a replay would drop a field of a saved value that earlier code has read.
 
 A value may have fields that its type has always ignored, so the value alone does not show a loss.
-A job of a named application therefore records the contract of each type with fields, and the
-first call that uses the type. If that call has another type in a replay, the recorded type is a
-*predecessor* of the new type. The values from its time are then checked like a job's arguments.
+A job therefore records the contract of each type with fields, and the first call that uses the
+type. If that call has another type in a replay, the recorded type is a *predecessor* of the new
+type. The values from its time are then checked like a job's arguments.
 
 Only a replay needs these records, so an attempt saves them in one write when it ends without
 completing its job. A killed worker saves none. A type with a predecessor is saved before its call.
@@ -151,7 +151,7 @@ class SavedValueTypes:
         if record is None or (since is not None and record.began > since):
             return []
         earlier = (contract for number, _, contract in self._saved if number <= record.began)
-        # Release 0.4.0 records no types, and a dict would claim each field that its code ignored.
+        # Earlier releases saved no types, and a dict would claim each field that the code ignored.
         return [each for each in earlier if has_fields(each.shapes)]
 
     async def require_fields(self, record: StepView, codec: Codec, text: bytes, value: Any) -> None:

@@ -32,7 +32,7 @@ def idempotency_key(journal: StepJournal, job_id: str, key: bytes) -> str:
 
 
 def _parts_of(journal: StepJournal, key: bytes) -> KeyParts:
-    if journal.key_round is None:  # There was no retry, or one below feature level 14.
+    if journal.key_round is None:  # There was no retry, or an earlier release stored it.
         return KeyParts(journal.restarts, 0)
     use, times_undone = journal.key_uses.get(key), journal.times_undone.get(undo_key(key), 0)
     if use is not None and use.key is not None and use.key.times_undone == times_undone:

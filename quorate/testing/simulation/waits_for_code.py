@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.actors.applications.stopped_functions import next_try_ms
 from cluster.actors.applications.stored_work import ready_job_ids, withheld_lanes
-from cluster.actors.dispatch.deployed_graphs import MissingStepMonitor
 from cluster.actors.dispatch.missing_release_timeout import MissingReleaseMonitor
+from cluster.actors.dispatch.missing_step_timeout import MissingStepMonitor
 from cluster.api.applications.keeper import ApplicationKeeper
 
 from .node_clock import NodeClock

@@ -35,7 +35,7 @@ PORT_TRIES = 100
 
 
 class Status(msgspec.Struct, frozen=True):
-    """What the hosting process tells the others. Earlier releases read and write only `http`."""
+    """What the hosting process tells the others. A file from an earlier release has only `http`."""
 
     http: str = ""  # The current or last address of the API.
     https: str = ""  # With TLS, the API's advertised address, which its certificate names.

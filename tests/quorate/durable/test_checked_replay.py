@@ -159,7 +159,7 @@ async def test_a_closed_generator_runs_its_steps(order: Order) -> None:
 async def test_a_step_of_an_unclosed_generator_is_reported(
     order: Order, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
 
     async def leases(ctx: Context) -> AsyncGenerator[int]:
         try:
@@ -601,7 +601,7 @@ async def test_branches_keep_their_values_if_they_arrive_in_another_order(
 async def test_without_strict_a_replay_may_add_a_step_and_is_warned(
     order: Order, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
     order.app = Scheduler(name=None)  # the old SKIPPED_STEPS
 
     async def function(ctx: Context) -> None:
@@ -689,7 +689,7 @@ async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: 
 async def test_a_cancelled_job_starts_no_step_in_place_of_a_saved_step(
     order: Order, pause: Any, strict: bool, caplog: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
     order.app, setting = Scheduler(strict=strict), ["card"]
 
     async def beat() -> None:

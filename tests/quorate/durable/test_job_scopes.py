@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import NullPool
 
 from quorate import BeginAgain, Context, Handle, RetryLater, Scheduler, SyncContext, current
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
 pytestmark = pytest.mark.slow
@@ -108,7 +108,7 @@ async def _async_atomic() -> AsyncIterator[None]:
 def database(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Database:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     if "atomic" not in request.param:
         return Database(request.param, str(tmp_path / "notes.sqlite3"))
     pytest.importorskip("django")
@@ -319,7 +319,7 @@ async def test_the_worker_warns_once_that_a_crash_loses_rows(
     worker = await cluster.start_worker()
     job = await begin(notes, "sleep")
     cluster.kill_worker(worker)
-    strict_mode._warned.clear()  # The next worker is another process.
+    one_time_warnings._warned.clear()  # The next worker is another process.
     await cluster.start_worker()
     await job.result()
     await (await begin(notes, "sleep")).result()

@@ -20,7 +20,7 @@ both = pytest.mark.parametrize("strict", [False, True])
 
 @pytest.fixture(autouse=True)
 def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
 
 
 # -- a cancellation during clean-up ----------------------------------------------------------------

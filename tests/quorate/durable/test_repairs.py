@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from decimal import Decimal
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ from typing import Any
 import pytest
 from shop_releases import Shop, open_shop
 
-from quorate import BeginAgain, Context, NonRetryable, Scheduler, StepRefused, SyncContext, Worker
+from quorate import BeginAgain, Context, NonRetryable, Scheduler, SyncContext, Worker
 from quorate.clients.large_payloads import LargePayloads
 from quorate.errors import OutcomeUnknown, Unavailable
 from quorate.testing import local_node, simulated
@@ -342,10 +341,6 @@ async def test_undos_are_exempt_from_the_limit(shop: Shop, monkeypatch: pytest.M
 
 
 # -- outcomes --------------------------------------------------------------------------------------
-
-
-
-
 
 
 async def test_an_expired_function_cleans_up(shop: Shop) -> None:

@@ -32,7 +32,7 @@ from quorate import Context, RetryLater, Scheduler, SyncContext, TaskDefinitionE
 from quorate.application.arguments.fixed_arguments import Fixed, Past, SavedArguments, encode_fixed
 from quorate.application.arguments.restored_values import Change, apply_change
 from quorate.cli import main
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.testing import survives_interruptions
 from tests.compare.programs.arguments.validated_defaults import PAYLOADS, Document, Voucher
 
@@ -41,7 +41,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(params=["shop", None])
 async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    strict_mode._warned.clear()
+    one_time_warnings._warned.clear()
     async with open_shop(request.param) as found:
         found.options = {"max_retries": 0}
         yield found

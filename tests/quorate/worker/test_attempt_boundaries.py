@@ -24,7 +24,7 @@ from observed_nodes import (
 )
 
 from quorate import Context, JobFailed, Scheduler
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.testing import eager, simulated
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -79,7 +79,7 @@ async def test_jobs_of_a_named_application_get_only_the_variables_of_hooks(
     name: str | None,
     pushed: str,
 ) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     PUSHED.set("import")
     HOOKED.set("hook")  # The hook sets the same value again.
     app = reading_app(observed.urls, name)
@@ -232,7 +232,7 @@ def test_eager_runs_the_start_hooks_and_all_async_jobs_on_one_loop() -> None:
 def test_eager_leaves_out_the_start_hooks_without_a_name(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     app = reading_app("http://127.0.0.1:1", None)
     with eager(app):
         assert app.submit_sync("plain").result() == ["unset", "unset"]

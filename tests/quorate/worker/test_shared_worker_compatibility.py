@@ -13,7 +13,7 @@ from shared_worker_site import QUEUES, result, running
 
 from quorate import ByKey, Context, JobFailed, Worker, outside_tenant
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.clients.job_tenant import TenantExecutor
 from quorate.errors import Conflict
 from quorate.testing import free_port
@@ -26,7 +26,7 @@ Log = pytest.LogCaptureFixture
 
 @pytest.fixture(autouse=True)
 def fresh_worker_of_030(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     monkeypatch.setenv(BEHAVE_AS, "0.3.0")
 
 

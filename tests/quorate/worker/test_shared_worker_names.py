@@ -13,7 +13,7 @@ from shared_worker_site import Site, result, running, send_as_release_030
 
 from cluster.node import Node
 from quorate import ByKey, Client, Context, JobFailed, Scheduler, Worker, outside_tenant
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.errors import NotFound
 from quorate.wire.tenants import Quotas
 
@@ -25,7 +25,7 @@ TENANTS = ("red.default", "blue.default")
 async def site(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> AsyncIterator[Site]:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     async with (
         running(tmp_path, feature_level_max=request.param) as site,
         Worker(site.app, queues=["*"], grace=0),

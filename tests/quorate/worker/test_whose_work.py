@@ -11,7 +11,7 @@ from shared_worker_site import Site, result, running
 
 from cluster.node import Node
 from quorate import Client, Scheduler, Worker, outside_tenant
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.wire.tenants import Quotas
 
 pytestmark = pytest.mark.slow
@@ -79,7 +79,7 @@ async def test_the_waits_of_a_named_application_belong_to_the_workflows_tenant(
 async def test_the_waits_of_an_unnamed_application_stay_shared_and_warn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     async with running(tmp_path) as site:
         await site.run(lambda _: submit(site, "red.default"))
         assert "uses the events of a workflow outside its tenant" in caplog.text
