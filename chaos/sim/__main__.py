@@ -55,7 +55,7 @@ WORLDS = {  # What each world checks.
     "undo": "bulk cancellations that are undone while leaders die: does each job run as"
     " if nobody had cancelled it?",
 }
-# The other worlds have `BothWays`, except `raft`, whose feature level is too old for a twin.
+# The other worlds have `BothWays`, except `raft`, which has no twin.
 TWIN_PER_NODE = ("regions", "splits", "rollout")
 CHUNK_SEEDS = 8  # Seeds per process in each round.
 TIMES_FACTOR = 60  # The schedules of `times` are realistic, so it runs for hours, not minutes.
@@ -87,8 +87,7 @@ def tell(world: str, seed: int, options: argparse.Namespace, echo: bool = False)
         with counting(taken), twins:
             run = _run(world, seed, options, echo, way == "on")
         failures = differences[:1] + run.failures
-        # At the old feature levels of a rollout, the state machine ignores the setting.
-        if way == "off" and taken and world != "rollout":
+        if way == "off" and taken:
             failures.append(f"fast paths are off, but these were taken: {', '.join(taken)}")
         runs.append(replace(run, failures=failures, taken=taken, fast_paths=way))
         if failures:

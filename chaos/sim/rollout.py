@@ -2,7 +2,7 @@
 feature level rises and a rollback is no longer possible.
 
 The older release is a replica that cannot read commands above its feature level. The simulation
-checks only that it never receives one, regardless of how the cluster prevents that.
+checks that it never receives one and never runs at a higher level, however the cluster prevents it.
 """
 
 from __future__ import annotations
@@ -14,15 +14,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.commands import RaiseLevel, encode_entry
-from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, LEVEL_4
+from cluster.machine.feature_level_support import COMMAND_LEVELS, HIGHEST_LEVEL
 from cluster.raft_state import BatchCallback, RaftState
 
 if TYPE_CHECKING:
     from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
-NEW = HIGHEST_LEVEL
+OLD, NEW = OLDEST_SERVED_LEVEL, HIGHEST_LEVEL
 DELAY_S = 5.0  # From when all nodes support the level until it is raised.
 RAISED_WITHIN_S = 60.0
 UNKNOWN = msgspec.Raw(msgspec.msgpack.encode([0]))  # no release ever had this tag
@@ -74,15 +75,23 @@ class JudgedState(OlderState):
         self._rollout = rollout
         self._node = node
         super().__init__(*arguments)
-        self.on_level(rollout.reached)
+        self.on_level(self._on_level)
+
+    def _on_level(self, level: int) -> None:
+        self._rollout.reached(level)
+        if level > self.support.highest:
+            self.met(f"feature level {level}")
 
     def met(self, what: str) -> None:
         self._rollout.met(self._node, what)
 
     def propose_raw(self, commands: list[msgspec.Raw], callback: BatchCallback) -> None:
+        level = self.feature_level
         for raw in commands:
             _, *fields = msgspec.msgpack.decode(raw)
-            self._rollout.proposed(command_of(raw), fields, self.feature_level)
+            self._rollout.proposed(command_of(raw), fields, level)
+            if command_of(raw) is RaiseLevel:
+                level = max(level, fields[0])
         super().propose_raw(commands, callback)
 
 
@@ -93,9 +102,8 @@ class Rollout:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = Random(f"rollout {world.seed}")
-        self._old = self._rng.randrange(LEVEL_4, NEW)
-        self.releases = defaultdict[str, int](lambda: self._old)  # by node id
-        self.level = BASE_LEVEL  # The highest level that any node has reached.
+        self.releases = defaultdict[str, int](lambda: OLD)  # by node id
+        self.level = 0  # The highest level that any node has reached.
         self.refusals = 0
         self.changes = 0
         self._wanders = self._rng.random() < 0.7
@@ -111,7 +119,7 @@ class Rollout:
         nodes, rng = list(self._world.nodes.values()), self._rng
         while self._wanders and not self._stopped and rng.random() < 0.75:
             await asyncio.sleep(rng.uniform(0.2, 5.0))
-            self._change(rng.choice(nodes), rng.choice((self._old, NEW)))
+            self._change(rng.choice(nodes), rng.choice((OLD, NEW)))
         rng.shuffle(nodes)
         for node in nodes:
             await asyncio.sleep(rng.uniform(0.2, 3.0))
@@ -119,7 +127,7 @@ class Rollout:
         while not self._stopped:
             await asyncio.sleep(rng.uniform(3.0, 9.0))
             if self.level == NEW or rng.random() < 0.1:
-                self._change(rng.choice(nodes), self._old)
+                self._change(rng.choice(nodes), OLD)
 
     def _change(self, node: SimNode, release: int) -> None:
         if self._stopped or self.releases[node.id] == release:

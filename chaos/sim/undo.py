@@ -13,7 +13,6 @@ from chaos.sim.client import RETRY, SimClient
 from cluster.machine.command_results import CreatedId, PerJobCodes, Rejected, UndoResult
 from cluster.machine.commands import CancelJobs, JobGroup
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.commands import BeginUndo, Undo
@@ -31,8 +30,6 @@ class UndoClient(SimClient):
     random order."""
 
     async def _work(self) -> None:
-        while (await self._leading()).raft.state.level < LEVEL_10:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)
         while not self.stopped:
             await asyncio.sleep(self.world.rng.expovariate(self.world.load))
             self._jobs = []

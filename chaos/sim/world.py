@@ -156,7 +156,7 @@ class World(Simulation):
             self.occurrences, Invariants(self), Histories(self), self._digests, self._agreement,
             self._punctual, self._queues, self.liveness,
         ]  # fmt: skip
-        if not rolls:  # Below the highest feature level, the state machine ignores the setting.
+        if not rolls:  # This twin begins at the highest feature level.
             self.checkers.append(BothWays(self))
         self._has_flows = flows  # Whether clients use workflows and locks.
         self._has_limits = limits

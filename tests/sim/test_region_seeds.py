@@ -12,6 +12,7 @@ from chaos.sim.raft.regions import RegionWorld, run_rival_seed, run_seed
 from chaos.sim.raft.world import live_in
 from cluster import epoch_opening
 from cluster.consensus.regions import lease, new_generation_election
+from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.commands import RaiseLevel
 
 
@@ -65,7 +66,12 @@ def test_a_distant_learner_catches_up_although_its_snapshot_takes_long() -> None
 MUTANTS = {
     "the leader ignores the lease's end": (lease.StandbyLease, "enforce", lambda self: None, "R1"),
     "the standby does not wait": (lease.StandbyLease, "wait_s", lambda self: 0.0, "R1"),
-    "no numbers are skipped": (epoch_opening, "failover_command", lambda *_: RaiseLevel(12), "R2"),
+    "no numbers are skipped": (
+        epoch_opening,
+        "failover_command",
+        lambda *_: RaiseLevel(OLDEST_SERVED_LEVEL),
+        "R2",
+    ),
     "the cut is reported too late": (
         new_generation_election.FailoverRecord,
         "inherits",

@@ -9,8 +9,9 @@ import pytest
 
 from chaos.sim.rollout import NEW
 from chaos.sim.world import run_seed
-from cluster.actors.dispatch import immediate_dispatch
 from cluster.actors.proposals.proposer import Proposer
+from cluster.machine.commands import AssignRun
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.raft_state import MemberLevels, RaftState
 
 SEEDS = (1, 2, 6)
@@ -35,8 +36,8 @@ def test_nodes_of_two_releases_serve_one_cluster() -> None:
 
 
 def propose_without_asking(patch: pytest.MonkeyPatch) -> None:
-    """A leader proposes new commands without checking the feature level."""
-    patch.setattr(immediate_dispatch, "RUNS_LEVEL", 0)
+    """A command belongs to the new level, and a leader proposes it without checking the level."""
+    patch.setattr("chaos.sim.rollout.COMMAND_LEVELS", COMMAND_LEVELS | {AssignRun: NEW})
     patch.setattr(Proposer, "_require_level", lambda self, commands: None)
     patch.setattr("chaos.sim.rollout.Rollout.proposed", lambda *_: None)
 

@@ -183,6 +183,10 @@ class End:
         link = self._links.get(peer)
         return link.epochs[self.life.id] if link is not None else 0
 
+    def may_be_too_old(self, peer: str) -> bool:
+        """Always false, because all simulated nodes run one release."""
+        return False
+
     def writable(self, peer: str) -> bool:
         link = self._links.get(peer)
         return link is not None and link.pipes[self.life.id].bytes_waiting < WRITABLE_BYTES

@@ -32,8 +32,6 @@ from cluster.consensus import ConsensusError, MembershipError, ProposalOutcome, 
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout, generation_of
 from cluster.consensus.network.message_format import RaftMessage
 from cluster.machine.command_results import LockResult
-from cluster.machine.commands import RaiseLevel
-from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.locks import AcquireLock
 
 REGIONS = {"eu": ("n1:1", "n2:1", "n3:1"), "us": ("n4:1", "n5:1", "n6:1")}
@@ -257,9 +255,6 @@ class RegionWorld(World):
         if (leader := self._serving()) is None:
             return
         consensus = leader.consensus
-        if leader.raft.feature_level < LEVEL_12:
-            raising = [_raw(RaiseLevel(LEVEL_12))]
-            leader.context.run(leader.raft.propose_raw, raising, lambda outcome, result: None)
         for node_id, machine in self.machines.items():
             is_member = consensus.members().find(node_id) is not None
             if node_id in self._left_behind and is_member:

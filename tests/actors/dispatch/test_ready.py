@@ -429,7 +429,8 @@ def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds(
         ready.begin_pass(node.now_ms)
         taken += [job.id for job in node.taker.take(count + 1)]
         rounds += 1
-    assert taken == [*range(1, count - 1), count, count + 1]
+    assert sorted(taken) == [*range(1, count - 1), count, count + 1]
+    assert taken.index(count) < taken.index(count + 1)
     assert rounds > 1 and ready.room_for_new(JobSpec("mail", "new"))
 
 

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from msgspec import Raw
 from worker_stream_link import OFFER, linked
 
 from cluster.machine.commands import AssignJobs, RegisterWorker
@@ -36,7 +37,7 @@ async def test_a_stream_worker_without_speaks_is_told_what_to_send(api, fields):
 
 @pytest.mark.parametrize("speaks", [["all_reports"], ["columns"], ["whole_logs", "traces"]])
 async def test_a_job_with_a_secret_waits_for_a_worker_that_resolves_it(api, speaks):
-    job_id = await api.submit(payload={"token": "secret://stripe"})
+    job_id = await api.submit(payload={"token": Raw(rb'"secret:\//stripe"')})
     async with linked(api) as link, linked(api) as other:
         await link.register(speaks=speaks)
         await link.send("credit", 1)
@@ -66,7 +67,8 @@ async def test_a_worker_that_was_stored_without_speaks_only_finishes_its_jobs(ap
 async def test_a_run_without_an_owner_waits_with_a_reason_and_then_goes_to_any_worker(api):
     """The worker has the labels with which 0.7.0 described the graphs of an unnamed application."""
     assert (await api("POST", "/v1/workflows", FLOW)).status == 201
-    assert (await api.get("/v1/jobs/1/why"))["reason"] == "no_worker"
+    (step,) = (await api.get("/v1/jobs"))["items"]
+    assert step["reason"] == "no_worker"
     graphs = json.dumps({"report": ["0a1b2c3d", {"a": ["t", []]}]})
     labels = {"quorate.graphs": graphs, "quorate.graphs.0a1b2c3d": "true", **OFFER["labels"]}
     async with linked(api) as link:
@@ -74,4 +76,4 @@ async def test_a_run_without_an_owner_waits_with_a_reason_and_then_goes_to_any_w
         assert (await api.get("/v1/workers/w1"))["labels"] == OFFER["labels"]
         await link.send("credit", 1)
         (job,) = (await link.next())[1]
-    assert job[:3] == [1, 1, "t"]
+    assert str(job[0]) == step["id"]
