@@ -131,7 +131,7 @@ def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path:
     ("file", "old", "new"),
     [
         ("shop_settings.py", ': OURS,', ': {**OURS, "OPTIONS": {"application": "site"}},'),
-        ("orders/elsewhere.py", "Scheduler()", 'Scheduler(name="site")'),
+        ("orders/elsewhere.py", 'Scheduler(name="shop")', 'Scheduler(name="site")'),
     ],
     ids=["setting", "scheduler"],
 )  # fmt: skip
