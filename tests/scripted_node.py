@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import patch
@@ -202,14 +203,20 @@ class ScriptedNode(SingleNode):
 
     log_type = ScriptedLog
 
-    def __init__(self, folder: Path, **settings: Any) -> None:
-        self.wall = ManualClock(NOW_MS)  # `clock` follows it, but is guarded against jumps.
+    def __init__(
+        self, folder: Path, entries: Sequence[bytes] = (), now_ms: int = NOW_MS, **settings: Any
+    ) -> None:
+        """`entries` is the log of an earlier leader, which the node replays before it leads."""
+        self.wall = ManualClock(now_ms)  # `clock` follows it, but is guarded against jumps.
         super().__init__(Settings(data=folder, **settings), self.wall)
         self.assemble(seed=1)
         self.log = cast(ScriptedLog, self.raft.consensus)
         self.log.incarnation = "ab" * 8
         with patch.object(web_app, "UrlDispatcher", LazyRouter):
             self.app = build_app(self.services)
+        for entry in entries:
+            self.log.apply(entry)
+        self.log.term = self.raft.state.epoch
         self.lead()
         self._opened_at = self.raft.applied_index
 
@@ -241,7 +248,8 @@ class ScriptedNode(SingleNode):
         self.log.become(Role.FOLLOWER, leader_id)
 
     def set_level(self, level: int) -> None:
-        """Puts the node at a feature level, as if the cluster had not been raised beyond it."""
+        """Puts the node at a feature level, as if the cluster had not been raised beyond it. For
+        the rows of a level that is not served, use a log from `tests/api/stored_logs`."""
         self.raft.feature_level = self.raft.state.level = level
 
     async def close(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from tests.scripted_node import NOW_MS, ScriptedNode
@@ -148,3 +150,19 @@ async def serving(folder: Path, **settings: Any) -> AsyncIterator[Api]:
     async with TestClient(TestServer(node.app)) as client:
         yield Api(node, client)
     await node.close()
+
+
+def stored_log(name: str) -> tuple[list[bytes], int, Any]:
+    """Returns the entries, the time and the facts that `stored_logs/make.py` has written."""
+    data = gzip.decompress((Path(__file__).parent / "stored_logs" / f"{name}.gz").read_bytes())
+    return msgspec.msgpack.decode(data, type=tuple[list[bytes], int, Any])
+
+
+@asynccontextmanager
+async def continuing(folder: Path, name: str, **settings: Any) -> AsyncIterator[tuple[Api, Any]]:
+    """Yields a client of a leader that has replayed a log of release 0.7.0, and the log's facts.
+    `stored_logs/make.py` shows how each log was made."""
+    entries, now_ms, facts = stored_log(name)
+    async with serving(folder, entries=entries, now_ms=now_ms, **settings) as api:
+        assert api.node.raft.feature_level == OLDEST_SERVED_LEVEL
+        yield api, facts

@@ -9,7 +9,6 @@ from api_fakes import Api, FakeWorker, until
 from tenants_rig import Tenants
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine.base.feature_levels import LEVEL_16
 
 
 async def refuse(api: Api, worker: FakeWorker, count: int, **error: Any) -> list[int]:
@@ -102,11 +101,3 @@ async def test_an_adaptive_limit_needs_a_concurrency(
     answer = await api(method, path, body)
     assert (answer.status, answer.pointer) == (422, "/adaptive")
     assert "set `concurrency` together with `adaptive`" in answer.raw.decode()
-
-
-async def test_below_its_feature_level_only_fixed_limits_are_accepted(api: Api) -> None:
-    api.node.set_level(LEVEL_16)
-    refused = await api("PUT", "/v1/limits/host", {"concurrency": 5, "adaptive": True})
-    assert refused.code == "feature_level"
-    assert (await api("PUT", "/v1/limits/host", {"concurrency": 5})).status == 200
-    assert (await api("PATCH", "/v1/tasks/t", {"concurrency": 5, "adaptive": False})).status == 200

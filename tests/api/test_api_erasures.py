@@ -10,7 +10,6 @@ from tenants_rig import Tenants
 
 from cluster.api.erasures import routes, selection
 from cluster.machine import invariants
-from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16
 from cluster.machine.command_results import Rejected
 from cluster.machine.erasures.resource_type import EraseWork
 
@@ -42,11 +41,6 @@ async def test_an_empty_selection_is_refused(api: Any, path: str) -> None:
         ALICE | {"ids": [1]},
     ):
         assert (await api("POST", path, body)).code == "validation"
-
-
-async def test_erasing_needs_its_feature_level(api: Any) -> None:
-    api.node.set_level(LEVEL_15)
-    assert (await api("POST", ERASE, ALICE)).code == "feature_level"
 
 
 async def test_an_admin_erases_only_within_the_tenant(tenants: Tenants) -> None:
@@ -240,13 +234,6 @@ async def test_each_request_is_counted_without_a_row(api: Any) -> None:
     answer = (await api("POST", ERASE, ALICE)).json
     assert (answer["erasure"], answer["request"]) == (None, 1)
     assert (await api("GET", "/v1/erasures")).json["items"] == []
-
-
-async def test_at_level_16_an_empty_erasure_starts_the_scrub(api: Any) -> None:
-    api.node.set_level(LEVEL_16)
-    assert (await api("POST", ERASE, ALICE)).json["erasure"] is None
-    assert [each["jobs"] for each in (await api("GET", "/v1/erasures")).json["items"]] == [[]]
-    assert (await api("POST", ERASE, ALICE | {"descendants": True})).code == "feature_level"
 
 
 async def test_the_document_and_the_routes_agree(api: Any) -> None:

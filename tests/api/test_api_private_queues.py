@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
-from api_fakes import Api, serving
+from api_fakes import Api, stored_log
 
 from cluster.api.schedules.inherited_task_options import sync_task_defaults
 from cluster.machine.task_declarations import declarations
@@ -99,10 +98,9 @@ async def defaults_after_each_start(api: Api, seed: int) -> list[list[int]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 async def test_jobs_get_the_same_defaults_as_if_each_task_listed_each_queue(
-    seed: int, tmp_path: Path
+    api: Api, seed: int
 ) -> None:
-    async with serving(tmp_path / "listed", feature_level_max=14) as api:
-        assert api.node.services.raft.feature_level == 14
-        expected = await defaults_after_each_start(api, seed)
-    async with serving(tmp_path / "recorded") as api:
-        assert await defaults_after_each_start(api, seed) == expected
+    """The reference is release 0.7.0 at feature level 14, at which each task listed each queue.
+    `stored_logs/make.py` has recorded its answers."""
+    *_, expected = stored_log(f"task_defaults_{seed}")
+    assert await defaults_after_each_start(api, seed) == expected

@@ -14,7 +14,6 @@ from acceptor_rig import Served, post
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.machine.feature_level_support import LEVEL_11
 from cluster.machine.task_declarations import Declarations, declarations
 
 SIMPLE = {"queue": "mail", "priority": 2, "max_retries": 20, "timeout_seconds": 30.0}
@@ -396,9 +395,3 @@ async def test_bad_options_change_nothing(api: Api, options: Any, pointer: str) 
     answer = await api("POST", "/v1/tasks", body)
     assert (answer.status, answer.pointer) == (422, pointer)
     assert (await api.get("/v1/tasks"))["items"] == []
-
-
-async def test_declarations_need_the_feature_level(api: Api) -> None:
-    api.node.set_level(LEVEL_11)
-    answer = await api("POST", "/v1/tasks", {"queues": BOTH, "tasks": {"t": SIMPLE}})
-    assert answer.code == "feature_level"

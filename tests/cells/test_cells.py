@@ -263,7 +263,7 @@ async def test_only_a_new_tenant_is_placed_and_its_deletion_covers_its_cell(cell
     job = await cells.must("home", "POST", "/v1/jobs", JOB, red)
     assert (await cells.call("home", "DELETE", "/v1/tenants/red")).refusal == (409, "conflict")
     await cells.must("home", "POST", f"/v1/jobs/{job['id']}/cancel", key=red)
-    deletion = partial(cells.call, "c2", "DELETE", X_Quorate_Meaning="existing-tenant")
+    deletion = partial(cells.call, "c2", "DELETE")
     assert (await deletion("/v1/tenants/red")).status == 204
     assert (await deletion("/v1/tenants/red")).refusal == (404, "unknown_tenant")
     await cells.must("c2", "DELETE", "/v1/tenants/red")

@@ -9,7 +9,6 @@ from cell_rig import ADMIN, running_cells, until
 
 from quorate import Scheduler, Worker
 from quorate.wire.cluster import TENANT_HEADER
-from quorate.wire.request_meanings import MEANING_HEADER, NAMES_AS_WRITTEN
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -20,10 +19,13 @@ async def test_the_old_cell_still_decrypts_their_payloads_and_results(tmp_path: 
         home = cells.nodes["home"]
         await cells.key(tenant="red")
         await cells.must("home", "PUT", "/v1/tenants/red/encryption", {})
-        headers = {TENANT_HEADER: "red; compatible", MEANING_HEADER: NAMES_AS_WRITTEN}
-        body = {"name": "echo", "payload": {"text": "hello"}}
-        answer = await cells.call("home", "POST", "/v1/jobs", body, **headers)
-        path = f"/v1/jobs/{answer.json['id']}?wait=30"
+        rule = {"event": "red.greeted", "job": {"name": "echo", "queue": "default"}}
+        await cells.must("home", "PUT", "/v1/rules/echo", rule)
+        event, headers = {"payload": {"text": "hello"}}, {TENANT_HEADER: "red; strict"}
+        await cells.call("home", "POST", "/v1/events/greeted", event, **headers)
+        ((job_id, row),) = home.raft.state.tables.jobs.items()
+        assert b"hello" not in bytes(row.payload)
+        path = f"/v1/jobs/{job_id}?wait=30"
         app = Scheduler(cells.url("home"), key=ADMIN, name="shop")
 
         @app.task(name="echo")

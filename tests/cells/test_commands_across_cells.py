@@ -23,7 +23,7 @@ from cluster.machine.splitting.tenant_removal import REMOVAL_STEPS
 from quorate import BatchRefused, Client, QuorateError, Scheduler, Worker
 from quorate.cli.cell_scopes import SCOPES, command_name
 from quorate.cli.command_line import COMMANDS, build_parser, run
-from quorate.clients import strict_mode, wait_for_many
+from quorate.clients import one_time_warnings, wait_for_many
 from quorate.clients.job_request_builder import JobRequest
 from quorate.contrib.outbox import relay
 from quorate.contrib.outbox.row_claims import ClaimedBatch, OutboxRow
@@ -225,7 +225,7 @@ async def test_a_request_covers_all_cells_or_names_the_others(
     for narrow in ({"filter": {"queue": "a"}}, {"ids": ["1"]}):
         answer = await cells.call("c2", "POST", "/v1/jobs/cancel", narrow)
         assert WARNINGS_HEADER not in answer.headers
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     async with Client(cells.url("c2"), key=ADMIN) as client:
         await client.transport.json("POST", "/v1/jobs/cancel", {"filter": {"name": "t"}})
     assert "covers only the cell home, and not c2" in caplog.text

@@ -21,10 +21,10 @@ JOB = {"name": "send"}
 NOT_READY = (503, "not_ready")
 
 
-@pytest.fixture(params=[12, 13])
-async def cells(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Cells]:
+@pytest.fixture
+async def cells(tmp_path: Path) -> AsyncIterator[Cells]:
     async with AsyncExitStack() as stack:
-        cells = Cells(tmp_path, stack, has_tls=False, feature_level_max=request.param)
+        cells = Cells(tmp_path, stack, has_tls=False)
         await cells.cluster("home", region="eu")
         await cells.add("c2", region="eu")
         yield cells
@@ -82,11 +82,11 @@ async def test_a_cell_that_was_restored_elsewhere_does_not_serve_when_it_returns
         assert f"still runs at {old.raft.own_url}" in str(
             await cells.must("home", "GET", "/v1/cells")
         )
-    if old.raft.feature_level > 12:  # It remembers without any other cell.
-        await asyncio.gather(old.stop(), cells.nodes[other].stop())
-        old = await cells.start(old.settings)
-        await until(lambda: old.raft.is_leader)
-        await assert_replaced(cells, old, red)
+    # It remembers without any other cell.
+    await asyncio.gather(old.stop(), cells.nodes[other].stop())
+    old = await cells.start(old.settings)
+    await until(lambda: old.raft.is_leader)
+    await assert_replaced(cells, old, red)
 
 
 @pytest.mark.extended

@@ -88,7 +88,7 @@ async def test_the_restored_work_of_a_deleted_tenant_is_kept_and_reported(cells:
     assert "quorate cells stranded" in " ".join(view["warnings"])
 
 
-@pytest.mark.parametrize("levels", [(13, 14), (14, 13)])
+@pytest.mark.parametrize("levels", [(17, 18), (18, 17)])
 async def test_cells_at_different_levels_agree(tmp_path: Path, levels: tuple[int, int]) -> None:
     async with running_cells(tmp_path, has_tls=False) as cells:
         await cells.nodes["home"].stop()

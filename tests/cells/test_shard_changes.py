@@ -422,7 +422,7 @@ async def test_a_cell_that_lacks_the_pause_of_a_task_is_told_so(
 async def test_a_sharded_client_warns_that_a_secret_changes_only_in_home(
     shop: Shop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
     await shop.shard()
     client = shop.load(key=ADMIN).app.client
     await client.in_cell("home").secrets.set("token", "a long secret value")

@@ -21,7 +21,7 @@ from quorate import (
     Scheduler,
     TaskDefinitionError,
 )
-from quorate.clients import strict_mode
+from quorate.clients import one_time_warnings
 from quorate.testing import eager, run_task, survives_interruptions
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
@@ -191,7 +191,7 @@ async def test_a_pending_job_keeps_its_value(tmp_path: Path) -> None:
 async def test_without_a_map_the_sdk_warns_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(strict_mode, "_warned", set())
+    monkeypatch.setattr(one_time_warnings, "_warned", set())
     async with running_shop(tmp_path, is_sharded=False) as shop:
         for order in (1, 2):
             await (await shop.web.ship.submit("bob", order, key=f"order-{order}")).result()

@@ -188,15 +188,15 @@ async def _accept(request: web.BaseRequest) -> web.Response:
 
 
 @asynccontextmanager
-async def running_site(folder: Path, level: int = Node.highest_level) -> AsyncIterator[Site]:
+async def running_site(folder: Path) -> AsyncIterator[Site]:
     """Runs a site of one node that requires API keys."""
     async with AsyncExitStack() as stack:
         site = Site(folder, await stack.enter_async_context(aiohttp.ClientSession()), stack)
         receiver = await stack.enter_async_context(RawTestServer(_accept))
         site.receiver = str(receiver.make_url("/"))
-        site.node = await site.start(site.settings("first", feature_level_max=level))
+        site.node = await site.start(site.settings("first"))
         await site.node.ready()
-        await until(lambda: site.node.raft.feature_level == level)
+        await until(lambda: site.node.raft.feature_level == Node.highest_level)
         first = await Caller(site, "").must("POST", "/v1/access/init", {"grace_seconds": 0})
         site.admin = Caller(site, first["key"])
         await site.admin.must("PUT", "/v1/tenants/default", {"submissions_per_minute": None})

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.real
 
 
 QUEUE = "work"
-app = Scheduler()
+app = Scheduler(name="continuity")
 heard: list[Any] = []  # what `tell` was given
 
 

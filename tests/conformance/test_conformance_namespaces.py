@@ -6,20 +6,17 @@ import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from conformance_examples import FAR, taken
-from conformance_site import ENCRYPTED, WAYS, Answer, Caller, Site, running_site, until
-from msgspec.structs import replace
+from conformance_site import ENCRYPTED, WAYS, Answer, Caller, Site
 
 from cluster.machine import invariants
 from cluster.machine.jobs.keys.key_table import BUFFER_WEIGHT
-from cluster.node import Node
-from quorate.clients.key_meanings import ALL_KEY_MEANINGS
-from quorate.wire.request_meanings import MEANING_HEADER
+from tests.api.api_fakes import continuing
 
-STRICT = {MEANING_HEADER: ALL_KEY_MEANINGS}
 Use = Callable[[Caller, str], Awaitable[str]]  # returns the id of what the key leads to
 
 
@@ -115,12 +112,12 @@ async def test_every_caller_reaches_one_mailbox_and_repeats_no_message(
         for each in callers:
             for named in ({"queue": each.queue}, {}):
                 body = {"task": "t", "unique_key": key, **named}
-                sent = await each.request("POST", "/v1/messages", body, STRICT)
+                sent = await each.request("POST", "/v1/messages", body)
                 if named or each.tenant == tenant:
                     assert id_in(sent) == job_id
                 else:
                     assert "name its queue" in sent.json["detail"]
-            listed = await each.request("GET", f"/v1/jobs?name=t&unique_key={key}", None, STRICT)
+            listed = await each.request("GET", f"/v1/jobs?name=t&unique_key={key}")
             (found,) = listed.json["items"]
             assert (found["job_id"], found["unique_key"]) == (job_id, key)
 
@@ -232,23 +229,21 @@ async def test_the_heir_of_a_tenant_gets_no_earlier_answer(site: Site) -> None:
 
 @pytest.mark.slow
 async def test_keys_from_before_the_level_was_raised_still_match(tmp_path: Path) -> None:
-    async with running_site(tmp_path, level=12) as site:
-        callers = [await site.tenant("red", way) for way in WAYS if way != "two keys"]
-        callers += [await limited(site, "red", "mail"), *await callers_of(site, "")]
+    """Release 0.7.0 wrote the log at feature level 12, with `tests/api/stored_logs/make.py`. Each
+    kind of caller has used each kind of key."""
+    async with continuing(tmp_path, "keys_of_callers") as (api, facts):
+        site: Any = SimpleNamespace(url=api.url, session=api.client.session)
+        callers = [Caller(site, *fields) for *fields, _ in facts["callers"]]
+        for caller, (*_, job_tenant) in zip(callers, facts["callers"], strict=True):
+            caller.job_tenant = job_tenant
         uses = [*USES.values(), lambda c, key: post(c, "/v1/schedules", job(c) | FAR, key)]
-        cases = [(use, each, site.admin.new_name()) for use in uses for each in callers]
-        before = [await use(caller, key) for use, caller, key in cases]
-        await site.admin.must("POST", "/v1/jobs/cancel", {"ids": before[: len(callers)]})
-        await site.node.stop()
-        level = Node.highest_level
-        site.node = await site.start(replace(site.node.settings, feature_level_max=level))
-        await site.node.ready()
-        await site.admin.must("POST", "/v1/cluster/upgrade", {})
-        await until(lambda: site.node.raft.feature_level == level)
-        assert [await use(caller, key) for use, caller, key in cases] == before
-        blue = await site.tenant("blue", "no tenant")
-        for use, _, key in cases[: -len(callers)]:
-            assert await use(blue, key) not in before
+        cases = [*enumerate(itertools.product(uses, callers))]
+        assert [await use(each, f"n{number}") for number, (use, each) in cases] == facts["ids"]
+        blue = Caller(site, facts["admin"], "", "blue.mail")
+        await blue.must("PUT", "/v1/tenants/blue", {"submissions_per_minute": None})
+        await blue.must("POST", "/v1/keys", {"name": "k", "role": "admin", "tenant": "blue"})
+        for number, (use, _) in cases[: -len(callers)]:
+            assert await use(blue, f"n{number}") not in facts["ids"]
 
 
 async def test_packed_keys_of_another_api_key_match(site: Site) -> None:

@@ -46,6 +46,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
     answer_from_peers,
 )
 from cluster.history import HistoryError
+from cluster.machine.feature_level_support import STOPPED_UPGRADE
 
 LEADER_WAIT_SECONDS = 1.0
 LEADER_POLL_SECONDS = 0.02  # a fallback in case no leadership event arrives
@@ -56,6 +57,7 @@ FORWARDED_MAX = 5_000  # concurrent requests, most of them long polls
 HOPS_MAX = 3
 BUFFERED_BYTES_MAX = 1 << 20  # Responses up to this size are buffered instead of streamed.
 CHUNK_BYTES = 1 << 16
+STATUS_PATH = "/v1/cluster"  # It shows an operator why the state is not served.
 FORWARDED_BY = "X-Forwarded-By"
 HANDED_OVER = "X-Quorate-Handed-Over"  # The leader only transferred leadership; ask the new one.
 
@@ -203,6 +205,12 @@ class ForwardingMiddleware:
         if level == "linearizable":
             await read_barrier(self._services)
             await self._check_key(request)
+        if self._services.raft.has_old_state and request.path != STATUS_PATH:
+            raise ProblemError(
+                "not_ready",
+                "This node's state is from an earlier release, and no leader has upgraded it yet. "
+                f"If this lasts, {STOPPED_UPGRADE}.",
+            )
         if level in LEVELS:
             self._services.metrics.count_read(level)
         if level == "stale":

@@ -7,14 +7,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from api_fakes import serving
+from api_fakes import continuing, serving
 from tenants_rig import Tenants
 
 from cluster.actors.alerts.watched_values import describe_checkin
 from cluster.machine import snapshot
 from cluster.machine.checkins import checkins
 from cluster.machine.event_rules import event_rule_table
-from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 from tests.outside.receivers import Hook, receiving
 
 PRIVATE = "card-4111-1111"
@@ -62,14 +61,15 @@ async def test_a_rule_matches_and_its_follow_up_job_gets_its_payload(cluster: En
 
 
 async def test_a_rule_from_before_the_upgrade_is_encrypted_when_stored_again(
-    cluster: Encrypted,
+    tmp_path: Path,
 ) -> None:
-    state = cluster.api.node.raft.state
-    for level in (LEVEL_11, LEVEL_12):
-        cluster.api.node.set_level(level)
-        assert (await cluster("red", "PUT", "/v1/rules/r", RULE)).status == 200
-        assert (PRIVATE in str(event_rule_table(state).find("red.r"))) == (level == LEVEL_11)
-        assert ("qbox-" in str(event_rule_table(state).find("red.r"))) == (level == LEVEL_12)
+    """Release 0.7.0 wrote the log at feature level 11, with `stored_logs/make.py`."""
+    async with continuing(tmp_path, "plain_rule", encryption_key=f"red={'ab' * 32}") as (api, keys):
+        rules = event_rule_table(api.node.raft.state)
+        assert PRIVATE in str(rules.find("red.r"))
+        assert (await api("PUT", "/v1/rules/r", RULE, **keys["red"])).status == 200
+        assert PRIVATE not in str(rules.find("red.r"))
+        assert "qbox-" in str(rules.find("red.r"))
 
 
 async def test_an_admins_rule_for_an_encrypted_queue_is_encrypted(cluster: Encrypted) -> None:

@@ -15,7 +15,6 @@ from cluster.api.access.bootstrap_admin_key import (
     enable_access_control,
     read_first_key,
 )
-from cluster.machine.feature_level_support import LEVEL_6
 from cluster.startup.preflight import NodeStartError
 
 KEY = "qrt_0_" + "5e" * 32
@@ -66,14 +65,6 @@ async def test_a_recovery_key_with_the_id_of_another_key_is_reported(
         await add_recovery_key(api.node.services, read_first_key(second, RECOVERY_KEY_SETTING))
     assert "already has another key with the id 0" in caplog.text
     assert "qrt_$(openssl rand -hex 4)_" in caplog.text
-
-
-async def test_a_cluster_in_an_upgrade_names_the_command_that_ends_it(tmp_path: Path) -> None:
-    async with serving(tmp_path) as api:
-        api.node.set_level(LEVEL_6 - 1)
-        refused = await api("POST", "/v1/access/init")
-        assert (refused.status, refused.code) == (409, "feature_level")
-        assert "run `quorate cluster upgrade`" in refused.json["detail"]
 
 
 async def test_fast_connections_submit_nothing_before_the_first_key(served: Served) -> None:

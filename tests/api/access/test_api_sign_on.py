@@ -132,16 +132,14 @@ async def closed(api: Api, issuer: Issuer) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("level", "kept"), [(15, 20), (16, 25)])
 async def test_a_setting_lets_more_replicas_share_an_identity(
-    api: Api, closed: dict[str, str], issuer: Issuer, level: int, kept: int
+    api: Api, closed: dict[str, str], issuer: Issuer
 ) -> None:
     services = api.node.services
-    services.raft.state.level = level
     services.settings = replace(services.settings, sign_on_keys_max=25)
     body = {"token": issuer.token(groups=["ops"])}
     ids = [(await api("POST", "/v1/access/login", body)).json["id"] for _ in range(26)]
-    assert [each for each in ids if services.raft.state.tables.keys.find(each)] == ids[-kept:]
+    assert [each for each in ids if services.raft.state.tables.keys.find(each)] == ids[-25:]
 
 
 @pytest.mark.slow

@@ -221,18 +221,14 @@ async def test_finished_jobs_of_a_deleted_tenant_leave_the_history(tenants: Tena
     assert (await tenants.get("cluster", f"/v1/jobs/{ids['blue']}"))["status"] == "cancelled"
 
 
-async def test_the_history_of_a_tenant_is_also_erased_without_api_keys(api: Any) -> None:
+async def test_a_name_that_is_no_tenant_is_not_deleted(api: Any) -> None:
     ids = {}
     for queue in ("red.mail", "mail"):
         ids[queue] = (await api("POST", "/v1/jobs", {"name": "t", "queue": queue})).json["id"]
         await api("POST", f"/v1/jobs/{ids[queue]}/cancel")
-    refused = await api("DELETE", "/v1/tenants/red", **{"X-Quorate-Meaning": "existing-tenant"})
+    refused = await api("DELETE", "/v1/tenants/red")
     assert (refused.status, refused.code) == (404, "unknown_tenant")
     assert (await api("GET", f"/v1/jobs/{ids['red.mail']}")).status == 200
-    deleted = await api("DELETE", "/v1/tenants/red")
-    assert deleted.status == 204
-    assert "no tenant is named red" in deleted.headers["X-Quorate-Job-Warnings"]
-    assert (await api("GET", f"/v1/jobs/{ids['red.mail']}")).code == "unknown_job"
     assert (await api("GET", f"/v1/jobs/{ids['mail']}")).status == 200
 
 

@@ -13,7 +13,6 @@ from cluster.api.access.caller_address import CALLER_HEADER, _signed
 from cluster.api.access.key_use_reporting import PATH, REPORT_INTERVAL_S
 from cluster.machine.access import key_activity
 from cluster.machine.access.key_activity import LastUses, RevokedKeys, StoreKeyUses
-from cluster.machine.base.feature_levels import LEVEL_16
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -155,11 +154,3 @@ async def test_a_deleted_tenant_leaves_no_rows(api: Api, tenants: Tenants) -> No
     assert (await tenants("cluster", "DELETE", "/v1/tenants/red")).status < 300
     assert tables[LastUses].find(id_of(tenants.keys["red"])) is None
     assert len(tables[RevokedKeys]) == 0
-
-
-async def test_below_its_feature_level_nothing_is_stored(api: Api, tenants: Tenants) -> None:
-    api.node.set_level(LEVEL_16)
-    await revoke(tenants, await tenants.key("red", role="viewer"))
-    await asyncio.sleep(2 * REPORT_INTERVAL_S)
-    tables = api.node.raft.state.tables
-    assert len(tables[LastUses]) == len(tables[RevokedKeys]) == 0

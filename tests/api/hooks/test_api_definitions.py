@@ -10,7 +10,6 @@ from api_fakes import Api
 from tenants_rig import Tenants
 
 from cluster.machine.event_rules import PutRule, Rule
-from cluster.machine.feature_level_support import LEVEL_11
 from cluster.machine.incoming_webhooks import Hook, PutHook
 from quorate.wire.parsing.job_fields import TAGS_MAX
 
@@ -109,8 +108,6 @@ async def test_the_rule_of_a_limited_key_replaces_no_job_in_another_queue(tenant
     assert (other["status"], other["payload"]) == ("pending", "mine")
     (own,) = (await tenants.get("mail", "/v1/jobs"))["items"]
     assert own["unique_key"] == "7"
-    tenants.api.node.set_level(LEVEL_11)
-    assert (await tenants("mail", "PUT", "/v1/rules/b", replacing)).code == "feature_level"
 
 
 async def test_a_key_without_payloads_sees_none_in_definitions_or_audit(tenants: Tenants) -> None:

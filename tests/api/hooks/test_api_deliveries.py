@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import base64
 import gzip
-import hashlib
 import hmac
 import zlib
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from api_fakes import Answer, Api
+from api_fakes import Answer, Api, continuing
 
-from cluster.api.hooks.webhook_routes import DEDUPLICATION_MS, IDEMPOTENCY_PREFIX
-from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
+from cluster.api.hooks.webhook_routes import DEDUPLICATION_MS
 
 SECRET = "known to the sender"
 BEARER = {"Authorization": f"Bearer {SECRET}"}
@@ -68,29 +67,24 @@ async def test_gitlab_events_that_share_a_uuid_are_different_deliveries(api: Api
 
 
 @pytest.mark.parametrize("sender", ["github", "shopify", "token"])
-async def test_a_repetition_across_the_upgrade_starts_no_second_job(api: Api, sender: str) -> None:
+async def test_a_repetition_across_the_upgrade_starts_no_second_job(
+    tmp_path: Path, sender: str
+) -> None:
+    """Release 0.7.0 wrote the log at feature level 11, with `stored_logs/make.py`."""
+
     async def is_new(body: bytes, delivery_id: str) -> bool:
         headers = {**signed(sender, body, delivery_id), "X-Shopify-Topic": "orders/paid"}
         headers |= {"X-Gitlab-Token": SECRET, "X-Gitlab-Event-UUID": delivery_id}
         return bool((await post(api, body, **headers)).json["is_new"])
 
-    state, digest = api.node.raft.state, hashlib.sha256(b"1").hexdigest()
-    api.node.set_level(LEVEL_11)
-    await hook(api, sender)
-    assert await is_new(b"1", "a")
-    # A leader of the previous release looks for exactly this key.
-    old_id = {"github": digest, "shopify": f"orders/paid {digest}", "token": "a"}[sender]
-    assert state.tables.requests.get(
-        f"{IDEMPOTENCY_PREFIX} h {hashlib.sha256(old_id.encode()).hexdigest()}"
-    )
-    api.node.set_level(LEVEL_12)
-    api.node.wall.advance(DEDUPLICATION_MS - 60_000)
-    assert not await is_new(b"1", "a")
-    api.node.wall.advance(120_000)
-    assert await is_new(b"2", "b")
-    # The old key has expired, so a delivery that only shares that key is new.
-    similar = (b"3", "a") if sender == "token" else (b"1", "c")
-    assert [await is_new(*similar), await is_new(*similar)] == [True, False]
+    async with continuing(tmp_path, f"delivery_{sender}") as (api, _):
+        api.node.wall.advance(DEDUPLICATION_MS - 60_000)
+        assert not await is_new(b"1", "a")
+        api.node.wall.advance(120_000)
+        assert await is_new(b"2", "b")
+        # The old key has expired, so a delivery that only shares that key is new.
+        similar = (b"3", "a") if sender == "token" else (b"1", "c")
+        assert [await is_new(*similar), await is_new(*similar)] == [True, False]
 
 
 @pytest.mark.parametrize(
@@ -117,13 +111,6 @@ async def test_documented_headers_reach_the_job_on_request(api: Api) -> None:
     assert payload["headers"]["x-shopify-shop-domain"] == shop
     assert not payload["headers"].keys() & {"x-shopify-hmac-sha256", "cookie"}
     assert (await api.get("/v1/hooks/h"))["job"] == {"name": "t"}
-
-
-async def test_options_that_older_members_cannot_read_need_the_feature_level(api: Api) -> None:
-    api.node.set_level(LEVEL_11)
-    assert (await hook(api, "github", headers=True)).code == "feature_level"
-    assert (await hook(api, "github", deduplicate_by="body")).code == "feature_level"
-    assert (await hook(api, "github")).status == 200
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ from api_fakes import serving
 from cluster.api.jobs.many import batch_body
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_5
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 
@@ -208,9 +207,7 @@ async def test_a_batch_of_far_too_many_jobs_is_refused_by_its_count(api, packed)
     assert "at most 10000 jobs" in answer.json["detail"]
 
 
-@pytest.mark.parametrize("level", [HIGHEST_LEVEL, LEVEL_5])
-async def test_jobs_of_several_priorities_keep_their_places(api, node, level):
-    node.set_level(level)
+async def test_jobs_of_several_priorities_keep_their_places(api, node):
     wanted = [5, "high", 5, 9, "low", 5]
     jobs = [{"name": "t", "payload": n, "priority": p} for n, p in enumerate(wanted)]
     jobs += [{"name": "t", "priority": 11}, {"name": "t", "queue": "other", "priority": 2}]

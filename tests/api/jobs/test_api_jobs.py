@@ -5,11 +5,10 @@ from datetime import datetime
 
 import msgspec
 import pytest
-from api_fakes import until
+from api_fakes import continuing, until
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.http import idempotency
-from cluster.machine.feature_level_support import LEVEL_6
 
 
 async def test_a_submitted_job_is_shown_with_what_it_was_given(api):
@@ -147,16 +146,13 @@ async def test_a_job_is_found_by_its_unique_key(api):
     assert await found("unique_key=k&name=t&status=cancelled") == [first]
 
 
-@pytest.mark.parametrize("is_over", [False, True])
-async def test_a_key_of_an_older_release_answers_for_its_task(api, node, is_over):
-    node.set_level(LEVEL_6 - 1)
-    first = await api.submit(unique_key="k")
-    if is_over:
-        await finish(api, node, first)
-    node.set_level(LEVEL_6)
-    again = await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})
-    assert (again.status, again.json["job_id"]) == (200, first)
-    assert (await api("POST", "/v1/jobs", {"name": "other", "unique_key": "k"})).status == 201
+@pytest.mark.parametrize("key", ["live", "over"])
+async def test_a_key_of_an_older_release_answers_for_its_task(tmp_path, key):
+    """Release 0.7.0 wrote the log at feature level 5, with `stored_logs/make.py`."""
+    async with continuing(tmp_path, "unique_keys") as (api, ids):
+        again = await api("POST", "/v1/jobs", {"name": "t", "unique_key": key})
+        assert (again.status, again.json["job_id"]) == (200, ids[key])
+        assert (await api("POST", "/v1/jobs", {"name": "other", "unique_key": key})).status == 201
 
 
 async def test_a_running_job_is_not_replaced_and_the_new_payload_is_not_stored(api):

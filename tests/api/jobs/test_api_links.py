@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api, FakeWorker, until
 
-from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.jobs import lifecycle
 
 
@@ -155,9 +154,3 @@ async def test_a_batch_says_which_of_its_jobs_wait_for_unknown_ones(api: Api) ->
         {"pointer": "/jobs/4/depends_on/1", "detail": "no job has the id 99"},
     ]
     assert len(api.node.raft.state.tables.jobs) == 1
-
-
-async def test_a_cluster_with_older_members_says_what_to_do(api: Api) -> None:
-    api.node.set_level(LEVEL_5)
-    refused = await api("POST", "/v1/jobs", {"name": "t", "on_failure": {"name": "t"}})
-    assert (refused.status, refused.code) == (409, "feature_level")

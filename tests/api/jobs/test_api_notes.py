@@ -8,7 +8,6 @@ import pytest
 from api_fakes import Api
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 
 NOTES = {"description": "Invoice of May, über 5 €", "metadata": {"order": "42", "a b": 'x"=:&\n'}}
 ENDS = ["pending", "running", "cancelled", "failed", "completed"]
@@ -228,23 +227,7 @@ STEPS = [{"id": "a", "name": "t"}, {"id": "b", "after": ["a"], "undo": LATER, "n
         ("workflows", {"name": "w", "steps": STEPS}),
     ],
 )
-async def test_older_members_are_sent_no_notes_that_they_would_drop(
+async def test_every_kind_of_later_job_may_have_notes(
     api: Api, path: str, body: dict[str, Any]
 ) -> None:
-    api.node.set_level(LEVEL_9)
-    refused = await api("POST", f"/v1/{path}", body)
-    assert (refused.status, refused.code) == (409, "feature_level")
-    assert "quorate cluster upgrade" in refused.json["detail"]
-    api.node.set_level(HIGHEST_LEVEL)
     assert (await api("POST", f"/v1/{path}", body)).status == 201
-
-
-async def test_a_retry_for_a_release_is_refused_where_older_members_would_forget_it(
-    api: Api,
-) -> None:
-    api.node.set_level(LEVEL_9)
-    job_id = await api.submit(max_retries=0)
-    await bring_to(api, job_id, "failed")
-    refused = await api("POST", f"/v1/jobs/{job_id}/retry", {"release": "r2"})
-    assert (refused.status, refused.code) == (409, "feature_level")
-    assert (await api("POST", f"/v1/jobs/{job_id}/retry")).status == 200

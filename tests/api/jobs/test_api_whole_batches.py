@@ -1,10 +1,9 @@
 """Tests that the batches of outbox relays are atomic, and that a repeat gets the first outcome."""
 
 import pytest
-from api_fakes import serving
+from api_fakes import continuing, serving
 from tenants_rig import Tenants
 
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 from cluster.machine.jobs.keys import outbox_deduplication
 
 JOBS = [{"name": "t", "payload": i} for i in range(3)]
@@ -15,18 +14,16 @@ def numbered(number: int, name: str = "r1") -> dict[str, str]:
     return {"Idempotency-Key": f"{name}.{number}", "X-Quorate-Key-Number": str(number)}
 
 
-@pytest.fixture(params=[LEVEL_9, HIGHEST_LEVEL])
-async def api(request, tmp_path):
+@pytest.fixture
+async def api(tmp_path):
     async with serving(tmp_path, queue_jobs_max=2) as served:
-        served.node.set_level(request.param)
         yield served
 
 
 async def test_a_repeated_batch_is_recognised_whatever_its_body(api):
     first = await api("POST", "/v1/jobs/batch", JOBS[:2], **numbered(1))
     assert (first.status, first.json["ids"]) == (201, ["1", "2"])
-    is_high = api.node.raft.state.level > LEVEL_9
-    assert first.headers.get("X-Quorate-Key-Number") == ("1" if is_high else None)
+    assert first.headers.get("X-Quorate-Key-Number") == "1"
     other_words = [{"name": "t", "delay_seconds": 3}] * 2
     for body, status in ((JOBS[:2], 201), (other_words, 201), ([], 201), ([5, JOBS[0]], 201)):
         again = await api("POST", "/v1/jobs/batch", body, **numbered(1))
@@ -35,11 +32,10 @@ async def test_a_repeated_batch_is_recognised_whatever_its_body(api):
 
 
 async def test_a_batch_from_before_a_feature_level_raise_is_recognised(tmp_path):
-    async with serving(tmp_path) as api:
-        for level, ids in ((LEVEL_9, ["1"]), (HIGHEST_LEVEL, ["1"])):
-            api.node.set_level(level)
-            answer = await api("POST", "/v1/jobs/batch", JOBS[:1], **numbered(1))
-            assert (answer.status, answer.json["ids"]) == (201, ids)
+    """Release 0.7.0 wrote the log at feature level 9, with `stored_logs/make.py`."""
+    async with continuing(tmp_path, "outbox_batch") as (api, _):
+        answer = await api("POST", "/v1/jobs/batch", JOBS[:1], **numbered(1))
+        assert (answer.status, answer.json["ids"]) == (201, ["1"])
 
 
 async def test_an_invalid_job_refuses_the_whole_batch_and_uses_up_its_number(api):

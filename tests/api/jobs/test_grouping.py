@@ -157,7 +157,7 @@ def test_notes_are_kept_with_or_without_limit_keys(keys: dict[str, str] | None, 
 @pytest.mark.parametrize("first", [1, 990, 1_000, 65_999, 999_999, 123_456_789])
 @pytest.mark.parametrize("count", [1, 2, 11, 1_000, 2_500])
 def test_an_answer_names_every_job(first: int, count: int) -> None:
-    _, body = accepted_response(Submitted(first, count), minimal=False, level=0)
+    _, body = accepted_response(Submitted(first, count), minimal=False)
     ids = [str(job_id) for job_id in range(first, first + count)]
     assert json.loads(body) == {"ids": ids, "errors": []}
 

@@ -10,7 +10,6 @@ from api_fakes import NOW_MS, Api, ScriptedNode
 from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
 from cluster.clock import ClockTrust, host_id
-from cluster.machine.feature_level_support import LEVEL_5
 from cluster.policy.timing import TIMING_VERSIONS
 from cluster.startup.consensus_settings import release
 
@@ -149,13 +148,3 @@ async def test_cluster_time_that_ran_ahead_is_corrected(api: Api, node: Scripted
     assert (await api.get(f"/v1/jobs/{delayed}"))["scheduled_at"] == "2026-11-18T11:07:40.500Z"
     again = await api("POST", "/v1/cluster/clock/correct")
     assert (again.json["ahead_seconds"], again.json["corrected"]) == (0, False)
-
-
-async def test_correcting_the_time_needs_feature_level_5(api: Api, node: ScriptedNode) -> None:
-    jump(node, DAY_MS)
-    await api("POST", "/v1/cluster/clock/accept")
-    await api.submit()
-    node.set_level(LEVEL_5 - 1)
-    jump(node, 0)
-    answer = await api("POST", "/v1/cluster/clock/correct")
-    assert (answer.status, answer.json["code"]) == (409, "feature_level")

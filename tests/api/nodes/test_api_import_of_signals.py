@@ -22,10 +22,9 @@ from quorate.testing import free_port
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [13, Node.highest_level])
-async def test_a_lost_event_is_imported_or_reported(tmp_path: Path, level: int) -> None:
+async def test_a_lost_event_is_imported(tmp_path: Path) -> None:
     addresses = {name: f"127.0.0.1:{free_port()}" for name in ("http", "listen")}
-    settings = Settings(data=tmp_path, feature_level_max=level, **addresses)
+    settings = Settings(data=tmp_path, **addresses)
     async with Node(settings) as node, Client(node.raft.own_url) as client:
         await client.submit("nobody")
         state = node.raft.state
@@ -36,7 +35,6 @@ async def test_a_lost_event_is_imported_or_reported(tmp_path: Path, level: int) 
         incarnation = node.raft.consensus.members().incarnation
         await import_losses(client, losses, lambda: import_parts(tail, [], incarnation))
         (event,) = losses["events"]
-        is_imported = level > 13
-        assert event["action"] == ("exported" if is_imported else "manual")
-        assert ("paid" in state.tables.events.by_name) == is_imported
-        assert ("--export-events" in " ".join(unrecovered(losses))) != is_imported
+        assert event["action"] == "exported"
+        assert "paid" in state.tables.events.by_name
+        assert "--export-events" not in " ".join(unrecovered(losses))

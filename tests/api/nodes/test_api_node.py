@@ -9,7 +9,9 @@ import pytest
 from aiohttp import web
 from msgspec import Struct
 
+from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.api.app import build_app
+from cluster.api.nodes.health import readiness_checks
 from cluster.api.route_table import TABLE
 from cluster.api.swagger_ui import FILES, STATIC
 from cluster.consensus import PeerStatus, ReadFailure, Role
@@ -18,10 +20,12 @@ from cluster.machine.commands import PutCalendar
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     COMMAND_LEVELS,
+    STOPPED_UPGRADE,
     LevelSupport,
     highest_level_needed,
 )
 from cluster.machine.feature_level_support import HIGHEST_LEVEL as TOP
+from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL as OLDEST
 from cluster.raft_state import RaftState
 
 JOB_OF_LAB = {"job_type": "t", "execution_time_ms": 1}
@@ -183,30 +187,30 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
     known = {"level": TOP, "known": TOP, "willing": TOP, "raises_in_seconds": None}
     assert shown["feature_level"] == known
     assert shown["members"][0]["feature_levels"] == [BASE_LEVEL, TOP]
-    node.set_level(2)
-    node.log.add_peer("b", **LevelSupport(TOP, held=2).meta())
+    node.set_level(OLDEST)
+    node.log.add_peer("b", **LevelSupport(TOP, held=OLDEST).meta())
     shown = await api.get("/v1/cluster")
-    assert shown["feature_level"] == {**known, "level": 2, "willing": 2}
-    assert [row["feature_level_max"] for row in shown["members"]] == [None, 2]
+    assert shown["feature_level"] == {**known, "level": OLDEST, "willing": OLDEST}
+    assert [row["feature_level_max"] for row in shown["members"]] == [None, OLDEST]
     node.log.others.append(PeerStatus("c", False, {}, 0, None))
     answer = await api("POST", "/v1/cluster/upgrade")
     assert (answer.status, answer.code) == (409, "upgrade_refused")
-    assert "b limits the level to 2" in answer.json["detail"]
+    assert f"b limits the level to {OLDEST}" in answer.json["detail"]
     assert "c is not connected" in answer.json["detail"]
     node.log.others = []
     trial = await api("POST", "/v1/cluster/upgrade", {"dry_run": True})
-    assert trial.json == {"before": 2, "level": TOP, "dry_run": True}
-    assert raft.feature_level == 2
+    assert trial.json == {"before": OLDEST, "level": TOP, "dry_run": True}
+    assert raft.feature_level == OLDEST
     done = await api("POST", "/v1/cluster/upgrade", {"to": TOP})
-    assert (done.status, done.json) == (200, {"before": 2, "level": TOP, "dry_run": False})
+    assert (done.status, done.json) == (200, {"before": OLDEST, "level": TOP, "dry_run": False})
     assert raft.feature_level == TOP
-    assert (await api("POST", "/v1/cluster/upgrade", {"to": 2})).code == "upgrade_refused"
+    assert (await api("POST", "/v1/cluster/upgrade", {"to": OLDEST})).code == "upgrade_refused"
     assert (await api("POST", "/v1/cluster/upgrade", {"to": 0})).status == 422
 
 
 async def test_a_command_above_the_feature_level_is_a_conflict(api, node, monkeypatch, request):
-    node.set_level(2)
-    monkeypatch.setitem(COMMAND_LEVELS, PutCalendar, 3)
+    node.set_level(OLDEST)
+    monkeypatch.setitem(COMMAND_LEVELS, PutCalendar, TOP)
     highest_level_needed.cache_clear()
     request.addfinalizer(highest_level_needed.cache_clear)
     answer = await api("POST", "/v1/calendars", {"name": "de", "days": ["2026-12-25"]})
@@ -426,3 +430,28 @@ async def test_a_client_that_leaves_while_a_leader_is_elected_is_no_error(node, 
             await asyncio.sleep(0.005)
     other.close()
     assert [(r.levelname, "client left" in r.message) for r in caplog.records] == [("DEBUG", True)]
+
+
+@pytest.mark.parametrize("consistency", ["stale", "linearizable"])
+async def test_a_state_of_an_older_level_is_not_served(api, node, consistency):
+    node.follow("b")
+    node.set_level(OLDEST - 1)
+    answer = await api("GET", f"/v1/jobs?consistency={consistency}")
+    assert (answer.status, answer.code) == (503, "not_ready")
+    assert STOPPED_UPGRADE in answer.json["detail"]
+    assert "feature level" in readiness_checks(node.services)["epoch_open"]
+    assert (await api.get("/v1/cluster"))["feature_level"]["level"] == OLDEST - 1
+    node.set_level(OLDEST)
+    assert (await api("GET", f"/v1/jobs?consistency={consistency}")).status == 200
+    assert not readiness_checks(node.services)["epoch_open"]
+
+
+async def test_readiness_names_the_members_that_run_an_earlier_release(node):
+    node.set_level(OLDEST - 1)
+    node.log.add_peer("old-member", **LevelSupport(OLDEST - 1).meta())
+    reason = readiness_checks(node.services)["epoch_open"]
+    assert "old-member" in reason
+    assert STOPPED_UPGRADE in reason
+    token = PRINCIPAL.set(UNAUTHENTICATED)
+    assert "old-member" not in readiness_checks(node.services)["epoch_open"]
+    PRINCIPAL.reset(token)

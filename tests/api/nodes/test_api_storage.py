@@ -333,20 +333,6 @@ async def test_a_full_node_saves_checkpoints_up_to_their_own_limit(api, use, mon
     assert await save(3) == 204  # A dead letter does not count.
 
 
-async def test_below_level_14_a_full_node_saves_no_further_checkpoints(api, node, use):
-    await api("POST", "/v1/jobs/batch", SMALL[:5])
-    await (await api.worker(slots=5)).take()
-    node.services.raft.state.level = node.services.raft.feature_level = 13
-    node.services.vitals.memory.limit = 2 * 32 * 300
-
-    async def save(job_id: int) -> int:
-        body = {"attempt": 1, "checkpoint": 7}
-        return (await api("PUT", f"/v1/jobs/{job_id}/checkpoint", body)).status
-
-    use(1)
-    assert [await save(job_id) for job_id in (1, 2, 3, 1)] == [204, 204, 413, 204]
-
-
 async def test_a_node_over_its_limit_accepts_what_workers_need_to_drain_it(api, node, use):
     use(98)
     await node.services.storage.measure()

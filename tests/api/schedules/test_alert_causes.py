@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import msgspec
 import pytest
+from api_fakes import continuing
 from backfill_helpers import JOB, ONE_STEP, backfill
 from ledger_helpers import dates_of, later, night, own
 from schedule_helpers import X, copy_of, day, fail, store, take
@@ -207,14 +208,11 @@ async def test_only_an_alert_that_names_a_check_in_misses_it(api, ops, subject, 
     assert await ops.events() == events
 
 
-async def test_an_incident_from_level_14_learns_its_causes_silently(api, worker, ops):
-    api.node.set_level(14)
-    await store(api, ONE_STEP)
-    await ops.watch("failures", schedule="x")
-    await night(api, worker, fail)
-    assert await ops.events() == ["firing"]
-    await ops.acknowledge()
-    api.node.set_level(15)
-    assert await ops.events() == []
-    await night(api, worker, fail)
-    assert await ops.events() == ["firing"]
+async def test_an_incident_from_level_14_learns_its_causes_silently(tmp_path):
+    """Release 0.7.0 wrote the log at feature level 14, with `stored_logs/make.py`."""
+    async with continuing(tmp_path, "incident") as (api, messages):
+        worker, ops = await api.worker(), OnCall(api)
+        ops.seen.update(messages)
+        assert await ops.events() == []
+        await night(api, worker, fail)
+        assert await ops.events() == ["firing"]

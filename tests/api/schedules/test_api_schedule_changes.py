@@ -16,12 +16,10 @@ from schedule_helpers import (
 )
 
 from cluster.machine.invariants import check_invariants
-from quorate.wire.cluster import STRICT_HEADER
 
 
 @pytest.fixture
 async def worker(api):
-    api.client.session.headers[STRICT_HEADER] = "true"
     yield await api.worker()
     check_invariants(api.node.raft.state)
     check_invariants(copy_of(api.node.raft.state))

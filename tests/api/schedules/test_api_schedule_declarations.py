@@ -6,12 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from api_fakes import Api, serving
+from api_fakes import Api, continuing, serving
 from tenants_rig import Tenants
 
 from cluster.api.schedules import inherited_task_options as omissions
 from cluster.api.schedules.task_defaults_sync import TaskDefaultsSyncer
-from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 
 PATH = "/v1/schedules/s"
 HOURLY = {"name": "t", "every_seconds": 3600}
@@ -66,17 +65,16 @@ async def test_giving_the_current_value_pins_it_and_null_releases_it(api: Api) -
     assert (await api("PATCH", PATH, {"name": "other"})).json["max_retries"] == 20
 
 
-async def test_an_older_schedule_stays_until_it_is_put_again(api: Api) -> None:
-    api.node.set_level(LEVEL_11)
-    version = (await api("PUT", PATH, HOURLY)).json["version"]
-    api.node.set_level(LEVEL_12)
-    await declare(api, MAIL)
-    assert (await options(api), (await api.get(PATH))["version"]) == (("default", 3), version)
-    await api("PATCH", PATH, {"max_retries": None})
-    await declare(api, {**MAIL, "max_retries": 11})
-    assert await options(api) == ("default", 11)
-    await api("PUT", PATH, HOURLY)
-    assert await options(api) == ("mail", 11)
+async def test_an_older_schedule_stays_until_it_is_put_again(tmp_path: Path) -> None:
+    """Release 0.7.0 wrote the log at feature level 11, with `stored_logs/make.py`."""
+    async with continuing(tmp_path, "schedule") as (api, version):
+        await declare(api, MAIL)
+        assert (await options(api), (await api.get(PATH))["version"]) == (("default", 3), version)
+        await api("PATCH", PATH, {"max_retries": None})
+        await declare(api, {**MAIL, "max_retries": 11})
+        assert await options(api) == ("default", 11)
+        await api("PUT", PATH, HOURLY)
+        assert await options(api) == ("mail", 11)
 
 
 async def test_a_schedule_of_a_template_follows_through_its_versions(api: Api) -> None:

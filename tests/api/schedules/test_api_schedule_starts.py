@@ -2,8 +2,6 @@
 
 import pytest
 
-from cluster.machine.feature_level_support import LEVEL_5
-
 MONDAY = "2027-01-04T08:00:00.000Z"  # 09:00 in Berlin
 WEEKLY = {"name": "t", "every_seconds": 604_800, "start_at": MONDAY}
 
@@ -80,11 +78,6 @@ async def test_a_blackout_may_name_its_zone(api):
 
 
 @pytest.mark.parametrize("line", ["0 0 9 * * * 2027", "0 9 * * FRI#L", "0 9 1 * +MON"])
-async def test_newer_cron_syntax_needs_feature_level_5(api, node, line):
-    node.set_level(LEVEL_5 - 1)
+async def test_a_cron_line_may_have_a_year_a_last_weekday_or_a_plus(api, line):
     body = {"name": "t", "any_of": [{"schedule": line}, {"every_seconds": 60}]}
-    refused = await api("PUT", "/v1/schedules/x", body)
-    assert (refused.status, refused.code) == (409, "feature_level")
-    assert (await api("POST", "/v1/jobs", {"name": "t", "schedule": line})).status == 409
-    node.set_level(LEVEL_5)
     assert (await api("PUT", "/v1/schedules/x", body)).status == 201

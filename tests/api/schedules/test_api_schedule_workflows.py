@@ -67,7 +67,7 @@ async def test_each_step_knows_the_run_and_the_schedule_waits_for_all_of_them(ap
     (alarm,) = await take(worker)
     assert (alarm.logical, json.loads(alarm.payload)["job"]["status"]) == (load.logical, "failed")
     assert [each["outcome"] for each in (await api.get(X))["recent"]] == ["failed"]
-    dropped, item = (await api.get(f"{X}/dates?steps=true", X_Quorate_Strict="true"))["items"]
+    dropped, item = (await api.get(f"{X}/dates?steps=true"))["items"]
     assert (dropped["status"], dropped["reason"]) == ("missing", "overlap")
     assert item["steps"] == {"extract": "completed", "load": "failed"}
     workflow = await api.get(f"/v1/workflows/{item['workflow_id']}")

@@ -11,7 +11,7 @@ from schedule_helpers import X, complete, copy_of, day, fail, fire, store, take
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.machine.invariants import check_invariants
 from cluster.machine.schedules import ledger
-from quorate.wire.cluster import STRICT_HEADER, WARNINGS_HEADER
+from quorate.wire.cluster import WARNINGS_HEADER
 
 PIPELINE_OF_JOBS = {**JOB, "keep_runs": 100}
 both_kinds = pytest.mark.parametrize(
@@ -21,7 +21,6 @@ both_kinds = pytest.mark.parametrize(
 
 @pytest.fixture
 async def worker(api):
-    api.client.session.headers[STRICT_HEADER] = "true"
     yield await api.worker()
     check_invariants(api.node.raft.state)
     check_invariants(copy_of(api.node.raft.state))
@@ -194,7 +193,10 @@ async def test_a_partial_run_announces_and_marks_the_date_it_overwrites(api, wor
     assert planned["interval"]["start"] == planned["last_complete"]["end"] == green["interval_end"]
     assert day(job) in planned["warning"]
     assert await items(api) == [green]
-    assert day(job) in (await api("POST", f"{X}/trigger")).headers[WARNINGS_HEADER]
+    refused = await api("POST", f"{X}/trigger")
+    assert (refused.code, await items(api)) == ("conflict", [green])
+    started = await api("POST", f"{X}/trigger", {"allow_partial": True})
+    assert day(job) in started.headers[WARNINGS_HEADER]
     await complete(api, worker, *await take(worker))
     (marked,) = await items(api, "&status=partial")
     assert (marked["date"], marked["is_late"]) == (day(job), True)
@@ -235,25 +237,6 @@ async def test_max_active_runs_refuses_what_contradicts_it(api):
     limited = {**ONE_STEP, "max_active_runs": 2}
     assert (await api("PUT", X, limited | {"overlap": "allow_all"})).pointer == "/overlap"
     assert (await api("PUT", X, limited | {"depends_on_past": True})).pointer == "/max_active_runs"
-    api.node.set_level(13)
-    assert (await api("PUT", X, limited)).json["code"] == "feature_level"
-
-
-@pytest.mark.slow
-async def test_level_13_stores_nothing_new(api, worker):
-    api.node.set_level(13)
-    await store(api, ONE_STEP, depends_on_past=True)
-    jobs = [await night(api, worker) for _ in range(2)]
-    later(api, 1)
-    for verb, body in (
-        ("rerun", dates_of(jobs[0])),
-        ("backfill", dates_of(jobs[0])),
-        ("trigger", {}),
-    ):
-        await api("POST", f"{X}/{verb}", body)
-        await complete(api, worker, *await take(worker))
-    assert not any(each.extra for each in api.node.raft.state.tables.ledgers.by_id["x"].intervals)
-    assert (await api("POST", f"{X}/skip", dates_of(jobs[0]))).json["code"] == "feature_level"
 
 
 @pytest.mark.parametrize(

@@ -4,24 +4,22 @@ from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
+from api_fakes import continuing
 from backfill_helpers import DAY, DAYS, JOB, ONE_STEP, backfill
 from ledger_helpers import at_seven, dates_of, failures, items, later, night, summary
 from schedule_helpers import MARCH, X, complete, copy_of, day, fail, fire, store, take
 
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.actors.alerts.schedule_health import without_cause
-from cluster.machine.commands import RaiseLevel
 from cluster.machine.invariants import check_invariants
 from cluster.machine.schedules import ledger
 from cluster.machine.schedules.views import last_successes
-from quorate.wire.cluster import STRICT_HEADER, WARNINGS_HEADER
 
 both_kinds = pytest.mark.parametrize("definition", [ONE_STEP, JOB], ids=["workflow", "job"])
 
 
 @pytest.fixture
 async def worker(api):
-    api.client.session.headers[STRICT_HEADER] = "true"
     yield await api.worker()
     check_invariants(api.node.raft.state)
     check_invariants(copy_of(api.node.raft.state))
@@ -153,31 +151,23 @@ async def test_the_current_timing_supersedes_the_intervals_that_it_overlaps(api,
     assert await summary(api) == ["superseded", "completed", "superseded", "completed", "completed"]
 
 
-async def test_without_strict_a_backfill_follows_the_current_timing(api, worker):
-    del api.client.session.headers[STRICT_HEADER]
-    await store(api, ONE_STEP)
-    await backfill(api, worker, {"from": DAYS[0], "to": DAYS[1]})
-    await api("PATCH", X, {"schedule": "0 5,17 * * *"})
-    answer = await api("POST", f"{X}/backfill", MARCH | {"dry_run": True})
-    assert answer.json["dates"] == sorted(DAYS * 2)
-    assert answer.json["occurrences"][0].startswith("2026-03-28T04:00")
-    assert "current_timing" in answer.headers[WARNINGS_HEADER]
-    answer = await api("POST", f"{X}/backfill", MARCH | {"dry_run": True, "skip_succeeded": True})
-    assert answer.json["dates"] == sorted(DAYS[2:] * 2)
-
-
-async def test_without_strict_the_list_has_only_the_dates_with_a_run(api, worker):
-    del api.client.session.headers[STRICT_HEADER]
+async def test_the_list_has_the_dates_without_a_run(api, worker):
     await store(api, ONE_STEP)
     for date in (DAYS[0], DAYS[2]):
         await backfill(api, worker, {"from": date, "to": date})
-    answer = await api("GET", f"{X}/dates")
-    assert [item["date"] for item in answer.json["items"]] == [DAYS[2], DAYS[0]]
-    assert "missing=True" in answer.headers[WARNINGS_HEADER]
-    assert DAYS[1] in [item["date"] for item in await items(api, "&status=missing&to=2026-03-29")]
-    api.node.set_level(13)
-    await api.node.proposer.propose(RaiseLevel(14))
-    assert DAYS[1] in [item["date"] for item in await items(api)]
+    listed = {item["date"]: item["status"] for item in await items(api)}
+    assert [listed[date] for date in DAYS[:3]] == ["completed", "missing", "completed"]
+
+
+async def test_a_backfill_repeats_the_recorded_intervals(api, worker):
+    await store(api, ONE_STEP)
+    dates = {"from": DAYS[0], "to": DAYS[1]}
+    await backfill(api, worker, dates)
+    await api("PATCH", X, {"schedule": "0 5,17 * * *"})
+    answer = await api("POST", f"{X}/backfill", dates | {"dry_run": True})
+    assert answer.json["dates"] == [*DAYS[:2]]
+    answer = await api("POST", f"{X}/backfill", dates | {"dry_run": True, "current_timing": True})
+    assert answer.json["dates"] == sorted(DAYS[:2] * 2)
 
 
 async def test_a_backfill_of_an_interval_schedule_counts_backwards(api, worker):
@@ -310,34 +300,25 @@ async def test_a_change_of_a_declared_schedule_warns(api):
     assert "shop:app" in (await store(api, JOB))["warning"]
 
 
-@pytest.mark.parametrize("level", [12, 13])
-async def test_a_declared_notification_is_stored_from_level_13_on(api, worker, level):
-    api.node.set_level(level)
+async def test_a_declared_notification_is_stored(api, worker):
     page = {"id": "b", "name": "t", "after": [{"step": "a", "on": "failure"}]}
     steps = [{"id": "a", "name": "t"}, page | {"handles_failure": False}]
     await store(api, workflow={"name": "etl", "steps": steps})
     await fire(api)
     await api("POST", "/v1/workflows", {"name": "etl", "steps": steps})
     flows = api.node.raft.state.tables.workflows.by_id.values()
-    assert [flow.plans[1].handles_failure for flow in flows] == [False if level > 12 else None] * 2
+    assert [flow.plans[1].handles_failure for flow in flows] == [False] * 2
 
 
-async def test_the_runs_of_feature_level_12_continue_in_the_ledger(api, worker):
-    api.node.set_level(12)
-    await store(api, ONE_STEP)
-    assert (await api("PATCH", X, {"depends_on_past": True})).json["code"] == "feature_level"
-    bad = await night(api, worker, fail)
-    await night(api, worker, hours=26)
-    await backfill(api, worker, dates_of(bad))
-    await fire(api)
-    assert await summary(api) == ["completed", "merged", "completed", "running"]
-    assert not api.node.raft.state.tables.ledgers
-    await api.node.proposer.propose(RaiseLevel(13))
-    assert (await api("POST", f"/v1/jobs/{bad.job_id}/retry", {})).status == 409
-    await fail(api, worker, *await take(worker))
-    assert await summary(api) == ["completed", "merged", "completed", "failed"]
-    assert failures(api).value == 1
-    check_invariants(copy_of(api.node.raft.state))
+async def test_the_runs_of_feature_level_12_continue_in_the_ledger(tmp_path):
+    """Release 0.7.0 wrote the log at feature level 12, with `stored_logs/make.py`."""
+    async with continuing(tmp_path, "runs_without_ledger") as (api, jobs):
+        assert await summary(api) == ["completed", "merged", "completed", "running"]
+        assert (await api("POST", f"/v1/jobs/{jobs['failed']}/retry", {})).status == 409
+        await api("PUT", f"/v1/jobs/{jobs['running']}/fail", {"attempt": 1, "error": "no"})
+        assert await summary(api) == ["completed", "merged", "completed", "failed"]
+        assert failures(api).value == 1
+        check_invariants(copy_of(api.node.raft.state))
 
 
 @both_kinds

@@ -9,7 +9,6 @@ from backfill_helpers import JOB, ONE_STEP
 from ledger_helpers import dates_of, later, night
 from schedule_helpers import X, complete, store, take
 
-from quorate.wire.cluster import STRICT_HEADER
 from tests.nightly import first
 
 MIDNIGHT = {"schedule": "0 0 * * *", "timezone": "UTC"}
@@ -19,7 +18,6 @@ ZONES += ("Asia/Tokyo", "Pacific/Auckland")
 
 @pytest.fixture
 async def worker(api):
-    api.client.session.headers[STRICT_HEADER] = "true"
     return await api.worker()
 
 

@@ -8,8 +8,6 @@ import pytest
 from api_fakes import Api
 from workflow_helpers import anybody, begin, end, statuses
 
-from cluster.machine.feature_level_support import LEVEL_7
-
 BIG = {"step": "sum", "when": {"pointer": "/total", "op": ">", "value": 100}}
 SMALL = {"step": "sum", "when": {"pointer": "/total", "op": "<=", "value": 100}}
 
@@ -56,14 +54,6 @@ async def test_an_invalid_condition_is_refused_with_its_pointer(
     ]
     refused = await api("POST", "/v1/workflows", {"name": "flow", "steps": steps})
     assert (refused.status, refused.json["errors"][0]["pointer"]) == (422, pointer)
-
-
-async def test_conditions_and_timeouts_need_feature_level_7(api: Api) -> None:
-    api.node.set_level(LEVEL_7 - 1)
-    steps = [{"id": "sum", "name": "t"}, {"id": "b", "name": "t", "after": [BIG]}]
-    for body in ({"steps": steps}, {"steps": steps[:1], "timeout_seconds": 5}):
-        refused = await api("POST", "/v1/workflows", {"name": "flow", **body})
-        assert refused.code == "feature_level"
 
 
 async def test_a_workflow_shows_when_its_time_is_up(api: Api) -> None:

@@ -1,16 +1,22 @@
-"""A workflow keeps its rule for failures when the feature level rises, however it is started."""
+"""A new workflow has the failure rule `declared`, and a stored or stated rule keeps its meaning.
+
+Release 0.7.0 wrote the logs, with `stored_logs/make.py`. Each has one definition as a running
+workflow, two templates and two schedules.
+"""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
-from api_fakes import Api
+from api_fakes import Api, continuing
 from workflow_helpers import anybody, end
 
-from cluster.machine.commands import RaiseLevel
-
-WAYS = ("submitted", "running", "scheduled", "template", "scheduled template")
+TIMING = {"schedule": "0 0 1 1 *"}
+WAYS = ("running", "template", "inline", "templated", "schedule template")
+# The rule `implicit` lets the alert handle the failure. Otherwise the charge is refunded.
+STATUS_BY_RULE = {"implicit": "completed", "declared": "undoing"}
 
 
 def order(rule: str | None = None, **of_fallback: Any) -> dict[str, Any]:
@@ -30,84 +36,165 @@ async def must(api: Api, method: str, path: str, body: Any = None) -> Any:
     return answer.json
 
 
-async def outcome(api: Api, way: str, workflow: dict[str, Any], level: int, then: int) -> str:
-    """Stores the workflow at one level, and returns how it ends at another."""
-    api.node.set_level(level)
-    await anybody(api)
-    if "template" in way:
-        await must(api, "PUT", "/v1/templates/order", {"workflow": workflow})
-    if "scheduled" in way:
-        work = {"template": "order"} if "template" in way else {"workflow": workflow}
-        await must(api, "PUT", "/v1/schedules/x", {"schedule": "0 0 1 1 *", **work})
-    if way == "running":
-        await must(api, "POST", "/v1/workflows", workflow)
-    await api.node.proposer.propose(RaiseLevel(then))
-    if "scheduled" in way:
-        await must(api, "PATCH", "/v1/schedules/x", {"schedule": "0 0 2 1 *"})  # builds the steps
-        await must(api, "POST", "/v1/schedules/x/trigger", {})
-    elif way == "template":
+async def store(api: Api, workflow: dict[str, Any]) -> str:
+    """Stores what the logs have, and returns the id of the running workflow."""
+    await must(api, "PUT", "/v1/templates/order", {"workflow": workflow})
+    await must(api, "PUT", "/v1/templates/yearly", {"schedule": TIMING | {"workflow": workflow}})
+    await must(api, "PUT", "/v1/schedules/inline", TIMING | {"workflow": workflow})
+    await must(api, "PUT", "/v1/schedules/templated", TIMING | {"template": "order"})
+    return str((await must(api, "POST", "/v1/workflows", workflow))["id"])
+
+
+async def outcome(api: Api, way: str, running: str) -> str:
+    """Starts the stored workflow in this way, and returns how it ends if `ship` fails."""
+    if way != "running":
+        await must(api, "POST", f"/v1/workflows/{running}/cancel", {})
+    if way == "schedule template":
+        await must(api, "POST", "/v1/templates/yearly/submit", {"key": (way := "made")})
+    if way == "template":
         await must(api, "POST", "/v1/templates/order/submit", {})
-    elif way == "submitted":
-        await must(api, "POST", "/v1/workflows", workflow)
+    elif way != "running":
+        path = f"/v1/schedules/{way}"
+        await must(api, "PATCH", path, {"schedule": "0 0 2 1 *"})  # This builds the steps again.
+        await must(api, "POST", f"{path}/trigger", {})
+    await anybody(api)
     await end(api, "charge")
     await end(api, "ship", error="no")
     await end(api, "alert")
     return str((await api.get("/v1/workflows"))["items"][0]["status"])
 
 
-@pytest.mark.extended
-@pytest.mark.matrix(12)
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
-    ("workflow", "level", "then", "status"),
+    ("workflow", "status"),
     [
-        (order(), 12, 14, "completed"),
-        (order(), 14, 14, "completed"),
-        (order(), 13, 14, "undoing"),
-        (order("implicit"), 12, 12, "completed"),
-        (order("implicit"), 13, 13, "completed"),
-        (order("implicit"), 13, 14, "completed"),
-        (order("implicit", handles_failure=False), 14, 14, "undoing"),
-        (order("declared"), 13, 13, "undoing"),
-        (order("declared"), 14, 14, "undoing"),
-        (order(handles_failure=True), 12, 12, "completed"),
-        (order("declared", handles_failure=True), 12, 14, "completed"),
+        (order(), "undoing"),
+        (order("declared"), "undoing"),
+        (order(handles_failure=True), "completed"),
+        (order("implicit"), "completed"),
+        (order("implicit", handles_failure=False), "undoing"),
     ],
 )
-async def test_a_workflow_keeps_its_rule(
-    api: Api, way: str, workflow: dict[str, Any], level: int, then: int, status: str
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_new_definition_is_declared_unless_it_states_a_rule(
+    api: Api, way: str, workflow: dict[str, Any], status: str
 ) -> None:
-    assert await outcome(api, way, workflow, level, then) == status
+    assert await outcome(api, way, await store(api, workflow)) == status
 
 
-@pytest.mark.parametrize("way", ["scheduled", "template"])
-async def test_a_stated_rule_wins_over_the_default_of_the_cluster(api: Api, way: str) -> None:
-    api.node.set_level(13)
-    await api.node.proposer.propose(RaiseLevel(14))
-    assert await outcome(api, way, order("implicit"), 14, 14) == "completed"
+@pytest.mark.matrix(8)
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    ("log", "status"),
+    [
+        ("unstated_12", "completed"),
+        ("unstated_13", "undoing"),
+        ("unstated_17", "completed"),
+        ("flagged_17", "undoing"),
+        ("implicit_12", "completed"),
+        ("implicit_13", "completed"),
+        ("implicit_17", "completed"),
+        ("implicit_after_13", "completed"),
+    ],
+)
+async def test_a_stored_definition_keeps_its_rule(
+    tmp_path: Path, way: str, log: str, status: str
+) -> None:
+    async with continuing(tmp_path, f"rule_{log}") as (api, running):
+        assert await outcome(api, way, running) == status
 
 
-async def test_level_12_stores_only_what_its_release_can_read(api: Api) -> None:
-    api.node.set_level(12)
-    inner = order(handles_failure=True)["steps"]
-    nested = {"name": "n", "steps": [{"id": "n", "workflow": inner}], "failure_rule": "declared"}
-    schedule = {"schedule": "0 0 1 1 *", "workflow": nested}
-    for path, body in (
-        ("/v1/schedules/x", schedule),
-        ("/v1/templates/a", {"workflow": nested}),
-        ("/v1/templates/b", {"schedule": schedule}),
+@pytest.mark.parametrize(
+    ("log", "rule"),
+    [("unstated_17", "implicit"), ("unstated_13", "declared"), ("flagged_17", "declared")],
+)
+async def test_a_definition_that_is_read_and_sent_back_keeps_its_rule(
+    tmp_path: Path, log: str, rule: str
+) -> None:
+    async with continuing(tmp_path, f"rule_{log}") as (api, running):
+        inline = (await api.get("/v1/schedules/inline"))["workflow"]
+        template = (await api.get("/v1/templates/order"))["definition"]
+        yearly = (await api.get("/v1/templates/yearly"))["definition"]
+        preview = (await must(api, "POST", "/v1/templates/order/preview", {}))["request"]
+        shown = inline, template, yearly["workflow"], preview
+        assert {each["failure_rule"] for each in shown} == {rule}
+
+        sent = await must(api, "PUT", "/v1/schedules/inline", TIMING | {"workflow": inline})
+        assert sent["outcome"] == "unchanged"
+        for name, content in (("order", {"workflow": template}), ("yearly", {"schedule": yearly})):
+            assert not (await must(api, "POST", f"/v1/templates/{name}/plan", content))["changes"]
+            assert (await must(api, "PUT", f"/v1/templates/{name}", content))["version"] == 1
+
+        await must(api, "PUT", "/v1/schedules/copy", TIMING | {"workflow": inline})
+        assert await outcome(api, "copy", running) == STATUS_BY_RULE[rule]
+
+
+@pytest.mark.parametrize("method", ["PUT", "PATCH"])
+async def test_a_workflow_that_replaces_a_stored_one_is_new(tmp_path: Path, method: str) -> None:
+    async with continuing(tmp_path, "rule_unstated_17") as (api, running):
+        answer = await must(api, method, "/v1/schedules/inline", TIMING | {"workflow": order()})
+        assert (answer["outcome"], answer["workflow"]["failure_rule"]) == ("changed", "declared")
+        assert await outcome(api, "inline", running) == "undoing"
+
+
+async def test_a_rollback_returns_to_the_rule_of_the_old_version(tmp_path: Path) -> None:
+    async with continuing(tmp_path, "rule_unstated_17") as (api, running):
+        new = await must(api, "PUT", "/v1/templates/order", {"workflow": order()})
+        assert (new["version"], new["definition"]["failure_rule"]) == (2, "declared")
+        await must(api, "POST", "/v1/templates/order/rollback", {})
+        assert await outcome(api, "templated", running) == "completed"
+
+
+async def test_repeating_a_definition_without_a_rule_changes_nothing(api: Api) -> None:
+    body = TIMING | {"id": "x", "workflow": order()}
+    for _ in range(2):
+        created = await api("POST", "/v1/schedules", body, Idempotency_Key="k")
+        assert (created.status, created.json["workflow"]["failure_rule"]) == (201, "declared")
+        assert (await must(api, "PUT", "/v1/schedules/x", body))["outcome"] == "unchanged"
+        assert (await must(api, "PUT", "/v1/templates/t", {"workflow": order()}))["version"] == 1
+
+
+async def test_a_definition_without_a_failure_edge_is_stored_as_it_is(api: Api) -> None:
+    workflow = {"name": "w", "steps": order()["steps"][:2]}
+    await store(api, workflow)
+    assert (await api.get("/v1/schedules/inline"))["workflow"] == workflow
+    assert (await api.get("/v1/templates/order"))["definition"] == workflow
+
+
+async def test_a_failure_edge_may_be_nested_or_come_from_a_parameter(api: Api) -> None:
+    nested = {"name": "n", "steps": [{"id": "n", "workflow": order()["steps"]}]}
+    open_edge = order(after=[{"step": "ship", "on": {"$param": "on"}}])
+    for content in (
+        {"workflow": nested},
+        {"workflow": open_edge, "parameters": {"on": {"default": "success"}}},
     ):
-        await must(api, "PUT", path, body)
-        stored = str(await api.get(path))
-        assert "alert" in stored
-        assert "handles_failure" not in stored and "failure_rule" not in stored
-    assert (await must(api, "PUT", "/v1/schedules/x", schedule))["outcome"] == "unchanged"
-    reader = order(handles_failure=True, payload={"$outcome": "ship"})
-    assert (await api("PUT", "/v1/templates/a", {"workflow": reader})).status == 409
+        stored = await must(api, "PUT", "/v1/templates/t", content)
+        assert stored["definition"]["failure_rule"] == "declared"
 
 
-async def test_a_rerun_with_other_steps_keeps_the_rule_of_its_run(api: Api) -> None:
-    await must(api, "POST", "/v1/workflows", order("declared"))
-    (flow,) = api.node.raft.state.tables.workflows.by_id.values()
-    await must(api, "POST", f"/v1/workflows/{flow.id}/rerun", {"graph": order(id="b")["steps"]})
-    assert [(plan.id, plan.failure_rule) for plan in flow.plans][2] == ("b", "declared")
+async def rule_after_rerun(api: Api, run: str) -> str | None:
+    await must(api, "POST", f"/v1/workflows/{run}/rerun", {"graph": order(id="b")["steps"]})
+    plan = api.node.raft.state.tables.workflows.by_id[int(run)].plans[2]
+    assert plan.id == "b"
+    return plan.failure_rule
+
+
+@pytest.mark.parametrize(
+    ("workflow", "rule"),
+    [
+        (order("implicit"), "implicit"),
+        (order(), "declared"),
+        ({"name": "order", "steps": order()["steps"][:2]}, "declared"),
+    ],
+)
+async def test_a_rerun_with_other_steps_keeps_the_rule_of_its_run(
+    api: Api, workflow: dict[str, Any], rule: str
+) -> None:
+    run = await must(api, "POST", "/v1/workflows", workflow)
+    assert await rule_after_rerun(api, run["id"]) == rule
+
+
+@pytest.mark.parametrize(("log", "rule"), [("unstated_17", "implicit"), ("flagged_17", "declared")])
+async def test_a_rerun_keeps_the_rule_of_a_stored_run(tmp_path: Path, log: str, rule: str) -> None:
+    async with continuing(tmp_path, f"rule_{log}") as (api, running):
+        assert await rule_after_rerun(api, running) == rule

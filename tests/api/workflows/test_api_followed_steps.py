@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from api_fakes import Api
 from workflow_helpers import anybody, begin, end
 
@@ -38,10 +36,3 @@ async def test_each_item_has_its_own_follow_up_job(api: Api) -> None:
     await end(api, "shrink")
     assert (await end(api, "alert"))["job"]["error_message"] == "broken"
     assert not api.node.raft.state.tables.jobs
-
-
-async def test_follow_ups_of_steps_are_refused_at_feature_level_8(api: Api) -> None:
-    api.node.set_level(8)
-    step: dict[str, Any] = {"id": "a", "name": "t", "on_failure": ALERT}
-    refused = await api("POST", "/v1/workflows", {"name": "w", "steps": [step]})
-    assert (refused.status, refused.code) == (409, "feature_level")

@@ -8,12 +8,11 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from api_fakes import Api, serving
+from api_fakes import Api, continuing, serving
 from tenants_rig import Tenants
 from workflow_helpers import anybody, begin, end
 
 from cluster.machine import snapshot
-from cluster.machine.feature_level_support import LEVEL_12, LEVEL_13
 
 FAN_OUT = ({"id": "find"}, {"id": "shrink", "each": "find"}, {"id": "report", "after": ["shrink"]})
 
@@ -94,28 +93,27 @@ async def test_a_tenant_marks_its_own_step_encrypted_and_audited(tenants: Tenant
     assert entry["by"].startswith("ann ") and rerun["by"] == entry["by"]
 
 
-async def test_reruns_marks_and_the_cache_need_their_feature_level(api: Api) -> None:
-    flow = await begin(api, {"id": "find"})
-    api.node.set_level(LEVEL_12 - 1)
-    for path, body in (
-        (f"/v1/workflows/{flow}/rerun", {}),
-        (f"/v1/workflows/{flow}/mark", {"step": "find"}),
-        ("/v1/jobs", {"name": "t", "unique_key": "k", "on_conflict": "cache"}),
-    ):
-        assert (await api("POST", path, body)).code == "feature_level", path
-
-
-@pytest.mark.parametrize("level", [LEVEL_12, LEVEL_13])
-async def test_the_jobs_with_a_summarys_tag_are_complete_or_refused(
-    api: Api, level: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    api.node.set_level(level)
-    path = f"/v1/jobs?tag=workflow:{await fanned_out(api)}/shrink"
+async def require_complete_or_refused(api: Api, flow: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = f"/v1/jobs?tag=workflow:{flow}/shrink"
     assert len((await api.get(f"{path}&status=completed"))["items"]) == 1
     monkeypatch.setattr(api.node.services.history, "list", AsyncMock(return_value=[]))
     for filters in ("&status=completed", "&status=completed&name=shrink"):
         assert "--from shrink" in (await api("GET", path + filters)).json["detail"]
     assert (await api.get(path))["items"] == []
+
+
+async def test_the_jobs_with_a_summarys_tag_are_complete_or_refused(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await require_complete_or_refused(api, await fanned_out(api), monkeypatch)
+
+
+async def test_so_are_those_of_an_earlier_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Release 0.7.0 wrote the log at feature level 12, with `stored_logs/make.py`."""
+    async with continuing(tmp_path, "fan_out") as (api, flow):
+        await require_complete_or_refused(api, flow, monkeypatch)
 
 
 async def test_item_results_are_encrypted_and_need_no_history(
