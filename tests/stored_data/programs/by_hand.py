@@ -65,6 +65,10 @@ def declare(app: Scheduler, ledger: Ledger) -> None:
 
     @app.task(max_retries=0)
     async def book_room(ctx: Context) -> None:
+        await ctx.call("reserve and pay", reserve_and_pay)
+
+    @app.task(max_retries=0)
+    async def reserve_and_pay(ctx: Context) -> None:
         async def pay() -> None:
             await ledger.wait_for("hold room")
             await asyncio.sleep(2)  # The called job saves its step meanwhile.
@@ -110,17 +114,23 @@ async def _run_pipelines(client: Client, ledger: Ledger) -> None:
     await client.schedules.trigger("sales")
     await run_of("report", today, "completed")
 
-    # The events of dates that are being repeated, or wait to be repeated, release other dates.
+    # So does the earlier event of a date that is being repeated.
     await backfill("sales", repeated)
-    await backfill("sales", queued)
     await client.queues.pause("sales")
-    await client.schedules.backfill("sales", repeated, queued, max_parallel=1)
-    await run_of("sales", repeated, "running")
+    await backfill("sales", repeated, "running")
     await backfill("report", repeated)
-    await backfill("report", queued)
+    await client.queues.resume("sales")
+    await run_of("sales", repeated, "completed")
+
+    # So does the event of a run whose date is about to be repeated.
+    await client.queues.pause("sales")
+    await backfill("sales", queued, "running")
+    await client.schedules.backfill("sales", queued, queued, max_parallel=1, overlap="buffer_all")
+    await backfill("report", queued, "running")
     await client.queues.resume("sales")
     await ledger.wait_for(f"extract {queued}", 2)
     await run_of("sales", queued, "completed")
+    await run_of("report", queued, "completed")
 
     await client.workflows.cancel(await backfill("report", cancelled, "running"))
     await backfill("report", late, "running")
@@ -136,7 +146,8 @@ async def _overlap_a_triggered_run(client: Client) -> None:
 
 
 async def _retry_callers(client: Client, ledger: Ledger) -> dict[str, str]:
-    """A failed call and a cancelled call both get a new job when their caller is retried."""
+    """A failed call gets a new job when its caller is retried. So does a call whose failure has
+    cancelled a call of its own."""
     jobs = {}
     for item in ("seat", "room"):
         job_id = jobs[item] = (await client.submit(f"book_{item}")).id
