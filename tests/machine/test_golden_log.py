@@ -26,11 +26,12 @@ from snapshot_records import records
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base import snapshot_record_splitting
-from cluster.machine.base.feature_levels import LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_16, OLDEST_SERVED_LEVEL
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.shared_value_types import Attempt
+from tests.machine_driver import reloaded, tell
 
 EARLIER_BYTES = [
     (name, told)
@@ -50,6 +51,17 @@ def test_a_golden_log_replays_to_the_same_digests_and_states(name: str) -> None:
         assert len(run.state.tables.jobs) == end["jobs"]
         assert len(run.state.tables.dead) == end["dead"]
     assert next(entries, None) is None
+
+
+@pytest.mark.slow
+def test_a_state_of_an_old_level_is_raised_alike_from_its_log_and_from_its_snapshot() -> None:
+    """A node may write a snapshot before the first leader has raised the level."""
+    for entries in runs_of("old-branches"):
+        state = replay(entries)
+        replicas = state, reloaded(state)
+        for each in replicas:
+            tell(each, c.RaiseLevel(OLDEST_SERVED_LEVEL))
+        assert dump(replicas[0]) == dump(replicas[1])
 
 
 def test_the_checksums_name_the_table_that_differs() -> None:

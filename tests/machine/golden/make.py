@@ -8,6 +8,11 @@ oldest supported release, which start at the base level and are then raised. `le
 by the release of that level, at each level from 5 on at which operators could hold a cluster.
 Release 0.7.0 wrote the final states of all logs up to `v18`.
 
+`old-branches` has short runs that end differently if a reducer loses one of its old branches.
+`subject` names those reducers. The runs come from the tests and random moves of release 0.7.0. Each
+was held at an old level, without the commands and fields of later levels, and then shortened. That
+release replayed them and wrote the expected results.
+
     PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """
 
