@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.commands import RaiseLevel, encode_entry
-from cluster.machine.feature_level_support import COMMAND_LEVELS, HIGHEST_LEVEL
+from cluster.machine.feature_level_support import COMMAND_LEVELS, HIGHEST_LEVEL, MemberLevels
 from cluster.raft_state import BatchCallback, RaftState
 
 if TYPE_CHECKING:
@@ -52,6 +52,8 @@ class OlderState(RaftState):
         """A hook that is called when the replica receives a command that it cannot read."""
 
     def apply(self, entry: bytes, index: int) -> object:
+        if self.feature_level > self.support.highest and not self._has_stopped_applying:
+            self.met(f"an entry at feature level {self.feature_level}")
         if self.support.highest < HIGHEST_LEVEL:
             entry = self._as_read(entry)
         return super().apply(entry, index)
@@ -74,24 +76,25 @@ class JudgedState(OlderState):
     def __init__(self, rollout: Rollout, node: SimNode, *arguments: Any) -> None:
         self._rollout = rollout
         self._node = node
+        self._surveyed: dict[str, int] = {}  # the true releases when this node last asked for them
         super().__init__(*arguments)
-        self.on_level(self._on_level)
-
-    def _on_level(self, level: int) -> None:
-        self._rollout.reached(level)
-        if level > self.support.highest:
-            self.met(f"feature level {level}")
+        self.on_level(rollout.reached)
 
     def met(self, what: str) -> None:
         self._rollout.met(self._node, what)
 
+    def levels(self) -> list[MemberLevels]:
+        """A decision is judged by the moment of its survey, because a proposal can wait."""
+        self._surveyed = self._rollout.running_releases()
+        return super().levels()
+
     def propose_raw(self, commands: list[msgspec.Raw], callback: BatchCallback) -> None:
         level = self.feature_level
         for raw in commands:
-            _, *fields = msgspec.msgpack.decode(raw)
-            self._rollout.proposed(command_of(raw), fields, level)
+            self._rollout.proposed(command_of(raw), level)
             if command_of(raw) is RaiseLevel:
-                level = max(level, fields[0])
+                _, level, *_ = msgspec.msgpack.decode(raw)
+                self._rollout.raising(level, self._surveyed)
         super().propose_raw(commands, callback)
 
 
@@ -169,13 +172,20 @@ class Rollout:
         known = node.raft.support.highest
         self._world.fail(f"{node.name} met {what}; its release knows {known}")
 
-    def proposed(self, command: type, fields: list[Any], level: int) -> None:
+    def proposed(self, command: type, level: int) -> None:
         if COMMAND_LEVELS[command] > level:
             self._world.fail(f"{command.__name__} was proposed at level {level}")
-        if command is RaiseLevel:
-            for node in self._world.nodes.values():
-                if not node.alive or node.raft.support.highest < fields[0]:
-                    self._world.fail(f"the level was raised to {fields[0]} without {node.name}")
+
+    def running_releases(self) -> dict[str, int]:
+        """Return the highest level that each node knows, or 0 for a node that is down."""
+        nodes = self._world.nodes.values()
+        return {node.name: node.raft.support.highest if node.alive else 0 for node in nodes}
+
+    def raising(self, level: int, releases: dict[str, int]) -> None:
+        """Check the decision to raise the level. A cluster starts at OLD without all its nodes."""
+        for name, highest in releases.items():
+            if level > max(highest, OLD):
+                self._world.fail(f"the level was raised to {level} without {name}")
 
     def reached(self, level: int) -> None:
         self.level = max(self.level, level)

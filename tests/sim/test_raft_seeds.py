@@ -75,6 +75,6 @@ def test_raft_keeps_its_promises_with_interim_snapshots(monkeypatch: pytest.Monk
     monkeypatch.setattr(InterimSnapshots, "note_written", lambda self, began_at: None)
     load = create_autospec(RaftState.load_interim, side_effect=RaftState.load_interim)
     monkeypatch.setattr(RaftState, "load_interim", load)
-    for seed in range(1, SEEDS + 1):
+    for seed in range(10, 10 + SEEDS):  # Few of the first seeds restart from such a snapshot.
         assert not run_seed(seed, SECONDS, shape=shape).failures, seed
     assert load.called

@@ -24,6 +24,8 @@ from cluster.consensus.log import journal
 from cluster.consensus.read_only_views import log_scrub_of
 from cluster.history.retention.policy import Dropped, Retention
 from cluster.machine.commands import decode_batch
+from cluster.machine.erasures.resource_type import EraseWork
+from cluster.machine.erasures.table import erasures
 from cluster.machine.invariants import check_invariants
 from cluster.raft_state import RaftState
 from cluster.recovery.__main__ import read_losses
@@ -381,19 +383,26 @@ def test_a_request_that_matches_nothing_is_scrubbed(only_on_leader: bool) -> Non
     play(story)
 
 
-@pytest.mark.parametrize(("empty_requests", "level"), [(1, 16), (1, 17), (2, 17)])
+@pytest.mark.parametrize(("empty_requests", "is_stored"), [(1, True), (1, False), (2, False)])
 def test_requests_that_match_nothing_do_not_delay_the_scrub_of_an_erasure(
-    empty_requests: int, level: int
+    empty_requests: int, is_stored: bool
 ) -> None:
+    """With `is_stored`, the request is the empty erasure that earlier releases proposed for it."""
+
     async def story(site: Site) -> None:
         for _ in range(empty_requests):
-            await site.admin.jobs.erase(metadata={"user": "nobody"})
+            if is_stored:
+                (leader,) = (node for node in site.home if node.raft.is_leader)
+                await leader.process.context.run(leader.proposer.propose, EraseWork([]))
+                assert erasures(leader.raft.state).after(0)
+            else:
+                await site.admin.jobs.erase(metadata={"user": "nobody"})
             await asyncio.sleep(40)
         await site.admin.access.delete_tenant("red")
         await site.admin.members.wait_scrubbed(40)
         assert [site.traces("red", node) for node in site.nodes] == [{}] * 4
 
-    play(story, feature_level_max=level)
+    play(story)
 
 
 def test_a_silent_member_that_may_have_dropped_jobs_is_reported() -> None:

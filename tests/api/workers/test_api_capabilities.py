@@ -1,13 +1,13 @@
 """Tests that workers must state their capabilities, and the rows and labels of earlier releases."""
 
+import asyncio
 import json
 
 import pytest
-from msgspec import Raw
 from worker_stream_link import OFFER, linked
 
-from cluster.machine.commands import AssignJobs, RegisterWorker
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.commands import AssignJobs, JobGroup, RegisterWorker, SubmitJobs
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 # The labels that 0.7.0 gave to a polling worker without `speaks`, without and with a built-in task.
 STORED_LABELS = [
@@ -37,16 +37,17 @@ async def test_a_stream_worker_without_speaks_is_told_what_to_send(api, fields):
 
 @pytest.mark.parametrize("speaks", [["all_reports"], ["columns"], ["whole_logs", "traces"]])
 async def test_a_job_with_a_secret_waits_for_a_worker_that_resolves_it(api, speaks):
-    job_id = await api.submit(payload={"token": Raw(rb'"secret:\//stripe"')})
+    job = JobGroup(JobSpec("t"), [rb'{"token": "secret:\//stripe"}'])
+    await api.node.proposer.propose(SubmitJobs([job]))
     async with linked(api) as link, linked(api) as other:
         await link.register(speaks=speaks)
         await link.send("credit", 1)
         with pytest.raises(TimeoutError):
-            await link.next()
+            await asyncio.wait_for(link.next(), 1)
         await other.register(speaks=["secrets"])
         await other.send("credit", 1)
-        (job,) = (await other.next())[1]
-    assert str(job[0]) == job_id
+        (assignment,) = (await other.next())[1]
+    assert assignment[1:3] == [2, "t"], "the first attempt was taken back"
 
 
 @pytest.mark.parametrize("labels", STORED_LABELS)
