@@ -89,7 +89,7 @@ def _export(
                 continue
             key = export_key(report["generation"], item_id)
             if isinstance(item, StoredWorkflow):
-                yield item, export.workflow_request(item, key, decrypt)
+                yield item, export.workflow_request(tail.state, item, key, decrypt)
             elif isinstance(item, StoredJob):
                 yield item, export.job_request(item, tail.lost[item_id], key, decrypt, at_ms)
             else:

@@ -15,6 +15,7 @@ from msgspec import Raw
 from cluster.api.job_rendering import time_text
 from cluster.api.jobs.job_options import StoredOptions, request_fields, to_seconds
 from cluster.api.jobs.request_to_job_groups import ON_CONFLICT
+from cluster.api.workflows.failure_rules import effective_rule, plans_with_rule
 from cluster.api.workflows.rebuild_submit_request import rebuild_request
 from cluster.machine.imports.commands import StoredJob, StoredMessage, StoredWorkflow
 from cluster.machine.jobs import lifecycle
@@ -23,6 +24,7 @@ from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_CACHE,
     ON_CONFLICT_REJECT,
 )
+from cluster.machine.state import State
 from cluster.machine.tables import JobExtra
 from cluster.machine.workflows.commands import SubmitDatedWorkflow
 from cluster.recovery.tail import Creation
@@ -89,12 +91,15 @@ def _nonempty(fields: Request) -> Request:
     return {name: value for name, value in fields.items() if value}
 
 
-def workflow_request(item: StoredWorkflow, default_key: str, decrypt: Decrypt) -> Request | None:
+def workflow_request(
+    state: State, item: StoredWorkflow, default_key: str, decrypt: Decrypt
+) -> Request | None:
     """Return a workflow's request, or None if no request gives the same steps."""
     flow = item.row
     key = without_private_scope("", sender_in(flow.plans[0].spec.tags), flow.key)
+    plans = plans_with_rule(flow.plans, effective_rule(state, flow.plans))
     command = SubmitDatedWorkflow(
-        flow.name, flow.plans, key or default_key, timeout_ms=flow.timeout_ms,
+        flow.name, plans, key or default_key, timeout_ms=flow.timeout_ms,
         key_ttl_ms=flow.key_ttl_ms, logical=flow.logical,
     )  # fmt: skip
     return rebuild_request(command, decrypt)
