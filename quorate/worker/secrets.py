@@ -50,8 +50,6 @@ class SecretReader:
         except NotFound as error:
             if error.code == "unknown_secret":
                 raise SecretMissing(error.message) from None
-            if error.code == "not_found":
-                return payload  # The nodes are of a release without secrets.
             raise
         except Unavailable as error:
             raise RetryLater(AGAIN_SECONDS, f"secrets cannot be read: {error.message}") from None

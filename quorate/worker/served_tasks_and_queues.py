@@ -181,7 +181,7 @@ def log_tasks(worker: Worker) -> None:
     logger.warning(
         "%s has no tasks, so this worker runs %s: import the modules that declare them where the "
         "Scheduler is made",
-        worker.app.name or f"the Scheduler of {worker.app.module}",
+        worker.app.name,
         f"none but the built-in {', '.join(built_in)}" if built_in else "nothing",
     )
 

@@ -25,7 +25,7 @@ class Billing:
     def __init__(self, cluster: ObservedCluster, seed: int) -> None:
         self._cluster = cluster
         self._rng = rng = Random(f"billing {seed}")
-        self._app = Scheduler(cluster.urls, name=rng.choice(["billing", None]))
+        self._app = Scheduler(cluster.urls, name="billing")
         self._outages = {number: rng.choice([0, 0, 1, 2]) for number in CUSTOMERS}
         self.orders = {
             number: Order(number, 1, False, 0.01, Counter(charge=rng.choice([0, 0, 1])))

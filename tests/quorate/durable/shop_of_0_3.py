@@ -47,8 +47,8 @@ def audit(database: Connection | None) -> str:
 class Shop:
     """The application. `effects` lists what each function or workflow has done."""
 
-    def __init__(self, url: str) -> None:
-        self.app = Scheduler(url)
+    def __init__(self, url: str, **options: Any) -> None:
+        self.app = Scheduler(url, **options)
         self.effects: defaultdict[str, list[str]] = defaultdict(list)
         self._add_reviews()
         self._add_functions()

@@ -16,7 +16,8 @@ import quorate
 from quorate import Context, NonRetryable, Scheduler, SyncContext, Worker
 from quorate.testing import local_node
 
-app = Scheduler()
+# The earlier releases run this file as a program, and have no names for applications.
+app = Scheduler() if __name__ == "__main__" else Scheduler(name="shop")
 effects: dict[str, list[str]] = {}
 
 

@@ -51,7 +51,7 @@ class Stream(Cluster):
         self.outbox = StepOutbox(asyncio.Event())
         self.link = StepLink(["http://127.0.0.1:1"], Credentials(None), self.outbox)
         self.link._transport = self  # type: ignore[assignment]
-        self.outbox.is_supported = True
+        self.outbox.is_connected = True
         self._numbers = count(1)
 
     def frames(self) -> list[list[tuple[int, int, str]]]:

@@ -34,14 +34,8 @@ from quorate.testing import local_node
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["shop", None])
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    async with open_shop(request.param) as found:
-        yield found
-
-
 @pytest.fixture
-async def named() -> AsyncIterator[Shop]:
+async def shop() -> AsyncIterator[Shop]:
     async with open_shop() as found:
         yield found
 
@@ -91,17 +85,17 @@ def changed(old: str, *new: str) -> list[str]:
         changed("go"),
     ],
 )
-async def test_an_undeclared_change_waits_for_its_version(named: Shop, lines: list[str]) -> None:
-    await named.begin(order_of(named, *OLD))
-    assert (await named.check(order_of(named, *lines))).verdict == "stops"
-    await named.deploy(order_of(named, *lines))
-    await named.send()
-    why = await named.why()
-    assert "cannot run on shop@" in why and "--accept-changes" in why and named.done == ["charge"]
-    assert (await named.site.client.apps.get("shop")).stranded
-    await named.add(order_of(named, *OLD))
+async def test_an_undeclared_change_waits_for_its_version(shop: Shop, lines: list[str]) -> None:
+    await shop.begin(order_of(shop, *OLD))
+    assert (await shop.check(order_of(shop, *lines))).verdict == "stops"
+    await shop.deploy(order_of(shop, *lines))
+    await shop.send()
+    why = await shop.why()
+    assert "cannot run on shop@" in why and "--accept-changes" in why and shop.done == ["charge"]
+    assert (await shop.site.client.apps.get("shop")).stranded
+    await shop.add(order_of(shop, *OLD))
     await asyncio.sleep(1)
-    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
 
 
 @pytest.mark.parametrize(
@@ -115,28 +109,26 @@ async def test_an_undeclared_change_waits_for_its_version(named: Shop, lines: li
         (["charge refund", *changed("charge refund")], []),
     ],
 )
-async def test_a_declared_change_moves_the_job(named: Shop, lines: Any, more: list[str]) -> None:
-    await named.begin(order_of(named, *OLD))
-    assert (await named.check(order_of(named, *lines))).verdict == (
-        "changes" if more else "resumes"
-    )
-    await named.deploy(order_of(named, *lines))
+async def test_a_declared_change_moves_the_job(shop: Shop, lines: Any, more: list[str]) -> None:
+    await shop.begin(order_of(shop, *OLD))
+    assert (await shop.check(order_of(shop, *lines))).verdict == ("changes" if more else "resumes")
+    await shop.deploy(order_of(shop, *lines))
     if "go" in lines:
-        await named.send()
-    assert (named.done, await named.job.status()) == (["charge", *more, "ship"], "completed")
+        await shop.send()
+    assert (shop.done, await shop.job.status()) == (["charge", *more, "ship"], "completed")
 
 
-async def test_a_plain_function_declares_changes(named: Shop) -> None:
+async def test_a_plain_function_declares_changes(shop: Shop) -> None:
     def function(ctx: SyncContext) -> None:
         ctx.removed("charge")
         ctx.added("audit")
-        ctx.run(("audit", 1), named.effect, "audit")
+        ctx.run(("audit", 1), shop.effect, "audit")
         ctx.receive("go", timeout="1d")
 
-    await named.begin(order_of(named, "charge", "go"))
-    await named.deploy(function)
-    await named.send()
-    assert (named.done, await named.job.status()) == (["charge", "audit"], "completed")
+    await shop.begin(order_of(shop, "charge", "go"))
+    await shop.deploy(function)
+    await shop.send()
+    assert (shop.done, await shop.job.status()) == (["charge", "audit"], "completed")
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
@@ -153,88 +145,85 @@ async def test_a_declaration_is_not_a_condition(shop: Shop, line: str, is_plain:
             await shop.step("audit")
 
     await shop.begin(plain if is_plain else function, max_retries=0)
-    if verb == "renamed" and shop.name is None:  # Released programs get None.
-        assert await shop.job.status() == "completed"
-    else:
-        with pytest.raises(JobFailed, match=rf"ctx\.{verb}\(\) is not a condition.*ctx\.patched"):
-            await shop.job.result(timeout=1)
+    with pytest.raises(JobFailed, match=rf"ctx\.{verb}\(\) is not a condition.*ctx\.patched"):
+        await shop.job.result(timeout=1)
 
 
-async def test_the_plan_finds_a_declaration_that_is_used_as_a_condition(named: Shop) -> None:
+async def test_the_plan_finds_a_declaration_that_is_used_as_a_condition(shop: Shop) -> None:
     async def function(ctx: Context) -> None:
-        await named.step("charge")
+        await shop.step("charge")
         if ctx.added("audit"):  # type: ignore[func-returns-value]
-            await named.step("audit")
-        await named.wait()
+            await shop.step("audit")
+        await shop.wait()
 
-    await named.begin(order_of(named, "charge", "go"))
-    plan = await plan_deploy(named.app(function), named.site.client)
+    await shop.begin(order_of(shop, "charge", "go"))
+    plan = await plan_deploy(shop.app(function), shop.site.client)
     assert "ctx.added() is not a condition" in str(plan.affected)
 
 
-async def test_a_check_goes_on_past_an_added_step_without_a_result(named: Shop) -> None:
+async def test_a_check_goes_on_past_an_added_step_without_a_result(shop: Shop) -> None:
     async def audit() -> None:
-        named.done.append("audit")
+        shop.done.append("audit")
 
     async def function(ctx: Context) -> None:
         ctx.added("audit")
         await ctx.run("audit", audit)
-        await named.step("pay")
+        await shop.step("pay")
 
-    await named.begin(order_of(named, "charge", "go"))
-    assert (await named.check(function)).verdict == "stops" and named.done == ["charge"]
+    await shop.begin(order_of(shop, "charge", "go"))
+    assert (await shop.check(function)).verdict == "stops" and shop.done == ["charge"]
 
 
 @pytest.mark.parametrize("added", ["audit", "uuid", "sleep audit"])
 @pytest.mark.parametrize("step", ["charge", "pay"])
-async def test_an_added_step_leaves_the_way_back_open(named: Shop, added: str, step: str) -> None:
-    old = order_of(named, "charge", "go", "ship")
-    new = order_of(named, "added audit uuid", added, step, "go", "ship")
-    await named.begin(old)
-    plan = await plan_deploy(named.app(new), named.site.client)
+async def test_an_added_step_leaves_the_way_back_open(shop: Shop, added: str, step: str) -> None:
+    old = order_of(shop, "charge", "go", "ship")
+    new = order_of(shop, "added audit uuid", added, step, "go", "ship")
+    await shop.begin(old)
+    plan = await plan_deploy(shop.app(new), shop.site.client)
     if added == "uuid":
         assert (bool(plan.affected), plan.unchecked) == (step == "pay", [])
     else:
-        assert (plan.affected, [each.ids for each in plan.unchecked]) == ([], [[named.job.id]])
-    await named.deploy(new)
-    assert (await named.check(old)).verdict == "resumes"
-    await named.deploy(old)
-    await named.send()
-    assert [each for each in named.done if each != "audit"] == ["charge", "ship"]
-    assert await named.job.status() == "completed"
+        assert (plan.affected, [each.ids for each in plan.unchecked]) == ([], [[shop.job.id]])
+    await shop.deploy(new)
+    assert (await shop.check(old)).verdict == "resumes"
+    await shop.deploy(old)
+    await shop.send()
+    assert [each for each in shop.done if each != "audit"] == ["charge", "ship"]
+    assert await shop.job.status() == "completed"
 
 
-async def test_the_plan_says_that_an_outcome_is_unknown(named: Shop) -> None:
-    await named.begin(order_of(named, "charge", "go"))
-    new = named.app(order_of(named, "added audit", "audit", "pay", "go"))
-    plan = await plan_deploy(new, named.site.client)
+async def test_the_plan_says_that_an_outcome_is_unknown(shop: Shop) -> None:
+    await shop.begin(order_of(shop, "charge", "go"))
+    new = shop.app(order_of(shop, "added audit", "audit", "pay", "go"))
+    plan = await plan_deploy(new, shop.site.client)
     text = "\n".join([*plan_lines(plan), plan_summary(plan)])
-    assert f"? 1 sleeping function of order ({named.job.id})" in text
+    assert f"? 1 sleeping function of order ({shop.job.id})" in text
     assert "The outcome is unknown for 1 job" in text and "No stored work" not in text
 
 
 @pytest.mark.parametrize(("seconds", "timeout"), [(0.5, 600), (0.5, 4), (900, 600), (None, 8)])
 async def test_a_background_task_does_not_hide_a_rename(
-    named: Shop, seconds: float | None, timeout: int
+    shop: Shop, seconds: float | None, timeout: int
 ) -> None:
     def release(step: str) -> Any:
         async def function(ctx: Context) -> None:
             work = beat(seconds) if seconds else asyncio.wait([asyncio.Future()])
             background = asyncio.create_task(work)
             try:
-                await order_of(named, step, "go", "ship")(ctx)
+                await order_of(shop, step, "go", "ship")(ctx)
             finally:
                 background.cancel()
 
         return function
 
-    named.options = {"timeout": timeout, "max_retries": 0}
-    await named.begin(release("charge"))
-    await named.deploy(release("pay"))
-    await named.send()
-    await named.add(release("charge"))
+    shop.options = {"timeout": timeout, "max_retries": 0}
+    await shop.begin(release("charge"))
+    await shop.deploy(release("pay"))
+    await shop.send()
+    await shop.add(release("charge"))
     await asyncio.sleep(12)
-    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
 
 
 async def within(how: str, work: Any) -> None:
@@ -254,56 +243,56 @@ async def within(how: str, work: Any) -> None:
 @pytest.mark.parametrize("how", ["timeout", "wait_for", "shield", "sleep"])
 @pytest.mark.parametrize("change", ["rename", "remove", "rename and cancel"])
 async def test_no_timeout_expires_while_a_replay_is_judged(
-    named: Shop, how: str, change: str
+    shop: Shop, how: str, change: str
 ) -> None:
     def release(*steps: str) -> Any:
         async def function(ctx: Context) -> None:
             heartbeat = asyncio.create_task(beat(0.5))
             try:
-                await within(how, order_of(named, *steps)(ctx))
-                await order_of(named, "go", "ship")(ctx)
+                await within(how, order_of(shop, *steps)(ctx))
+                await order_of(shop, "go", "ship")(ctx)
             except TimeoutError:
-                named.done.append("handler")
+                shop.done.append("handler")
                 raise
             finally:
                 heartbeat.cancel()
 
         return function
 
-    await named.begin(release("charge", "mail"))
-    await named.stop()
-    await (named.job.cancel() if "cancel" in change else named.send())
-    await named.deploy(release("mail") if change == "remove" else release("pay", "mail"))
+    await shop.begin(release("charge", "mail"))
+    await shop.stop()
+    await (shop.job.cancel() if "cancel" in change else shop.send())
+    await shop.deploy(release("mail") if change == "remove" else release("pay", "mail"))
     await asyncio.sleep(16)
-    assert named.done == ["charge", "mail"]
-    assert (await named.job.job()).error_type == "ReplayDiverged"
+    assert shop.done == ["charge", "mail"]
+    assert (await shop.job.job()).error_type == "ReplayDiverged"
 
 
-async def test_a_step_that_waits_for_a_slow_replay_gets_its_whole_timeout(named: Shop) -> None:
+async def test_a_step_that_waits_for_a_slow_replay_gets_its_whole_timeout(shop: Shop) -> None:
     async def charge() -> None:
-        await do_io(5 if named.done else 0)
-        await named.step("charge")
+        await do_io(5 if shop.done else 0)
+        await shop.step("charge")
 
     async def ship() -> None:
         if current().attempt == 1:
             await asyncio.sleep(0.5)
             raise RetryLater(0)
         await asyncio.sleep(1)
-        await named.effect("ship")
+        await shop.effect("ship")
 
     async def function(ctx: Context) -> None:
         work = ship() if ctx.attempt == 1 else ctx.run("ship", ship)
         await asyncio.gather(charge(), within("timeout", work))
 
-    named.options = {"max_retries": 0}
-    await named.begin(function)
+    shop.options = {"max_retries": 0}
+    await shop.begin(function)
     await asyncio.sleep(6)
-    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
 
 
 @pytest.mark.parametrize(("is_nested", "seconds"), [(False, 0.3), (True, 0.3), (False, 20)])
 async def test_a_heartbeat_with_io_delays_a_stop_only_briefly(
-    named: Shop, is_nested: bool, seconds: float
+    shop: Shop, is_nested: bool, seconds: float
 ) -> None:
     async def ping() -> None:
         for _ in range(1_000):
@@ -316,20 +305,20 @@ async def test_a_heartbeat_with_io_delays_a_stop_only_briefly(
         async def function(ctx: Context) -> None:
             heartbeat = asyncio.create_task(start_pinging() if is_nested else ping())
             try:
-                await order_of(named, step, "go")(ctx)
+                await order_of(shop, step, "go")(ctx)
             finally:
                 heartbeat.cancel()
 
         return function
 
-    await named.begin(release("charge"))
-    await named.deploy(release("pay"))
+    await shop.begin(release("charge"))
+    await shop.deploy(release("pay"))
     await asyncio.sleep(12 + seconds)
-    assert named.done == ["charge"] and "would start 'pay'" in await named.why()
+    assert shop.done == ["charge"] and "would start 'pay'" in await shop.why()
 
 
 @pytest.mark.parametrize("end", ["return", "begin again", "plain"])
-async def test_a_check_stops_a_function_that_ends_at_once(named: Shop, end: str) -> None:
+async def test_a_check_stops_a_function_that_ends_at_once(shop: Shop, end: str) -> None:
     async def function(ctx: Context) -> None:
         if end == "begin again":
             raise BeginAgain(None)
@@ -337,27 +326,27 @@ async def test_a_check_stops_a_function_that_ends_at_once(named: Shop, end: str)
     def plain(ctx: SyncContext) -> None:
         pass
 
-    await named.begin(order_of(named, "charge", "go"))
-    assert (await named.check(plain if end == "plain" else function)).verdict == "stops"
+    await shop.begin(order_of(shop, "charge", "go"))
+    assert (await shop.check(plain if end == "plain" else function)).verdict == "stops"
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
-async def test_a_task_without_a_context_does_not_start(named: Shop, is_plain: bool) -> None:
+async def test_a_task_without_a_context_does_not_start(shop: Shop, is_plain: bool) -> None:
     def plain() -> None:
-        named.done.append("order")
+        shop.done.append("order")
 
     async def function() -> None:
         plain()
 
     new = plain if is_plain else function
-    await named.begin(order_of(named, "charge", "go"))
-    (affected,) = (await plan_deploy(named.app(new), named.site.client)).affected
-    assert affected.ids == [named.job.id] and "no `ctx` parameter" in affected.problem
-    await named.deploy(new)
-    await named.send()
-    assert "no `ctx` parameter" in await named.why() and named.done == ["charge"]
-    await named.retry(accept_changes=True)
-    assert (named.done, await named.job.status()) == (["charge", "order"], "completed")
+    await shop.begin(order_of(shop, "charge", "go"))
+    (affected,) = (await plan_deploy(shop.app(new), shop.site.client)).affected
+    assert affected.ids == [shop.job.id] and "no `ctx` parameter" in affected.problem
+    await shop.deploy(new)
+    await shop.send()
+    assert "no `ctx` parameter" in await shop.why() and shop.done == ["charge"]
+    await shop.retry(accept_changes=True)
+    assert (shop.done, await shop.job.status()) == (["charge", "order"], "completed")
 
 
 @pytest.mark.parametrize("from_step", [None, "charge", "ship"])
@@ -381,54 +370,52 @@ async def test_a_function_may_get_its_context_from_current(shop: Shop, from_step
 
 
 @pytest.mark.parametrize("old", ["parameter", "current", "helper"])
-async def test_a_function_that_uses_current_may_change(named: Shop, old: str) -> None:
+async def test_a_function_that_uses_current_may_change(shop: Shop, old: str) -> None:
     async def with_helper() -> None:
-        await named.step("charge")
-        await named.wait()
+        await shop.step("charge")
+        await shop.wait()
 
     async def with_current() -> None:
-        await order_of(named, "charge", "go")(current())
+        await order_of(shop, "charge", "go")(current())
 
     async def new() -> None:
         current().added("audit")
         await with_helper()
-        await named.step("ship")
+        await shop.step("ship")
 
     async def new_with_helper() -> None:
         await with_helper()
-        await named.step("ship")
+        await shop.step("ship")
 
     releases = {
-        "parameter": (order_of(named, "charge", "go"), new),
+        "parameter": (order_of(shop, "charge", "go"), new),
         "current": (with_current, new),
         "helper": (with_helper, new_with_helper),
     }
-    await named.begin(releases[old][0])
-    assert (await named.check(releases[old][1])).verdict == "resumes"
-    await named.deploy(releases[old][1])
-    await named.send()
-    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+    await shop.begin(releases[old][0])
+    assert (await shop.check(releases[old][1])).verdict == "resumes"
+    await shop.deploy(releases[old][1])
+    await shop.send()
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
 
 
 @pytest.mark.parametrize("way_out", ["rollback", "parameter"])
 async def test_a_plain_task_does_not_replace_a_function_that_uses_current(
-    named: Shop, way_out: str
+    shop: Shop, way_out: str
 ) -> None:
     async def function() -> None:
-        await order_of(named, "charge", "go", "ship")(current())
+        await order_of(shop, "charge", "go", "ship")(current())
 
     async def plain() -> None:
-        named.done.append("order")
+        shop.done.append("order")
 
-    await named.begin(function)
-    assert (await named.check(plain)).verdict == "stops"
-    await named.deploy(plain)
-    await named.send()
-    assert "no `ctx` parameter" in await named.why()
-    await named.deploy(
-        function if way_out == "rollback" else order_of(named, "charge", "go", "ship")
-    )
-    assert (named.done, await named.job.status()) == (["charge", "ship"], "completed")
+    await shop.begin(function)
+    assert (await shop.check(plain)).verdict == "stops"
+    await shop.deploy(plain)
+    await shop.send()
+    assert "no `ctx` parameter" in await shop.why()
+    await shop.deploy(function if way_out == "rollback" else order_of(shop, "charge", "go", "ship"))
+    assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
 
 
 apart = Scheduler(name="apart")
@@ -474,59 +461,59 @@ async def test_a_function_in_a_process_follows_the_rule(tmp_path: Path) -> None:
         await apart.close()
 
 
-async def test_an_extension_may_get_its_context_from_current(named: Shop) -> None:
+async def test_an_extension_may_get_its_context_from_current(shop: Shop) -> None:
     async def function() -> None:
         records = StepRecords(current())
-        named.done.append([each.name for each in (await records.read()).items])
+        shop.done.append([each.name for each in (await records.read()).items])
         if current().attempt == 1:
             await records.save("run", 1)
             raise ConnectionError
 
-    await named.begin(function)
+    await shop.begin(function)
     await asyncio.sleep(5)
-    assert named.done == [[], ["run"]]
+    assert shop.done == [[], ["run"]]
 
 
-async def test_an_operator_accepts_one_difference(named: Shop) -> None:
-    await named.begin(order_of(named, "mail", "charge", "go", "ship"))
+async def test_an_operator_accepts_one_difference(shop: Shop) -> None:
+    await shop.begin(order_of(shop, "mail", "charge", "go", "ship"))
     with pytest.raises(Conflict):
-        await named.retry(accept_changes=True)
-    await named.deploy(order_of(named, "charge", "go", "ship"))
-    await named.retry(accept_changes=True)
-    assert "waits for a message" in await named.why()
-    await named.deploy(order_of(named, "pay", "go", "ship"))
-    assert "would start 'pay'" in await named.why()
-    await named.deploy(order_of(named, "charge", "go", "ship"))
-    await named.send()
-    assert named.done == ["mail", "charge", "ship"]
+        await shop.retry(accept_changes=True)
+    await shop.deploy(order_of(shop, "charge", "go", "ship"))
+    await shop.retry(accept_changes=True)
+    assert "waits for a message" in await shop.why()
+    await shop.deploy(order_of(shop, "pay", "go", "ship"))
+    assert "would start 'pay'" in await shop.why()
+    await shop.deploy(order_of(shop, "charge", "go", "ship"))
+    await shop.send()
+    assert shop.done == ["mail", "charge", "ship"]
 
 
 @pytest.mark.parametrize("has_context", [True, False])
-async def test_an_operator_accepts_no_later_release(named: Shop, has_context: bool) -> None:
+async def test_an_operator_accepts_no_later_release(shop: Shop, has_context: bool) -> None:
     async def without_context() -> None:
-        named.done.append("pay")
+        shop.done.append("pay")
 
-    await named.begin(order_of(named, "mail", "charge", "go", "ship"))
-    accepted = order_of(named, "charge", "go", "ship")
-    await named.deploy(accepted)
-    await named.stop()
-    await named.retry(accept_changes=True)
-    await named.deploy(order_of(named, "pay", "go", "ship") if has_context else without_context)
-    assert named.done == ["mail", "charge"]
-    await named.site.start(named.app(accepted), release="2")
-    await named.send()
+    await shop.begin(order_of(shop, "mail", "charge", "go", "ship"))
+    accepted = order_of(shop, "charge", "go", "ship")
+    await shop.deploy(accepted)
+    await shop.stop()
+    await shop.retry(accept_changes=True)
+    await shop.deploy(order_of(shop, "pay", "go", "ship") if has_context else without_context)
+    assert shop.done == ["mail", "charge"]
+    await shop.site.start(shop.app(accepted), release="2")
+    await shop.send()
     await asyncio.sleep(5)
-    assert named.done == ["mail", "charge", "ship"]
+    assert shop.done == ["mail", "charge", "ship"]
 
 
-async def test_the_command_accepts_a_difference(named: Shop) -> None:
-    await named.begin(order_of(named, "mail", "go", "ship"))
-    await named.deploy(order_of(named, "go", "ship"))
-    await named.send()
-    words = ["jobs", "retry", named.job.id, "--accept-changes", "--nodes", named.site.url]
+async def test_the_command_accepts_a_difference(shop: Shop) -> None:
+    await shop.begin(order_of(shop, "mail", "go", "ship"))
+    await shop.deploy(order_of(shop, "go", "ship"))
+    await shop.send()
+    words = ["jobs", "retry", shop.job.id, "--accept-changes", "--nodes", shop.site.url]
     assert await asyncio.to_thread(run, words) == 0
     await asyncio.sleep(1)
-    assert named.done == ["mail", "ship"]
+    assert shop.done == ["mail", "ship"]
 
 
 async def test_a_stop_outlasts_a_new_release_of_the_same_code(shop: Shop) -> None:
@@ -554,16 +541,6 @@ async def test_both_releases_find_a_renamed_step(shop: Shop) -> None:
     await shop.job.cancel()
     await asyncio.sleep(2)
     assert shop.done == ["pay", "refund"]
-
-
-async def test_without_a_name_the_check_reports_what_is_left_out() -> None:
-    async with open_shop(None) as shop:
-        await shop.begin(order_of(shop, *OLD))
-        verdicts = [
-            (await shop.check(order_of(shop, *changed(line)))).verdict
-            for line in ("uuid", "publish", "charge refund")
-        ]
-    assert verdicts == ["changes", "changes", "stops"]
 
 
 # -- errors ----------------------------------------------------------------------------------------
@@ -607,22 +584,22 @@ async def test_an_error_before_the_end_of_the_journal_stops_the_job(shop: Shop, 
     assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
 
 
-async def test_a_stopped_task_group_keeps_its_question(named: Shop) -> None:
+async def test_a_stopped_task_group_keeps_its_question(shop: Shop) -> None:
     def release(is_broken: bool) -> Any:
         async def function(ctx: Context) -> None:
             async with asyncio.TaskGroup() as group:
                 group.create_task(ctx.confirm("Pay?", timeout="1d"))
-                await named.step("charge")
+                await shop.step("charge")
                 if is_broken:
                     raise NameError("odrer")
-                await named.wait()
+                await shop.wait()
 
         return function
 
-    await named.begin(release(False))
-    await named.deploy(release(True))
-    assert "odrer" in await named.why()
-    assert len(await named.site.client.questions.list()) == 1
+    await shop.begin(release(False))
+    await shop.deploy(release(True))
+    assert "odrer" in await shop.why()
+    assert len(await shop.site.client.questions.list()) == 1
 
 
 # -- waits -----------------------------------------------------------------------------------------
@@ -673,16 +650,13 @@ async def test_a_removed_topic_is_not_received(shop: Shop) -> None:
         await shop.send(topic, topic)
     await shop.deploy(listening(shop, "ship"))
     await shop.deploy(listening(shop, "ship", "old"))
-    if not shop.name:  # Only a named application's deploy causes a replay.
-        await shop.send("other", "other")
     assert shop.done == ["ship", "old"]
 
 
 @pytest.mark.parametrize("naps", [False, True])
 async def test_a_removed_receive_consumes_nothing(shop: Shop, naps: bool) -> None:
     async def function(ctx: Context) -> None:
-        if shop.name:
-            ctx.removed("go")
+        ctx.removed("go")
         await shop.step("audit")
         await ctx.sleep("nap", naps * 1.5)
         await listening(shop, "default", name="next")(ctx)
@@ -707,36 +681,36 @@ async def test_an_event_wait_becomes_a_receive(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("is_up", [True, False])
-async def test_a_wait_gets_an_added_event_first(named: Shop, is_up: bool) -> None:
+async def test_a_wait_gets_an_added_event_first(shop: Shop, is_up: bool) -> None:
     def release(*events: str) -> Any:
         async def function(ctx: Context) -> None:
             for turn in range(2):
                 event = await ctx.event(turn, *events, timeout="1d")
-                await named.step(event and event.name)
+                await shop.step(event and event.name)
 
         return function
 
-    await named.begin(release("paid"))
-    await (named.deploy(release("paid", "failed")) if is_up else named.stop())
+    await shop.begin(release("paid"))
+    await (shop.deploy(release("paid", "failed")) if is_up else shop.stop())
     for name in ("failed", "paid"):
-        await named.site.client.events.send(name)
-    await named.deploy(release("paid", "failed"))
-    assert named.done == ["failed", "paid"]
+        await shop.site.client.events.send(name)
+    await shop.deploy(release("paid", "failed"))
+    assert shop.done == ["failed", "paid"]
 
 
-async def test_a_wait_follows_a_replaced_event(named: Shop) -> None:
+async def test_a_wait_follows_a_replaced_event(shop: Shop) -> None:
     def release(name: str) -> Any:
         async def function(ctx: Context) -> None:
             event = await ctx.event("go", name, timeout="1d")
-            await named.step(event and event.name)
+            await shop.step(event and event.name)
 
         return function
 
-    await named.begin(release("old"))
-    await named.deploy(release("new"))
-    await named.site.client.events.send("new")
+    await shop.begin(release("old"))
+    await shop.deploy(release("new"))
+    await shop.site.client.events.send("new")
     await asyncio.sleep(1)
-    assert named.done == ["new"]
+    assert shop.done == ["new"]
 
 
 async def test_an_unchanged_wait_is_not_opened_again(shop: Shop) -> None:
@@ -751,26 +725,6 @@ async def test_an_unchanged_wait_is_not_opened_again(shop: Shop) -> None:
     assert [each.name for each in await shop.jobs.steps(shop.job.id)] == ["go", "end"]
 
 
-async def test_a_deploy_without_a_name_uses_no_retry_of_a_waiting_function() -> None:
-    async with open_shop(None) as shop:
-        is_down = False
-
-        async def function(ctx: Context) -> None:
-            if is_down:
-                raise ConnectionError
-            await order_of(shop, "charge", "go", "ship")(ctx)
-
-        shop.options = {"max_retries": 0}
-        await shop.begin(function)
-        is_down = True
-        await shop.deploy(function)
-        await asyncio.sleep(5)
-        assert (await shop.job.job()).attempt == 1
-        is_down = False
-        await shop.send()
-        assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
-
-
 async def test_a_restart_of_the_same_release_causes_no_replay(shop: Shop) -> None:
     function = listening(shop, "default")
     await shop.begin(function)
@@ -781,27 +735,27 @@ async def test_a_restart_of_the_same_release_causes_no_replay(shop: Shop) -> Non
 
 
 @pytest.mark.parametrize(("old", "new"), [("1d", 30), (15, 30)])
-async def test_a_changed_timeout_counts_from_the_start(named: Shop, old: Any, new: int) -> None:
-    await named.begin(listening(named, "default", timeout=old))
+async def test_a_changed_timeout_counts_from_the_start(shop: Shop, old: Any, new: int) -> None:
+    await shop.begin(listening(shop, "default", timeout=old))
     for _ in range(2):
         await asyncio.sleep(7)
-        await named.deploy(listening(named, "default", timeout=new))
+        await shop.deploy(listening(shop, "default", timeout=new))
     await asyncio.sleep(7)
-    assert named.done == []
+    assert shop.done == []
     await asyncio.sleep(5)
-    assert named.done == [None]
+    assert shop.done == [None]
 
 
-async def test_a_timeout_from_the_clock_keeps_its_deadline(named: Shop) -> None:
+async def test_a_timeout_from_the_clock_keeps_its_deadline(shop: Shop) -> None:
     deadline = asyncio.get_running_loop().time() + 30
 
     async def function(ctx: Context) -> None:
-        await named.wait(timeout=deadline - asyncio.get_running_loop().time())
+        await shop.wait(timeout=deadline - asyncio.get_running_loop().time())
 
-    await named.begin(function)
+    await shop.begin(function)
     await asyncio.sleep(18)
-    await named.deploy(function)
-    assert await named.job.status() == "pending"
+    await shop.deploy(function)
+    assert await shop.job.status() == "pending"
 
 
 # -- questions and patches -------------------------------------------------------------------------

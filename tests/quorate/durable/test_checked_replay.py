@@ -24,7 +24,7 @@ class Order:
     job: Any
 
     def __init__(self) -> None:
-        self.app, self.done, self.release = Scheduler(strict=True), list[Any](), 1
+        self.app, self.done, self.release = Scheduler(name="shop"), list[Any](), 1
 
     async def effect(self, name: Any, seconds: float = 0.0) -> Any:
         self.done.append(name)
@@ -598,28 +598,6 @@ async def test_branches_keep_their_values_if_they_arrive_in_another_order(
     assert seen == [seen[0]] * 2
 
 
-async def test_without_strict_a_replay_may_add_a_step_and_is_warned(
-    order: Order, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
-    order.app = Scheduler(name=None)  # the old SKIPPED_STEPS
-
-    async def function(ctx: Context) -> None:
-        if ctx.attempt > 1:
-            await order.step("login")
-        try:
-            await order.step("fetch")
-            if not ctx.failures:
-                raise ConnectionError
-        except ConnectionError:
-            await ctx.publish("state", "retrying")
-            raise
-
-    async with order.running(function):
-        assert await order.job.status() == "completed"
-    assert order.done == ["fetch", "login"] and "would start 'login'" in caplog.text
-
-
 async def test_a_step_is_undone_although_its_task_group_cancels_it(order: Order) -> None:
     async def function(ctx: Context) -> None:
         undoable = ctx.with_options(undo=lambda _: order.done.append("undo"))
@@ -684,13 +662,11 @@ async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: 
 
 
 @pytest.mark.matrix(2)
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("pause", [None, slow_io, asyncio.sleep])
 async def test_a_cancelled_job_starts_no_step_in_place_of_a_saved_step(
-    order: Order, pause: Any, strict: bool, caplog: Any, monkeypatch: pytest.MonkeyPatch
+    order: Order, pause: Any
 ) -> None:
-    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
-    order.app, setting = Scheduler(strict=strict), ["card"]
+    setting = ["card"]
 
     async def beat() -> None:
         while pause and setting == ["invoice"]:
@@ -709,8 +685,8 @@ async def test_a_cancelled_job_starts_no_step_in_place_of_a_saved_step(
         setting[0] = "invoice"
         await order.job.cancel()
         await order.world.run("5m")
-        assert order.done == (["card"] if strict else ["card", "refund"])
-        assert "would start 'invoice'" in (await order.errors() if strict else caplog.text)
+        assert order.done == ["card"]
+        assert "would start 'invoice'" in await order.errors()
         setting[0] = "card"
     assert (order.done, order.status) == (["card", "refund"], "cancelled")
 
@@ -742,10 +718,8 @@ async def test_a_cancellation_reaches_saved_work_behind_a_lock(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("returns", [False, True])
-async def test_skipping_a_step_with_an_undo_stops_without_strict(
-    order: Order, returns: bool
-) -> None:
-    order.app, setting = Scheduler(name=None), ["card"]  # the old SKIPPED_STEPS
+async def test_skipping_a_step_with_an_undo_stops_the_job(order: Order, returns: bool) -> None:
+    setting = ["card"]
 
     async def function(ctx: Context) -> None:
         if setting == ["card"] or not returns:

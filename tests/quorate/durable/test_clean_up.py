@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.schedules.overlap import REPLACED_TEXT
 from quorate import (
     BeginAgain,
@@ -335,10 +334,9 @@ async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [LEVEL_12 - 1, LEVEL_12])
-async def test_clean_up_needs_the_feature_level_and_decisions_do_not(level: int) -> None:
+async def test_a_node_keeps_decisions_and_resumes_for_clean_up() -> None:
     done, is_waiting = list[str](), asyncio.Event()
-    async with local_node(feature_level_max=level) as url:
+    async with local_node() as url:
         app = Scheduler(url, name="shop")
 
         @app.task(retry={"strategy": "fixed", "base_seconds": 0.01})
@@ -364,7 +362,7 @@ async def test_clean_up_needs_the_feature_level_and_decisions_do_not(level: int)
         names = [step.name for step in await app.client.jobs.steps(job.id)]
         await app.close()
     assert "ship" not in done and ["paid", "(cut off)"] in names
-    assert ("release" in names) == (level == LEVEL_12)
+    assert "release" in names
 
 
 STOP = (Exception, asyncio.CancelledError)
@@ -559,7 +557,7 @@ async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(
 
 @pytest.mark.slow
 async def test_an_automatic_retry_after_clean_up_is_refused() -> None:
-    app = Scheduler(strict=True)
+    app = Scheduler(name="shop")
 
     @app.task(max_retries=1)
     async def order(ctx: Context) -> None:

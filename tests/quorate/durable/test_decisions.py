@@ -121,13 +121,14 @@ async def test_a_timeout_that_fails_the_attempt_lets_the_retry_run_the_step() ->
 async def test_a_call_goes_on_when_a_deploy_has_removed_its_timeout() -> None:
     async def function(ctx: Context) -> int:
         if ctx.attempt > 1:
+            ctx.removed("note")
             return await ctx.run("fetch", asyncio.sleep, 0, 7)
         with suppress(TimeoutError):
             await asyncio.wait_for(ctx.run("fetch", asyncio.sleep, 60), 0.01)
         await ctx.run("note", int)
         raise ConnectionError
 
-    job = Attempts(function, app=Scheduler(name=None))  # the old UNDECLARED_CHANGES
+    job = Attempts(function)
     await job.attempt()
     assert job.store.names == [["fetch", "(timers)"], ["fetch", "(cut off)"], "note"]
     assert await job.attempt() == ("done", 7)

@@ -13,7 +13,7 @@ import pytest
 from attempts import Attempts
 from pydantic import BaseModel, ValidationError
 
-from quorate import BeginAgain, Context, NonRetryable, RetryLater, Scheduler, current
+from quorate import BeginAgain, Context, NonRetryable, RetryLater, current
 from quorate.testing.memory_step_store import MemoryStepStore
 
 
@@ -51,7 +51,7 @@ async def test_results_have_their_declared_type_in_every_attempt() -> None:
         return Order(id=7, tags={"a"})
 
     async def untold():  # type: ignore[no-untyped-def]
-        return (1, 2)
+        return [1, 2]
 
     found: list[list[Any]] = []
 
@@ -61,7 +61,7 @@ async def test_results_have_their_declared_type_in_every_attempt() -> None:
         if ctx.attempt == 1:
             raise ConnectionError
 
-    job = Attempts(function, app=Scheduler(name=None))  # the old CHANGED_VALUES, for `untold`
+    job = Attempts(function)
     assert [(await job.attempt() or ("left",))[0] for _ in range(2)] == ["failed", "done"]
     assert found == [[None, b"\x00\xff", {1, 2}, Point(1), Order(id=7, tags={"a"}), [1, 2]]] * 2
 
@@ -352,23 +352,24 @@ async def test_renamed_steps_are_found() -> None:
         raise ConnectionError
 
     async def before(ctx: Context) -> None:
+        await ctx.run("plan", int)
         with ctx.part("a"):
             await ctx.run("mail", mail)
 
     async def after(ctx: Context) -> Any:
         ctx.renamed("plan", "planning")
+        plan = await ctx.run("planning", int)
         with ctx.part("a"):
             ctx.renamed("mail", "letter")
             with suppress(ConnectionError):
                 await ctx.with_options(max_retries=5).run("letter", mail)
-        return await ctx.run("planning", int)
+        return plan
 
     store = MemoryStepStore(idle="leave")
     store.put("plan", 7)
-    await Attempts(before, store, app=Scheduler(name=None)).attempt()
+    await Attempts(before, store).attempt()
     store.idle = "jump"
-    unnamed = Scheduler(name=None)  # the old UNDECLARED_CHANGES, because the order changes too
-    assert await Attempts(after, store, app=unnamed).attempt() == ("done", 7)
+    assert await Attempts(after, store).attempt() == ("done", 7)
     assert len(keys) == 1
 
 

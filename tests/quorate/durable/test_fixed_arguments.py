@@ -80,10 +80,10 @@ class Booking(BaseModel):
     guests: list[Annotated[str, AfterValidator(while_open)]]
 
 
-@pytest.fixture(params=["shop", None])
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
     RULES["is_open"] = True
-    async with open_shop(request.param) as found:
+    async with open_shop() as found:
         yield found
 
 
@@ -231,8 +231,7 @@ async def test_a_function_outlives_a_removed_parameter(shop: Shop, payload: Any)
         return item
 
     await shop.begin(old, payload=payload)
-    if shop.name:
-        assert not (await plan_deploy(shop.app(new), shop.site.client)).affected
+    assert not (await plan_deploy(shop.app(new), shop.site.client)).affected
     await shop.deploy(new)
     await shop.send()
     assert await shop.job.result(timeout=1) == "tea"

@@ -20,8 +20,8 @@ pytestmark = pytest.mark.slow
 Keys = dict[str, list[str]]
 
 
-def app_with(keys: Keys, name: str | None) -> tuple[Scheduler, Any]:
-    app = Scheduler(name=name)
+def app_with(keys: Keys) -> tuple[Scheduler, Any]:
+    app = Scheduler(name="shop")
     flow = app.workflow("orders")
 
     async def note_key(label: str, ctx: Context) -> None:
@@ -68,13 +68,11 @@ async def serving(app: Scheduler, data: Path) -> AsyncIterator[None]:
         await app.close()
 
 
-@pytest.mark.parametrize(("name", "encrypts"), [("shop", False), ("shop", True), (None, False)])
-async def test_recreated_jobs_keep_their_keys(
-    tmp_path: Path, name: str | None, encrypts: bool
-) -> None:
+@pytest.mark.parametrize("encrypts", [False, True])
+async def test_recreated_jobs_keep_their_keys(tmp_path: Path, encrypts: bool) -> None:
     """The copy of the data folder stands for a standby that has missed the later entries."""
     keys = defaultdict[str, list[str]](list)
-    app, flow = app_with(keys, name)
+    app, flow = app_with(keys)
     async with serving(app, tmp_path / "old"):
         if encrypts:
             await app.client.access.encrypt("default")
@@ -84,7 +82,7 @@ async def test_recreated_jobs_keep_their_keys(
     shutil.copytree(tmp_path / "old", tmp_path / "new")
 
     for region in ("old", "new"):
-        app, flow = app_with(keys, name)
+        app, flow = app_with(keys)
         async with serving(app, tmp_path / region):
             if region == "new":
                 await app.client.submit("shifts the ids", queue="other")
@@ -97,10 +95,9 @@ async def test_recreated_jobs_keep_their_keys(
 
     rerun = keys["step"].pop()
     counts = {label: (len(each), len({*each})) for label, each in keys.items()}
-    once = (2, 1) if name else (2, 2)  # Workers of earlier releases may run unnamed applications.
     assert counts == {
-        **dict.fromkeys(("child", "grandchild", "cancelled", "same name", "step"), once),
-        "item": (6, 3 * once[1]),
+        **dict.fromkeys(("child", "grandchild", "cancelled", "same name", "step"), (2, 1)),
+        "item": (6, 3),
     }
     distinct = [rerun, *(key for each in keys.values() for key in {*each})]
     assert len(distinct) == len({*distinct})

@@ -281,12 +281,12 @@ async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_s
     assert failing == "caller" or "home" in shop.done
 
 
-async def test_a_completed_call_keeps_its_keys_without_a_name() -> None:
+async def test_a_completed_call_of_a_task_name_keeps_its_keys() -> None:
     async def order(address: str, ctx: Context, note: str = "") -> None:
         await ctx.call("pay", "pay")
         assert address == "home"
 
-    async with open_shop(None) as shop:
+    async with open_shop() as shop:
         shop.options = {"max_retries": 0}
         app = shop.app(order)
         app.task(name="pay")(paying(shop, "charge"))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from attempts import Attempts
 
-from quorate import Context, Scheduler
+from quorate import Context
 from quorate.application.durable.step_store_interface import DurableRequest, SuspendTimeouts
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
@@ -142,7 +142,7 @@ async def test_the_task_of_a_pool_neither_prevents_a_suspension_nor_ends_with_it
         await (ctx.run("open", open_pool) if in_step else open_pool())
         await ctx.sleep("nap", "1d")
 
-    job = leaving(function, app=Scheduler(strict=not in_step))
+    job = leaving(function)
     assert await job.attempt() is None
     assert not begun[0].done()
     queues[0].put_nowait(None)
@@ -171,11 +171,8 @@ def installed_pool() -> dict[str, Any]:
     return library
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("work", ["ping", "read"])
-async def test_a_busy_task_of_a_library_prevents_a_suspension_only_with_strict(
-    work: str, strict: bool
-) -> None:
+async def test_a_busy_task_of_a_library_prevents_a_suspension(work: str) -> None:
     library, gate, pools = installed_pool(), asyncio.Event(), list[Any]()
 
     async def function(ctx: Context) -> None:
@@ -184,11 +181,11 @@ async def test_a_busy_task_of_a_library_prevents_a_suspension_only_with_strict(
         )
         await ctx.sleep("nap", "1d")
 
-    job = leaving(function, app=Scheduler(strict=strict))
+    job = leaving(function)
     job.begin()
     await until(lambda: job.store.names)
     await asyncio.sleep(5)
-    assert (job.store.away_until is None) == strict
+    assert job.store.away_until is None
     assert not pools[0].task.done()
     pools[0].task.cancel()
     job.store.jump(86_400)

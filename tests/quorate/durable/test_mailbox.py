@@ -522,7 +522,7 @@ async def test_a_stub_keeps_the_order_of_topics_after_a_cancelled_receive() -> N
 
 
 async def test_eager_delivers_messages() -> None:
-    scheduler = Scheduler(name=None)  # the old CHANGED_VALUES: a reply arrives as a dict
+    scheduler = Scheduler(name="shop")
     parent, own = family(scheduler), scheduler.task(name="account")(account.function)
     with eager(scheduler):
         job = own.job(turns=2, key="ann")

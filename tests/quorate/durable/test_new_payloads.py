@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,14 +12,13 @@ from shop_releases import Shop, check, open_shop, start
 
 from quorate import BeginAgain, Context, NonRetryable
 from quorate.errors import Conflict
-from quorate.testing import free_port
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["shop", pytest.param(None, marks=pytest.mark.extended)])
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    async with open_shop(request.param) as found:
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 
@@ -94,36 +92,6 @@ async def test_the_operator_chooses_the_keys_after_a_possible_refund(
     assert (shop.done[-1], len({*shop.keys["charge"]})) == ("ship", charges)
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-async def test_a_call_from_before_level_15_is_charged_once(
-    tmp_path: Path, name: str | None
-) -> None:
-    keys = []
-
-    async def pay(ctx: Context) -> None:
-        await ctx.run("charge", lambda: keys.append(ctx.step_key + ctx.public_id))
-
-    async def order(address: str, ctx: Context) -> None:
-        await ctx.sleep("basket", 3)
-        await ctx.call("pay", "child")
-        await ctx.run("ship", check, address)
-
-    node = {"data": tmp_path, "listen": f"127.0.0.1:{free_port()}"}
-    async with open_shop(name, **node, feature_level_max=14) as shop:
-        shop.job = await (await start(shop, order, pay)).submit("order", "bad")
-        job_id = shop.job.id
-        await asyncio.sleep(5)
-    async with open_shop(name, **node) as shop:
-        shop.job = (await start(shop, order, pay)).handle(job_id)
-        await asyncio.sleep(5)
-        answer = await shop.site.client.transport.json(
-            "POST", "/v1/dlq/replay", {"ids": [job_id], "payload": "home"}
-        )
-        assert answer["unrecorded_keys"] == 1
-        await shop.job.result(timeout=10)
-    assert keys == keys[:1] * 2
-
-
 async def fail_after_nested_calls(shop: Shop, form: str) -> None:
     """Leaves a dead letter whose completed call has charged two calls further down."""
     outages = ["bad"] if form == "retried" else []
@@ -168,9 +136,7 @@ async def test_nested_calls_whose_keys_are_not_kept_do_not_run_again(
     keys = {*shop.keys["charge"]}
     with pytest.raises(Conflict, match="--keep-steps"):
         await shop.retry(payload={"address": "home"})
-    # A named application derives the same keys again.
-    choice = {"failed_steps": "force"} if shop.name else {"keep_steps": True}
-    await shop.retry(payload={"address": "home"}, **choice)
+    await shop.retry(payload={"address": "home"}, failed_steps="force")  # It derives the same keys.
     await shop.job.result(timeout=10)
     assert {*shop.keys["charge"]} == keys
 

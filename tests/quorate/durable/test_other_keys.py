@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,14 +11,13 @@ from shop_releases import Shop, check, open_shop, start
 
 from quorate import Context, EndedJob, Retry, current
 from quorate.errors import Conflict
-from quorate.testing import free_port
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["shop", pytest.param(None, marks=pytest.mark.extended)])
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    async with open_shop(request.param) as found:
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 
@@ -117,20 +115,14 @@ async def test_a_random_value_is_no_obstacle_to_a_step_with_its_own_key(shop: Sh
     assert (await shop.job.status(), len({*shop.keys["charge"]})) == ("completed", 3)
 
 
-@pytest.mark.parametrize(("level", "has_undo"), [(14, False), (14, True), (15, False)])
+@pytest.mark.parametrize("has_undo", [False, True])
 async def test_a_new_payload_leaves_one_charge_with_a_random_key(
-    tmp_path: Path, level: int, has_undo: bool
+    shop: Shop, has_undo: bool
 ) -> None:
-    node = {"data": tmp_path, "listen": f"127.0.0.1:{free_port()}"}
-    async with open_shop(**node, feature_level_max=level) as old:
-        order = with_random_key(old, has_undo=has_undo)
-        await old.begin(order, payload="bad")
-    async with open_shop(**node) as shop:
-        shop.job = (await start(shop, order, check)).handle(old.job.id)
-        await asyncio.sleep(5)
-        await shop.retry(payload="home")
-        await shop.job.result(timeout=10)
-    assert len({*old.keys["charge"]}) - old.done.count("refund") == 1
+    await shop.begin(with_random_key(shop, has_undo=has_undo), payload="bad")
+    await shop.retry(payload="home")
+    await shop.job.result(timeout=10)
+    assert len({*shop.keys["charge"]}) - shop.done.count("refund") == 1
 
 
 async def test_a_cancellation_waits_for_the_retry_of_a_step_with_a_random_key(shop: Shop) -> None:

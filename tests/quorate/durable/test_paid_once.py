@@ -51,10 +51,9 @@ class Provider:
 class Orders:
     """An order passes through `depth` calls before it pays. `parts` are its optional parts."""
 
-    def __init__(self, name: str | None = "shop") -> None:
-        self.app = app = Scheduler(name=name)
+    def __init__(self) -> None:
+        self.app = app = Scheduler(name="shop")
         self.provider = provider = Provider()
-        self._name = name
         self.parts: set[str] = set()
         self.amount = 5
         self.job_ids: dict[int, str] = {}  # by depth
@@ -131,14 +130,12 @@ class Orders:
             answer = await self.app.client.jobs.retry_many(job_ids, failed_steps=choice)
             if not (job_ids := [each.id for each in answer if not each.ok]):
                 break
-            if self._name is None and any(each.ok for each in answer):
-                break  # A new job may have replaced a refused one.
         await asyncio.sleep(3)
 
 
 @asynccontextmanager
-async def open_orders(name: str | None = "shop", **settings: Any) -> AsyncIterator[Orders]:
-    orders = Orders(name)
+async def open_orders(**settings: Any) -> AsyncIterator[Orders]:
+    orders = Orders()
     async with local_node(**settings) as url:
         orders.app.use_nodes(url)
         async with Worker(orders.app):
@@ -149,8 +146,7 @@ async def open_orders(name: str | None = "shop", **settings: Any) -> AsyncIterat
 @pytest.mark.parametrize("seed", first(2, range(20)))
 async def test_a_completed_order_is_paid_once(seed: int) -> None:
     rng = Random(seed)
-    name = rng.choice(["shop", None])
-    async with open_orders(name) as orders:
+    async with open_orders() as orders:
         for _ in range(12):
             depth = rng.randrange(3)
             parts = [
@@ -266,7 +262,7 @@ async def test_a_call_is_not_made_again_while_its_undo_is_a_dead_letter() -> Non
 async def test_a_cancelled_call_that_has_paid_is_made_again(
     name: str | None, parts: set[str], fault: str, is_refused: bool, payments: int, depth: int
 ) -> None:
-    async with open_orders(name) as orders:
+    async with open_orders() as orders:
         orders.parts = {f"sibling {depth}", "settle", *parts}
         await orders.begin(depth, "stock", fault)
         is_refused |= name is not None and depth == 2  # The outer call ends before the inner one.
@@ -307,13 +303,12 @@ async def test_a_retry_from_an_earlier_step_keeps_the_key_of_a_failed_step() -> 
         assert orders.provider.paid == [5]
 
 
-@pytest.mark.parametrize("name", ["shop", None])
 @pytest.mark.parametrize("is_called", [False, True])
 async def test_a_job_whose_workers_have_died_keeps_its_keys(
-    monkeypatch: pytest.MonkeyPatch, name: str | None, is_called: bool
+    monkeypatch: pytest.MonkeyPatch, is_called: bool
 ) -> None:
     monkeypatch.setattr(WorkerStepStore, "is_held", lambda *_: True)  # A check counts as progress.
-    app, keys, seconds = Scheduler(name=name), set[str](), 9999
+    app, keys, seconds = Scheduler(name="shop"), set[str](), 9999
 
     async def charge() -> None:
         keys.add(current().step_key)
@@ -340,11 +335,8 @@ async def test_a_job_whose_workers_have_died_keeps_its_keys(
         assert (await job.status(), len(keys)) == ("completed", 1)
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-async def test_a_failed_call_takes_new_options_and_is_continued_only_with_a_name(
-    name: str | None,
-) -> None:
-    app, done = Scheduler(name=name), list[str]()
+async def test_a_failed_call_takes_new_options_and_is_continued() -> None:
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task(max_retries=0, timeout=1)
     async def slow(ctx: Context) -> None:
@@ -360,4 +352,4 @@ async def test_a_failed_call_takes_new_options_and_is_continued_only_with_a_name
         await world.run("30s")
         await app.client.jobs.retry(job.id)
         await world.run("30s")
-        assert (await job.status(), len(done)) == ("completed", 1 if name else 2)
+        assert (await job.status(), len(done)) == ("completed", 1)

@@ -98,9 +98,9 @@ def has_sandbox() -> bool:
 
 
 @pytest.fixture
-async def app(app_name: str | None) -> AsyncIterator[Scheduler]:
+async def app() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        scheduler = Scheduler(url, name=app_name, retry_seconds=10)
+        scheduler = Scheduler(url, name="shop", retry_seconds=10)
         yield scheduler
         await scheduler.close()
 
@@ -361,9 +361,8 @@ async def test_polling_workers_hear_of_ended_waits() -> None:
         await app.close()
 
 
-@pytest.mark.unnamed  # the old CANCELLATION_WITHOUT_CLEAN_UP
 @pytest.mark.real
-async def test_a_function_in_a_process_is_resumed_only_if_it_has_clean_up(
+async def test_a_function_in_a_process_is_resumed_for_its_cancellation(
     app: Scheduler, module: ModuleType
 ) -> None:
     async with Worker(module.app, slots=2):
@@ -371,6 +370,7 @@ async def test_a_function_in_a_process_is_resumed_only_if_it_has_clean_up(
         for job in jobs:
             while "long" not in [step.name for step in await app.client.jobs.steps(job.id)]:
                 await app.client.jobs.get(job.id, wait=0.05)
-        assert [(await job.cancel()).status == "cancelled" for job in jobs] == [True, False]
-        assert (await jobs[1].wait(60)).status == "cancelled"
+        for job in jobs:
+            assert (await job.cancel()).status != "cancelled"
+            assert (await job.wait(60)).status == "cancelled"
     assert "refund" in [step.name for step in await app.client.jobs.steps(jobs[1].id)]

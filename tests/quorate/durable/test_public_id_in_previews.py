@@ -250,12 +250,3 @@ async def test_so_does_that_of_an_ordinary_task(shop: Shop) -> None:
     await shop.retry(confirm=seen.digest)
     with pytest.raises(Conflict, match="no longer matches"):
         await shop.retry(confirm=seen.digest)
-
-
-async def test_below_the_level_the_preview_stays_as_it_was() -> None:
-    async with open_shop(feature_level_max=16) as shop:
-        shop.options = {"max_retries": 0}
-        await begin_refunded_order(shop, "public_id")
-        preview = await preview_of(shop, failed_steps="repeat")
-        assert rows(preview)[0] == ("charge", "undone", "new_key")
-        assert (await shop.jobs.get(shop.job.id)).cost is None

@@ -73,12 +73,9 @@ async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 async def wrong_results(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Returns what went wrong. One world in five is undisturbed, which tests the rules.
-    Every other one has a named application, whose replays are checked across releases."""
+    """Returns what went wrong. One world in five is undisturbed, which tests the rules."""
     rng, outside = Random(seed), SimulatedOutside()
     monkeypatch.setattr(functions, "outside", outside)
-    monkeypatch.setattr(app, "name", "random" * (seed % 2))
-    monkeypatch.setattr(app, "_is_named", bool(app.name))
     slots = rng.choice((2, 50))  # Busy workers or idle ones.
     async with simulated(app, seed=seed, workers=2, slots=slots) as world:
         storm = Storm(world, rng)

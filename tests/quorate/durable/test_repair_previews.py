@@ -29,8 +29,8 @@ BAD = {"address": "bad", "number": 1}
 
 
 @pytest.fixture
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    async with open_shop(**getattr(request, "param", {})) as found:
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 
@@ -94,7 +94,6 @@ async def test_a_merge_names_the_cancelled_call(shop: Shop) -> None:
     assert keys(shop) == {"charge": 2}
 
 
-@pytest.mark.parametrize("shop", [{}, {"feature_level_max": 15}], indirect=True)
 async def test_declined_cards_get_a_new_payload_and_a_new_key(shop: Shop) -> None:
     async def charge(address: str) -> None:
         await shop.effect("charge")
@@ -336,25 +335,18 @@ async def test_the_reducer_follows_a_decision_without_its_own_rules(shop: Shop) 
     assert (obstacle.called, plan.called, keys(shop)) == (False, False, {"charge": 2})
 
 
-BOTH_LEVELS = pytest.mark.parametrize(
-    ("shop", "has_decision"), [({}, True), ({"feature_level_max": 15}, False)], indirect=["shop"]
-)
-
-
 def watch(rule: str) -> Any:
     path = f"cluster.machine.{rule}"
     return patch(path, wraps=resolve_name(path))
 
 
-@BOTH_LEVELS
-async def test_the_leader_decides_a_clone(shop: Shop, has_decision: bool) -> None:
+async def test_the_leader_decides_a_clone(shop: Shop) -> None:
     await begin_order(shop)
     with watch("durable.steps_kept_on_retry.plan_trim") as rule:
         code, _ = await command(shop, f"jobs clone {shop.job.id} --from ship")
-    assert (code, rule.called, shop.done) == (0, not has_decision, ["charge"])
+    assert (code, rule.called, shop.done) == (0, False, ["charge"])
 
 
-@BOTH_LEVELS
 @pytest.mark.parametrize(
     ("line", "name"),
     [
@@ -363,14 +355,12 @@ async def test_the_leader_decides_a_clone(shop: Shop, has_decision: bool) -> Non
         ("rerun {} --failed --current-graph", "rerun_and_mark_steps.select_steps"),
     ],
 )
-async def test_the_leader_selects_the_steps(
-    shop: Shop, has_decision: bool, line: str, name: str
-) -> None:
+async def test_the_leader_selects_the_steps(shop: Shop, line: str, name: str) -> None:
     run_id = await start_billing(shop, has_teardown=False)
     with watch(f"workflows.{name}") as rule:
         await command(shop, f"workflows {line.format(run_id)}")
     view = await shop.site.client.workflows.get(run_id)
-    assert (view.status, rule.called) == ("completed", not has_decision)
+    assert (view.status, rule.called) == ("completed", False)
 
 
 async def cancel_order(shop: Shop) -> str:
@@ -383,14 +373,13 @@ async def cancel_order(shop: Shop) -> str:
     return str((await shop.site.client.transport.json("POST", "/v1/jobs/cancel", body))["undo"])
 
 
-@BOTH_LEVELS
-async def test_the_leader_decides_an_undo(shop: Shop, has_decision: bool) -> None:
+async def test_the_leader_decides_an_undo(shop: Shop) -> None:
     undo_id = await cancel_order(shop)
     with watch("undo.job_restoration.plan_restoration") as rule:
         await shop.site.client.undo.run(undo_id)
     await shop.send()
     assert (await shop.job.status(), shop.done) == ("completed", ["charge"])
-    assert rule.called != has_decision
+    assert not rule.called
 
 
 @pytest.mark.parametrize("confirm", [None, "if_unmarked"])

@@ -296,11 +296,8 @@ async def test_an_undo_keeps_trying_for_a_day() -> None:
 
 @pytest.mark.parametrize("limit", ["timeout", "total_timeout"])
 @pytest.mark.parametrize("hangs_in_step", [True, False])
-@pytest.mark.parametrize("name", ["shop", None])
-async def test_an_undo_keeps_trying_after_the_last_timeout(
-    name: str | None, hangs_in_step: bool, limit: str
-) -> None:
-    app, done = Scheduler(name=name), list[str]()
+async def test_an_undo_keeps_trying_after_the_last_timeout(hangs_in_step: bool, limit: str) -> None:
+    app, done = Scheduler(name="shop"), list[str]()
 
     async def refund(_: None) -> None:
         done.append("refund")

@@ -20,9 +20,9 @@ from quorate.testing import free_port
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["shop", pytest.param(None, marks=pytest.mark.extended)])
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    async with open_shop(request.param) as found:
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 

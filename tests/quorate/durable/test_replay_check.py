@@ -30,7 +30,7 @@ def charge_cents() -> int:
 
 
 def release(change: str = "") -> Scheduler:
-    app = Scheduler(strict=change == "strict rollback")
+    app = Scheduler(name="shop")
 
     @app.task()
     async def ledger() -> None:
@@ -50,7 +50,7 @@ def release(change: str = "") -> Scheduler:
             await ctx.run("pay" if "new name" in change else "charge", function)
             if change != "step removed":
                 await ctx.call("ledger", ledger)
-            if "rollback" not in change and await ctx.patched("check"):
+            if change != "rollback" and await ctx.patched("check"):
                 await ctx.run("check", charge)
             if change == "raises":
                 raise KeyError("currency")
@@ -79,14 +79,13 @@ VERDICTS = {
     "": ("resumes", ""),
     "awaits a signal": ("resumes", ""),
     "submits": ("resumes", ""),
-    "step removed": ("changes", "waits before it reaches 'ledger'"),
+    "step removed": ("stops", "went on to 'ledger'"),
     "declares a new name": ("resumes", ""),
-    "new name": ("changes", "new step 'pay' before it reaches 'charge'"),
-    "wait removed": ("changes", "ends before it reaches"),
+    "new name": ("stops", "start 'pay', but an earlier attempt went on to 'charge'"),
+    "wait removed": ("stops", "would return"),
     "raises": ("stops", "KeyError"),
     "other type": ("stops", "charge"),
-    "rollback": ("changes", "patched / check"),
-    "strict rollback": ("stops", "patched / check"),
+    "rollback": ("stops", "patched / check"),
     "task renamed": ("unknown", "no task"),
 }
 
@@ -124,7 +123,7 @@ async def test_each_kind_of_change_gets_its_verdict(keys: dict[str, str]) -> Non
         for change, (verdict, detail) in VERDICTS.items():
             order, plain = await replay_jobs(release(change), client)
             assert order.verdict == verdict and detail in order.detail, (change, order)
-            assert plain.verdict == ("changes" if change == "new name" else "resumes"), plain
+            assert plain.verdict == ("stops" if change == "new name" else "resumes"), plain
         (order,) = await replay_jobs(release("hangs"), client, name="order", timeout=0.05)
         assert order.verdict == "unknown"
 

@@ -10,7 +10,7 @@ import pytest
 
 from quorate import Context, ReplayDiverged, Scheduler, Worker
 from quorate.cli.command_line import run
-from quorate.errors import Conflict, QuorateError
+from quorate.errors import Conflict
 from quorate.testing import local_node, simulated
 from quorate.worker.runner import Runner
 
@@ -158,23 +158,6 @@ async def test_a_diverged_function_loses_nothing_and_resumes_after_a_fix(by_hand
     assert done == ["book"]
 
 
-async def test_below_level_13_a_record_announces_the_clean_up() -> None:
-    done: list[str] = []
-    app = shop(done)
-    async with local_node(feature_level_max=12) as url:
-        app.use_nodes(url)
-        async with Worker(app):
-            job = await app.submit("order", 600)
-            while not done:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            with pytest.raises(QuorateError, match="feature level 13"):
-                await job.cancel(clean_up=False)
-            await job.cancel()
-            assert (await job.wait(30)).status == "cancelled"
-        await app.close()
-    assert done == ["charge", "refund"]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("selection", ["1", "--name=order"])
 async def test_the_command_line_can_skip_a_clean_up_that_waits(
@@ -195,16 +178,14 @@ async def test_the_command_line_can_skip_a_clean_up_that_waits(
         await app.close()
 
 
-@pytest.mark.matrix(3)
-@pytest.mark.parametrize("level", [12, 13])
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_no_step_starts_if_the_job_was_cancelled_before_it_began(
-    protocol: Any, level: int, monkeypatch: pytest.MonkeyPatch
+    protocol: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a job has ended without clean-up, although its worker does not know that yet."""
     monkeypatch.setattr(Runner, "_stop_keys", lambda *_: None)
     done, is_over = list[str](), asyncio.Event()
-    async with local_node(feature_level_max=level) as url:
+    async with local_node() as url:
         app = Scheduler(url, name="shop")
 
         async def charge() -> None:

@@ -39,10 +39,10 @@ from tests.compare.programs.arguments.validated_defaults import PAYLOADS, Docume
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=["shop", None])
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
     one_time_warnings._warned.clear()
-    async with open_shop(request.param) as found:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 
@@ -507,10 +507,9 @@ async def test_the_command_line_shows_no_saved_default(
             assert "old-token" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("level", [14, 15])
-async def test_a_deferred_job_can_be_replaced_at_any_level(level: int) -> None:
+async def test_a_deferred_job_can_be_replaced() -> None:
     seen: list[Transfer] = []
-    async with open_shop(feature_level_max=level) as shop:
+    async with open_shop() as shop:
         await begin(shop, failing(Transfer, seen, RetryLater(60)), {}, key="rent")
         await shop.jobs.change(shop.job.id, payload={"payOn": "2001-03-01"})
         payload = {"payOn": "2001-04-15"}

@@ -10,11 +10,8 @@ from step_link_cluster import Cluster
 
 from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.errors import (
-    Conflict,
-    NotFound,
     QueueFull,
     QuorateError,
-    RetryLater,
     Unavailable,
     ValidationError,
 )
@@ -34,23 +31,6 @@ async def test_a_save_is_repeated_until_it_is_answered() -> None:
     cluster = Cluster(Unavailable("no leader"), QueueFull("busy"), QuorateError("down", status=502))
     assert (await cluster.link.store_of((1, 1)).send_move(said("a"))).code == ""
     assert cluster.heard == [[("1", 1, "a")]] * 4
-
-
-async def test_no_step_begins_where_none_can_be_saved() -> None:
-    errors = [Conflict("too low", code="feature_level"), NotFound("of an earlier release")]
-    cluster = Cluster(*errors, Unavailable("no leader"))
-    for error in errors:
-        with pytest.raises(RetryLater, match=error.message):
-            await cluster.link.store_of((1, 1)).read(0)
-    for _ in range(2):
-        assert (await cluster.link.store_of((1, 1)).read(0)).items == []
-    assert cluster.heard == [[]] * 4
-
-
-async def test_a_function_does_not_wait_for_an_upgrade_for_ever() -> None:
-    cluster = Cluster(Conflict("too low", code="feature_level"))
-    with pytest.raises(Unavailable, match="too low"):
-        await cluster.link.store_of((1, steps.UPGRADE_ATTEMPTS_MAX + 1)).read(0)
 
 
 async def test_an_invalid_move_is_refused_without_the_others_in_its_request() -> None:

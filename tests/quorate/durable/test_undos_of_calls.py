@@ -18,9 +18,9 @@ CHARGING_S = 2
 BETWEEN_TRIES_S = 7
 
 
-@pytest.fixture(params=["shop", pytest.param(None, marks=pytest.mark.extended)])
-async def shop(request: pytest.FixtureRequest) -> AsyncIterator[Shop]:
-    async with open_shop(request.param) as found:
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
         found.options = {"max_retries": 0}
         yield found
 
@@ -139,7 +139,7 @@ async def test_a_caller_is_not_restored_once_its_call_is_to_be_undone(shop: Shop
 
 
 def test_a_workflow_step_refuses_the_option() -> None:
-    @Scheduler().workflow("order").task()
+    @Scheduler(name="shop").workflow("order").task()
     async def pay() -> None: ...
 
     async def refund(job: EndedJob) -> None: ...

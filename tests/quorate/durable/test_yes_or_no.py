@@ -12,7 +12,7 @@ from quorate.testing import run_task, survives_interruptions
 
 @pytest.mark.parametrize("answers", [{"Ship?": True}, {"Ship?": False}, {}])
 async def test_confirm_is_true_only_for_a_yes(answers: dict[str, bool]) -> None:
-    app = Scheduler(strict=True)
+    app = Scheduler(name="shop")
 
     @app.task()
     async def ship(ctx: Context) -> bool:
@@ -26,21 +26,18 @@ async def test_confirm_is_true_only_for_a_yes(answers: dict[str, bool]) -> None:
     assert await run_task(ship_plainly, answers=answers) is answers.get("Ship?", False)
 
 
-async def test_the_truth_of_a_no_warns_once_or_raises(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_truth_of_a_no_fails_the_job() -> None:
+    @Scheduler(name="shop").task()
     async def is_answered(ctx: Context) -> bool:
         return bool(await ctx.ask("Ship?", bool, timeout="1d"))
 
-    lenient, strict = (Scheduler(strict=each).task()(is_answered) for each in (False, True))
-    for _ in range(2):
-        assert await run_task(lenient, answers={"Ship?": False})
-    assert caplog.text.count("every answer is true") == 1
-    assert await run_task(strict, answers={"Ship?": True})
+    assert await run_task(is_answered, answers={"Ship?": True})
     with pytest.raises(NonRetryable, match="every answer is true"):
-        await run_task(strict, answers={"Ship?": False})
+        await run_task(is_answered, answers={"Ship?": False})
 
 
 async def test_a_timeout_of_the_test_itself_does_not_count_against_the_function() -> None:
-    @Scheduler().task()
+    @Scheduler(name="shop").task()
     async def trial(ctx: Context) -> bool:
         await ctx.run("start", int)
         await ctx.sleep("trial", "14d")

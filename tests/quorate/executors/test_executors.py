@@ -22,7 +22,6 @@ from quorate.executors.command import CommandFailed, ProcessGroup, Sink
 from quorate.executors.http import HttpFailed, HttpRefused
 from quorate.executors.simulate import SimulatedFailure
 from quorate.testing import ContextStub
-from quorate.wire.compatibility import Mode
 
 Run = Callable[..., Any]
 
@@ -209,14 +208,10 @@ async def test_background_children_do_not_outlive_a_finished_command(
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("is_named", [True, False])
-async def test_a_command_waits_for_its_background_programs(
-    tools: Tools, tmp_path: Path, is_named: bool
-) -> None:
-    tools._mode, done = Mode(named=is_named), tmp_path / "done"
+async def test_a_command_waits_for_its_background_programs(tools: Tools, tmp_path: Path) -> None:
+    done = tmp_path / "done"
     command = f"nohup sh -c '(sleep 0.3; echo loaded > {done}) &' >/dev/null 2>&1 &"
-    env = {} if is_named else {"QUORATE_BACKGROUND": "wait"}
-    assert (await started(tools, "command", {"command": command, "env": env}))["exit_code"] == 0
+    assert (await started(tools, "command", {"command": command}))["exit_code"] == 0
     assert done.read_text() == "loaded\n"
 
 
@@ -569,18 +564,13 @@ async def test_a_command_fails_unless_its_exit_code_is_zero(
 
 
 @pytest.mark.parametrize(
-    ("is_named", "env", "waits"),
-    [
-        (True, {}, True),
-        (False, {}, False),
-        (True, {"QUORATE_BACKGROUND": "kill"}, False),
-        (False, {"QUORATE_BACKGROUND": "wait"}, True),
-    ],
+    ("env", "waits"),
+    [({}, True), ({"QUORATE_BACKGROUND": "kill"}, False), ({"QUORATE_BACKGROUND": "wait"}, True)],
 )
 async def test_the_rule_for_background_programs_decides_when_a_command_ends(
-    tools: Tools, program: Mock, is_named: bool, env: dict[str, str], waits: bool
+    tools: Tools, program: Mock, env: dict[str, str], waits: bool
 ) -> None:
-    tools._mode, loop = Mode(named=is_named), asyncio.get_running_loop()
+    loop = asyncio.get_running_loop()
     ends_at = loop.time() + 2
     program.has_left_programs.side_effect = lambda: loop.time() < ends_at
     await started(tools, "command", {"command": "df &", "env": env})

@@ -52,8 +52,8 @@ async def test_another_client_warns_once_and_still_works(
     assert caplog.text.count("app.client_sync") == 1
 
 
-def with_calendar(name: str | None) -> Scheduler:
-    shop = Scheduler("http://127.0.0.1:1", name=name)
+def with_calendar() -> Scheduler:
+    shop = Scheduler("http://127.0.0.1:1", name="shop")
 
     @shop.cron("0 3 * * *", calendars=["holidays"])
     @shop.task()
@@ -64,13 +64,12 @@ def with_calendar(name: str | None) -> Scheduler:
 
 async def test_a_simulation_names_a_missing_calendar() -> None:
     with pytest.raises(WorkerRefused, match=r"(?s)holidays.*calendars="):
-        async with simulated(with_calendar("shop")):
+        async with simulated(with_calendar()):
             pass
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-async def test_a_simulation_takes_calendars(name: str | None) -> None:
-    async with simulated(with_calendar(name), calendars={"holidays": ["2026-01-02"]}) as world:
+async def test_a_simulation_takes_calendars() -> None:
+    async with simulated(with_calendar(), calendars={"holidays": ["2026-01-02"]}) as world:
         await world.run("3d")
     assert [job.finished_at.day for job in world.jobs] == [1, 3]
 

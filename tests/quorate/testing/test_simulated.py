@@ -413,7 +413,7 @@ async def test_a_step_that_the_code_lacks_fails_after_its_wait(
     is_restarted: bool, before: str, margin: str
 ) -> None:
     """If the workers are newer than the run, the wait is `deploy_wait_seconds`."""
-    app = Scheduler(strict=True)
+    app = Scheduler(name="shop")
 
     @app.workflow("sales").task()
     async def load() -> None:

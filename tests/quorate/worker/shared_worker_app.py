@@ -10,7 +10,7 @@ from typing import Any
 from quorate import Batch, ByKey, Context, QuorateError, Scheduler, outside_tenant
 from quorate.contrib import sensors
 
-app = Scheduler(strict=True)  # A test can change this, except in a child process.
+app = Scheduler(name="shop")
 
 
 @app.task(cache="1h")

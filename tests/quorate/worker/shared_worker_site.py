@@ -7,10 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from quorate import Client, Context, Scheduler, Worker, outside_tenant
-from quorate.clients import job_tenant
 from quorate.testing import local_node
 
 QUEUES = ["default", "billing", "red.default", "blue.default", "green.mail"]
@@ -92,17 +89,10 @@ async def result(submission: Awaitable[Any]) -> Any:
     return await (await submission).result(40)
 
 
-def send_as_release_030(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leaves out the only word that a job's requests have gained since that release."""
-    monkeypatch.setattr(job_tenant, "NAMES_AS_WRITTEN", "")
-
-
 @asynccontextmanager
 async def running(
     folder: Path,
     *,
-    strict: bool = False,
-    name: str | None = None,
     key: str | None = None,
     encrypted: tuple[str, ...] = ("red", "green"),
     **settings: Any,
@@ -118,7 +108,7 @@ async def running(
             await admin.access.create(tenant, role="admin", tenant=tenant)
             if tenant != "blue":
                 await admin.transport.json("PUT", f"/v1/tenants/{tenant}/encryption", {})
-        site = Site(admin, Scheduler(url, key=key, strict=strict, name=name))
+        site = Site(admin, Scheduler(url, key=key, name="shop"))
         stack.push_async_callback(site.app.close)
         await enter(Worker(site.app, queues=QUEUES, grace=0))
         yield site

@@ -15,7 +15,6 @@ from shared_worker_site import Site, result, running
 
 from quorate import Client, Context, Worker, outside_tenant
 from quorate.errors import Conflict
-from quorate.wire.compatibility import BEHAVE_AS
 
 PLANTED = "planted"  # Starts every text that must not be found on disk.
 Way = Callable[[Site, Context, str], Awaitable[Any]]
@@ -137,20 +136,10 @@ async def use_all_ways(site: Site, queue: str, *, is_outside: bool = False) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_outside", [False, True])
-@pytest.mark.parametrize("application", ["plain", "0.3.0", "strict", "named"])
-async def test_no_way_stores_plain_text(
-    application: str, is_outside: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv(BEHAVE_AS, "0.3.0" if application == "0.3.0" else "")
-    name = "shop" if application == "named" else None
-    strict = application in ("strict", "named")
-    async with (
-        running(tmp_path, strict=strict, name=name) as site,
-        Worker(site.app, queues=["red.billing"]),
-    ):
+async def test_no_way_stores_plain_text(is_outside: bool, tmp_path: Path) -> None:
+    async with running(tmp_path) as site, Worker(site.app, queues=["red.billing"]):
         await use_all_ways(site, "red.default", is_outside=is_outside)
-    has_common_events = is_outside or not strict
-    assert plain_texts(tmp_path) <= (EVENTS if has_common_events else set())
+    assert plain_texts(tmp_path) <= (EVENTS if is_outside else set())
 
 
 async def test_the_search_finds_the_payloads_of_an_unencrypted_tenant(tmp_path: Path) -> None:
@@ -263,9 +252,3 @@ async def test_a_condition_reads_a_common_event(tmp_path: Path, is_waiting: bool
             await site.admin.workflows.submit("flow", steps)
         await asyncio.sleep(5)
         assert site.recorded == {"paid"}
-
-
-async def test_level_14_stores_only_what_its_nodes_can_decrypt(tmp_path: Path) -> None:
-    async with running(tmp_path, feature_level_max=14) as site:
-        await child_of_red(site)
-    assert not any(b"+shared" in content for _, content in pieces(tmp_path / "data"))

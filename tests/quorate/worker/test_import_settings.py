@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import decimal
 import json
-from contextvars import Context as Variables
-from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
 from observed_nodes import ObservedNode, StartProcess, StartWorker, ended
 
 from quorate import Scheduler
-from quorate.application.start_variables import StartVariables
 from quorate.testing import eager
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -111,18 +108,6 @@ async def test_the_settings_of_libraries_hold_in_every_kind_of_task(
         assert job["output"] == expected, task
     worker.terminate()
     assert "all jobs share" not in await ended(worker)
-
-
-@pytest.mark.parametrize("name", ["numpy.ufunc.extobj", "format_options", "structlog_shop"])
-def test_an_inherited_setting_causes_no_warning(
-    caplog: pytest.LogCaptureFixture, name: str
-) -> None:
-    def start_worker() -> None:
-        ContextVar(name).set("import")
-        StartVariables(Scheduler(name="shop")._mode, Variables()).warn_if_inherited()
-
-    Variables().run(start_worker)
-    assert not caplog.text
 
 
 LOGGING_APP = """

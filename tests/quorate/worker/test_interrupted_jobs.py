@@ -599,7 +599,7 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from quorate import Context, Scheduler
 
-app = Scheduler(name=NAME)
+app = Scheduler(name="shop")
 shared = ThreadPoolExecutor(8)
 
 def hand_over(ctx, how):
@@ -631,14 +631,12 @@ async def coroutine(how: str, ctx: Context) -> None:
 
 @pytest.mark.real
 @pytest.mark.counts_work
-@pytest.mark.parametrize("name", ["shop", None])
 async def test_a_thread_pool_may_submit_the_continuation(
-    observed: ObservedNode, start_process: StartProcess, tmp_path: Path, name: str | None
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
     expected = dict.fromkeys(("returns", "own key"), "pending")
     expected |= dict.fromkeys(("shared", "nested", "multiprocessing", "loop"), "completed")
-    source = POOL_APP.replace("NAME", repr(name))
-    worker = await start_process(source, "--grace-seconds", "0.1", "--slots", "8", cwd=tmp_path)
+    worker = await start_process(POOL_APP, "--grace-seconds", "0.1", "--slots", "8", cwd=tmp_path)
     jobs = {
         how: await observed.add("coroutine" if how == "loop" else "plain", how, unique_key=how)
         for how in expected
@@ -693,70 +691,6 @@ async def test_a_commit_of_django_continues_a_job_only_with_later_requests(
     await ended(worker)
     assert {how: observed.status(job) for how, job in jobs.items()} == expected
     assert observed.job(jobs["on_commit"])["warnings"] == [RETURNED_AFTER_STOP]
-
-
-CELERY_APP = """
-import time
-from pathlib import Path
-from quorate import current
-from quorate.celery import Celery, signals
-
-app = Celery("shop")
-
-def record(*words):
-    with open("events", "a") as events:
-        print(*words, file=events)
-
-@signals.task_success.connect
-def succeeded(sender, result, **_):
-    record("success", sender.name, result)
-
-@signals.task_postrun.connect
-def cleaned_up(sender, state, **_):
-    record("postrun", sender.name, state)
-
-@app.task(name="export", acks_late=True)
-def export():
-    ctx = current()
-    if ctx.last_checkpoint == 7:
-        return "all"
-    ctx.checkpoint(7)
-    Path("started").touch()
-    while not ctx.cancelled:
-        time.sleep(0.01)
-    return "part"
-
-@app.task(name="publish")
-def publish(rows):
-    return rows
-
-@app.task(name="begin")
-def begin():
-    (export.s() | publish.s()).delay()
-"""
-
-
-@pytest.mark.real
-@pytest.mark.counts_work
-async def test_a_celery_task_does_not_publish_its_discarded_result(
-    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
-) -> None:
-    worker = await start_process(CELERY_APP, "--grace-seconds", "0.1", cwd=tmp_path)
-    await observed.add("begin", {})
-    await observed.until((tmp_path / "started").exists)
-    worker.terminate()
-    await ended(worker)
-    await start_process(CELERY_APP, cwd=tmp_path)
-    events = (tmp_path / "events").read_text
-    assert "part" not in events()
-    await observed.until(lambda: events().count("SUCCESS") == 3)
-    assert sorted(line for line in events().splitlines() if "begin" not in line) == [
-        "postrun export REJECTED",
-        "postrun export SUCCESS",
-        "postrun publish SUCCESS",
-        "success export all",
-        "success publish all",
-    ]
 
 
 def test_quorate_reads_the_stop_without_seeing_it() -> None:

@@ -275,11 +275,10 @@ def batch(lines: list[str]) -> None:
 """
 
 
-@pytest.mark.parametrize("name", ["shop", None])
 async def test_a_job_completes_only_with_children_that_must_finish(
-    observed: ObservedNode, start_process: StartProcess, tmp_path: Path, name: str | None
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    source = APP.replace('name="shop"', f"name={name!r}, children_must_finish=True")
+    source = APP.replace('name="shop"', 'name="shop", children_must_finish=True')
     worker = await start_process(source + BATCH_TASK, "--grace-seconds", "1")
     trial = Trial(observed, tmp_path)
     tasks = ("process", "thread", "async")

@@ -196,15 +196,14 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
             await red.submit("size", 1)
         with pytest.raises(QuorateError, match=r"add its line `red=\.\.\.` to encryption_key_file"):
             await red.jobs.get(old.id)
-        # The old VERSIONED_CODE: a named worker would wait for the key to announce its version.
-        app = Scheduler(url, name=None, key=lead)
-        tasks(app)
-        async with Worker(app, queues=["default"]):
-            logged = "red.default wait, because their payloads cannot be decrypted: this node lacks"
-            while logged not in caplog.text:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
-        await app.close()
-
+        # A worker with an application would wait for the key to announce its version.
+        offer = {"tasks": ["size"], "queues": ["default"], "speaks": []}
+        worker = await red.transport.json("POST", "/v1/workers", offer)
+        logged = "red.default wait, because their payloads cannot be decrypted: this node lacks"
+        while logged not in caplog.text:
+            path = f"/v1/workers/{worker['worker_id']}/poll"
+            assert not (await red.transport.json("POST", path, {"wait_seconds": 1}))["jobs"]
+        await red.transport.json("DELETE", f"/v1/workers/{worker['worker_id']}")
     async with local_node(**node, encryption_key=f"red={SECOND}") as url:
         app, admin = Scheduler(url, name="shop", key=lead), Client(url, key=own)
         tasks(app)

@@ -27,13 +27,12 @@ async def child(site: Site, task: str = "echo", **options: Any) -> str:
     return str(await site.run(body))
 
 
-@pytest.mark.parametrize("level", [15, 16])
-async def test_the_result_is_encrypted_from_level_16_on(tmp_path: Path, level: int) -> None:
+async def test_the_result_is_encrypted(tmp_path: Path) -> None:
     async def body(_: Context) -> list[Any]:
         jobs = await site.app.submit_many([("echo", TEXT)] * 100)
         return [await job.result(30) for job in jobs]
 
-    async with running(tmp_path, feature_level_max=level) as site:
+    async with running(tmp_path) as site:
         assert await site.run(body) == [TEXT] * 100
         ids = [await child(site), await child(site, key="k"), await child(site, "cached_echo")]
         ids.append((await site.admin.jobs.clone(ids[0])).id)
@@ -41,7 +40,7 @@ async def test_the_result_is_encrypted_from_level_16_on(tmp_path: Path, level: i
         async with Client(site.app.nodes, key=key.key) as reader:
             assert [(await reader.jobs.get(each, wait=30)).output for each in ids] == [TEXT] * 4
         assert await child(site, "cached_echo") == ids[2]
-    assert is_on_disk(tmp_path) == (level == 15)
+    assert not is_on_disk(tmp_path)
 
 
 async def test_a_follow_up_gets_the_result(tmp_path: Path) -> None:

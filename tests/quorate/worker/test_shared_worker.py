@@ -1,4 +1,4 @@
-"""On a strict worker that serves several tenants, a job's requests act for the job's tenant."""
+"""On a worker that serves several tenants, a job's requests act for the job's tenant."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from shared_worker_app import app
-from shared_worker_site import send_as_release_030
 
 from quorate import Client, JobFailed, Worker
 from quorate.testing import local_node
@@ -22,12 +21,8 @@ TENANTS = ("red", "blue")
 Clients = dict[str, Client]  # by tenant; "" is the admin of the cluster
 
 
-@pytest.fixture(params=["release 0.3.0", "strict"])
-async def clients(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> AsyncIterator[Clients]:
-    send_as_release_030(monkeypatch)
-    monkeypatch.setattr(app, "strict", request.param == "strict")
+@pytest.fixture
+async def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Clients]:
     (keys := tmp_path / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\nblue={'ef' * 32}\n")
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -73,9 +68,9 @@ async def test_a_dot_in_a_queue_without_a_tenant_changes_nothing(clients: Client
     assert await run(clients[""], "in_coroutine", {"text": "x"}, queue="mail.high") == "default"
 
 
-async def test_events_belong_to_the_tenant_and_so_do_strict_locks(clients: Clients) -> None:
+async def test_events_and_locks_belong_to_the_tenant(clients: Clients) -> None:
     waiting = await clients["red"].submit("wait_for_event")
-    assert await run(clients["red"], "lock_and_event") == ["red.db" if app.strict else "db"]
+    assert await run(clients["red"], "lock_and_event") == ["red.db"]
     assert await waiting.result(60) == 1
     assert not await clients[""].locks.list()
 

@@ -64,15 +64,14 @@ async def test_the_filter_finds_live_failed_and_finished_jobs(tmp_path: Path) ->
         await check(site.admin)
 
 
-@pytest.mark.parametrize("level", [15, 16])
 @pytest.mark.parametrize("options", [{}, {"delay": "5s"}, {"locks": ["door"]}], ids=str)
 async def test_a_debounced_job_names_its_last_sender_and_keeps_its_place(
-    tmp_path: Path, level: int, options: dict[str, Any]
+    tmp_path: Path, options: dict[str, Any]
 ) -> None:
     options = options | {"queue": "later"}
     debounced = options | {"key": "k", "on_conflict": "after"}
     async with (
-        running(tmp_path, feature_level_max=level) as site,
+        running(tmp_path) as site,
         person(site, "ann") as (ann, ann_label),
         person(site, "bob") as (bob, bob_label),
     ):
@@ -83,7 +82,7 @@ async def test_a_debounced_job_names_its_last_sender_and_keeps_its_place(
         async with Worker(site.app, queues=["later"], slots=1):
             job = await ann.jobs.get(first.id, wait=30)
             other = await ann.jobs.get(second.id, wait=30)
-        assert (job.output, job.created_by) == ("bob", bob_label if level == 16 else ann_label)
+        assert (job.output, job.created_by) == ("bob", bob_label)
         assert other.created_by == ann_label
         assert "delay" in options or job.started_at <= other.started_at
 
@@ -98,14 +97,14 @@ async def test_the_audit_log_names_who_edited_a_payload(tmp_path: Path) -> None:
         assert targets == [f"jobs {failed}", f"jobs {pending}"]
 
 
-@pytest.mark.parametrize(("level", "tenant"), [(15, None), (16, None), (16, "red")])
+@pytest.mark.parametrize("tenant", [None, "red"])
 @pytest.mark.parametrize("delay", [0, 5], ids=["receivers wait", "receivers come later"])
 async def test_receivers_name_the_sender_of_an_event_or_message(
-    tmp_path: Path, level: int, tenant: str | None, delay: int
+    tmp_path: Path, tenant: str | None, delay: int
 ) -> None:
     steps = [{"id": "a", "wait_for": {"event": "paid"}}]
     async with (
-        running(tmp_path, feature_level_max=level) as site,
+        running(tmp_path) as site,
         person(site, "ann", tenant=tenant) as (ann, _),
         person(site, "bob", tenant=tenant) as (bob, label),
     ):
@@ -121,4 +120,4 @@ async def test_receivers_name_the_sender_of_an_event_or_message(
         senders = [(await ann.transport.json("GET", f"{messages}/{sent['id']}"))["sent_by"]]
         senders += [(await ann.workflows.get(flow.id)).steps[0].sent_by for flow in flows]
         senders += [(await ann.jobs.steps(job.id))[-1].by for job in (listener, inbox)]
-        assert senders == [label if level == 16 else None] * 5
+        assert senders == [label] * 5

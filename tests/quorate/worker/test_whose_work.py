@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from shared_worker_site import Site, result, running
 
-from cluster.node import Node
 from quorate import Client, Scheduler, Worker, outside_tenant
 from quorate.clients import one_time_warnings
 from quorate.wire.tenants import Quotas
@@ -43,16 +42,15 @@ async def assert_kept_apart(site: Site, *tenants: str) -> None:
         assert [await site.deposit("bob", each) for each in queues] == queues
 
 
-@pytest.mark.parametrize("level", [13, Node.highest_level])
-async def test_tenants_with_only_quotas_share_nothing(tmp_path: Path, level: int) -> None:
-    async with running(tmp_path, strict=True, feature_level_max=level) as site:
+async def test_tenants_with_only_quotas_share_nothing(tmp_path: Path) -> None:
+    async with running(tmp_path) as site:
         await site.admin.access.set_quotas("acme", Quotas(jobs=100))
         await site.admin.access.set_quotas("zeta", Quotas(running=100))
         await assert_kept_apart(site, "acme", "zeta")
 
 
 async def test_tenants_whose_last_key_was_revoked_share_nothing(tmp_path: Path) -> None:
-    async with running(tmp_path, strict=True) as site:
+    async with running(tmp_path) as site:
         for tenant in ("acme", "zeta"):
             made = await site.admin.access.create(tenant, role="admin", tenant=tenant)
             await site.admin.access.revoke(made.id)
@@ -60,10 +58,10 @@ async def test_tenants_whose_last_key_was_revoked_share_nothing(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("is_from_job", [True, False])
-async def test_the_waits_of_a_named_application_belong_to_the_workflows_tenant(
+async def test_the_waits_of_a_workflow_belong_to_its_tenant(
     tmp_path: Path, is_from_job: bool
 ) -> None:
-    async with running(tmp_path, name="shop", strict=False) as site:
+    async with running(tmp_path) as site:
         if is_from_job:
             workflow_id = await site.run(lambda _: submit(site, "default"))
         else:

@@ -329,15 +329,14 @@ async def test_a_worker_whose_wall_clock_is_wrong_gives_a_job_its_time(
     assert 4 < left <= 5
 
 
-@pytest.mark.parametrize("name", ["shop", None])
 async def test_a_worker_says_what_it_runs(
-    start_worker: StartWorker, caplog: pytest.LogCaptureFixture, name: str | None
+    start_worker: StartWorker, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "quorate.worker")
-    app = Scheduler("http://127.0.0.1:1", name=name)
+    app = Scheduler("http://127.0.0.1:1", name="shop")
     await start_worker(app, without=("command", "http"))
     assert "has no tasks, so this worker runs none but the built-in simulate" in caplog.text
-    assert (f"{name} has no tasks" if name else f"the Scheduler of {__name__}") in caplog.text
+    assert "shop has no tasks" in caplog.text
 
     @app.task(queue="mail")
     async def send() -> None: ...

@@ -431,14 +431,11 @@ async def test_a_stream_is_relayed_until_the_leader_can_be_reached(
         ]
 
 
-async def test_a_worker_presents_a_new_key_and_reports_usage_only_where_it_is_understood(
+async def test_a_worker_presents_a_new_key_and_reports_usage(
     canned: CannedNode, parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    older: list[Any] = []
-    newer: list[Any] = []
-    canned.on(
-        STREAM, stream(older, REGISTERED), stream(newer, [*REGISTERED, [], [frames.CAP_USAGE]])
-    )
+    received: list[Any] = []
+    canned.on(STREAM, stream([], REGISTERED), stream(received, REGISTERED))
     parts.usage = Mock(read=lambda: (0.5, 1_000))
     await parts.run(WebSocketLink(parts), 3)
     monkeypatch.setattr(Credentials, "key", lambda _: "renewed")
@@ -447,8 +444,7 @@ async def test_a_worker_presents_a_new_key_and_reports_usage_only_where_it_is_un
         "Bearer key",
         "Bearer renewed",
     ]
-    assert [frame for frame in older if frame[0] == "usage"] == []
-    assert [frame for frame in newer if frame[0] == "usage"] == [["usage", 0.5, 1_000]]
+    assert [frame for frame in received if frame[0] == "usage"] == [["usage", 0.5, 1_000]]
 
 
 # -- requests for a job --------------------------------------------------------------------------
@@ -553,10 +549,9 @@ async def test_a_secret_that_cannot_be_read_fails_or_postpones_its_job(
     canned: CannedNode, secrets: SecretReader
 ) -> None:
     payload, route = b'["secret://a"]', "POST jobs/7/secrets"
-    canned.on(route, {"values": {"a": 'say "a"'}}, NO_ROUTE)
+    canned.on(route, {"values": {"a": 'say "a"'}})
     assert json.loads(await secrets.fill(KEY, payload)) == ['say "a"']
-    assert await secrets.fill(KEY, payload) == payload  # The nodes are of an earlier release.
-    assert canned.bodies(route) == [{"attempt": 2}] * 2
+    assert canned.bodies(route) == [{"attempt": 2}]
     for refusal, kind in (
         (problem(404, "unknown_secret"), SecretMissing),
         (problem(404, "unknown_job"), errors.NotFound),
@@ -656,19 +651,10 @@ async def test_a_stale_attempt_is_believed_only_while_the_worker_is_connected(
     assert (await asyncio.wait_for(answer, 2)).code == "stale_attempt"
 
 
-async def test_a_function_waits_for_an_upgrade_without_retries_for_a_limited_time(
+async def test_a_read_of_steps_is_repeated_only_after_a_transient_error(
     canned: CannedNode, steps: StepLink
 ) -> None:
-    canned.on("POST steps", NO_ROUTE, problem(409, "feature_level"), NO_ROUTE, {})
-    for attempt, kind in (
-        (1, errors.RetryLater),
-        (120, errors.RetryLater),
-        (121, errors.Unavailable),
-    ):
-        store = steps.store_of((7, attempt))
-        with pytest.raises(kind) as raised:
-            await store.read(0)
-        assert store.refusal is raised.value
+    store = steps.store_of((7, 1))
     canned.on("GET jobs/7/steps", FULL, {"items": [], "restarts": 3}, INVALID)
     assert (await store.read(4, news=True)).restarts == 3
     assert canned.requests[-1].query == {"after": "4", "news": "true"}

@@ -1,5 +1,5 @@
-"""A function of `Scheduler()` does what it did in release 0.2.0, and a strict one what it did in
-release 0.3.0."""
+"""How a function meets cancellations, handlers, removed patches and its own waits, and which
+types its results have."""
 
 from __future__ import annotations
 
@@ -14,14 +14,6 @@ import pytest
 from quorate import Context, Scheduler, SyncContext, Worker
 from quorate.errors import Conflict
 from quorate.testing import local_node, run_task, simulated
-
-both = pytest.mark.parametrize("strict", [False, True])
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
-
 
 # -- a cancellation during clean-up ----------------------------------------------------------------
 
@@ -75,7 +67,6 @@ async def with_io(ctx: Context, done: list[str], pause: str) -> None:
 
 
 @pytest.mark.slow
-@both
 @pytest.mark.parametrize(
     ("body", "pause"),
     [
@@ -83,10 +74,8 @@ async def with_io(ctx: Context, done: list[str], pause: str) -> None:
         *((body, "20s") for body in (in_finally, with_io, None)),
     ],
 )
-async def test_a_running_clean_up_block_is_interrupted_only_if_strict(
-    body: Any, pause: str, strict: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    app, done = Scheduler(strict=strict), list[str]()
+async def test_a_cancellation_interrupts_a_running_clean_up_block(body: Any, pause: str) -> None:
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task()
     async def order(ctx: Context) -> None:
@@ -108,13 +97,12 @@ async def test_a_running_clean_up_block_is_interrupted_only_if_strict(
         await world.run("10m" if pause == "2h" else "10s")
         await job.cancel()
         await world.settle("1d")
-    assert done == (["release"] if strict else ["release", "unlock"])
+    assert done == ["release"]
     assert [each.status for each in world.jobs] == ["cancelled"]
-    assert caplog.text.count("ctx.uninterrupted()") == (not strict)
 
 
 async def test_a_cancellation_does_not_wait_for_a_loop_a_fallback_or_a_task_group() -> None:
-    app, done = Scheduler(), list[str]()
+    app, done = Scheduler(name="shop"), list[str]()
 
     async def wait(ctx: Context) -> None:
         try:
@@ -148,13 +136,12 @@ async def test_a_cancellation_does_not_wait_for_a_loop_a_fallback_or_a_task_grou
 
 
 @pytest.mark.matrix(1)
-@both
-@pytest.mark.parametrize("when", ["10s", "10m", "70m", "3610s"])
+@pytest.mark.parametrize("when", ["10s", "10m", "70m"])
 @pytest.mark.parametrize("is_plain", [False, True])
-async def test_a_function_without_clean_up_ends_at_once_unless_strict(
-    is_plain: bool, when: str, strict: bool
+async def test_a_function_without_clean_up_ends_when_a_worker_has_resumed_it(
+    is_plain: bool, when: str
 ) -> None:
-    app = Scheduler(strict=strict)
+    app = Scheduler(name="shop")
 
     @app.task()
     async def remind(ctx: Context) -> None:
@@ -177,14 +164,18 @@ async def test_a_function_without_clean_up_ends_at_once_unless_strict(
         job = await task.submit(key="ann", key_ttl=0)
         await world.run(when)
         await app.client.queues.pause("default")
-        assert ((await job.cancel()).status == "cancelled") == (not strict)
-        assert strict or (await task.submit(key="ann")).id != job.id
+        await job.cancel()
+        await world.run("10s")
+        if when != "10s":  # Until then, the function may still be on its worker.
+            assert await job.status() != "cancelled"
+        await app.client.queues.resume("default")
+        await world.run("1m")
+        assert await job.status() == "cancelled"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [12, 13, 14])
 @pytest.mark.parametrize("where", ["before", "sleep", "io", "undo"])
-async def test_clean_up_that_a_function_reaches_later_runs(where: str, level: int) -> None:
+async def test_clean_up_that_a_function_reaches_later_runs(where: str) -> None:
     done: list[str] = []
 
     async def guarded(ctx: Context) -> None:
@@ -193,8 +184,8 @@ async def test_clean_up_that_a_function_reaches_later_runs(where: str, level: in
         finally:
             await ctx.run("refund", done.append, "refund")
 
-    async with local_node(feature_level_max=level) as url:
-        app = Scheduler(url)
+    async with local_node() as url:
+        app = Scheduler(url, name="shop")
 
         @app.task(timeout="1h")
         async def order(ctx: Context) -> None:
@@ -208,7 +199,7 @@ async def test_clean_up_that_a_function_reaches_later_runs(where: str, level: in
         async with Worker(app):
             job = await order.submit()
             await asyncio.sleep(170)
-            assert ((await job.cancel()).status == "cancelled") == (where == "before")
+            await job.cancel()
             assert (await job.wait(30)).status == "cancelled"
         await app.close()
     assert done == ([] if where == "before" else ["refund"])
@@ -217,11 +208,8 @@ async def test_clean_up_that_a_function_reaches_later_runs(where: str, level: in
 # -- retries, patches and suspension ---------------------------------------------------------------
 
 
-@both
-async def test_a_job_is_retried_after_a_step_in_its_handler_unless_strict(
-    strict: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    app, done = Scheduler(strict=strict), list[str]()
+async def test_a_job_is_not_retried_after_a_step_in_its_handler() -> None:
+    app, done = Scheduler(name="shop"), list[str]()
 
     @app.task(max_retries=2)
     async def order(ctx: Context) -> None:
@@ -237,20 +225,15 @@ async def test_a_job_is_retried_after_a_step_in_its_handler_unless_strict(
         job = await order.submit()
         await world.settle("1d")
         assert "the step 'unlock' has run" in (await app.client.jobs.logs(job.id))[0].text
-        if strict:
-            with pytest.raises(Conflict, match="--from"):
-                await app.client.jobs.retry(job.id)
-    assert done == ["lock", "unlock", *["ship"] * (not strict)]
-    assert world.jobs[0].status == ("failed" if strict else "completed")
-    assert caplog.text.count("The job is retried, although") == (not strict)
+        with pytest.raises(Conflict, match="--from"):
+            await app.client.jobs.retry(job.id)
+    assert done == ["lock", "unlock"]
+    assert world.jobs[0].status == "failed"
 
 
 @pytest.mark.matrix(1)
-@both
-async def test_a_job_continues_without_its_patch_unless_strict(
-    strict: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    app, done, has_patch = Scheduler(strict=strict), list[str](), True
+async def test_a_job_stops_without_its_patch() -> None:
+    app, done, has_patch = Scheduler(name="shop"), list[str](), True
 
     @app.task()
     async def order(ctx: Context) -> None:
@@ -269,15 +252,11 @@ async def test_a_job_continues_without_its_patch_unless_strict(
         has_patch = False
         world.kill_worker()
         await world.run("10m")
-    assert done == ([] if strict else ["fee"])
-    assert caplog.text.count("Keep the ctx.patched() call") == (not strict)
+    assert done == []
 
 
-@both
-async def test_a_callback_reaches_the_functions_own_event_unless_strict(
-    strict: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    app, done, callbacks = Scheduler(strict=strict), list[str](), list[Any]()
+async def test_a_function_that_also_awaits_its_own_event_is_suspended() -> None:
+    app, done, callbacks = Scheduler(name="shop"), list[str](), list[Any]()
 
     @app.task(timeout="1h")
     async def watch(ctx: Context) -> None:
@@ -299,8 +278,7 @@ async def test_a_callback_reaches_the_functions_own_event_unless_strict(
         callbacks[0]()
         await world.run("1m")
         assert await other.status() == "pending"
-    assert done == ([] if strict else ["react"])
-    assert caplog.text.count("stays on its worker") == (not strict)
+    assert done == []
 
 
 # -- results ---------------------------------------------------------------------------------------
@@ -324,12 +302,9 @@ async def with_hidden_parameter(card: OnlyForTypeCheckers = None) -> Refused:  #
     return Refused(1)
 
 
-@both
 @pytest.mark.parametrize("route", ["step", "options", "hidden", "call", "result"])
-async def test_a_result_that_was_plain_json_is_typed_only_if_strict(
-    route: str, strict: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    app, got = Scheduler(strict=strict), list[Any]()
+async def test_a_result_has_its_annotated_type(route: str) -> None:
+    app, got = Scheduler(name="shop"), list[Any]()
     charge = app.task()(with_union)
 
     @app.task()
@@ -344,5 +319,4 @@ async def test_a_result_that_was_plain_json_is_typed_only_if_strict(
         got.append(await run_task(charge))
     else:
         await run_task(order)
-    assert got == [Refused(1) if strict else {"amount": 1}]
-    assert caplog.text.count("Its return annotation is ignored") == (not strict)
+    assert got == [Refused(1)]
