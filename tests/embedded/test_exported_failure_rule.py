@@ -18,6 +18,8 @@ def test_the_copy_of_a_workflow_without_a_stored_rule_states_the_implicit_one() 
     state = State()
     tell(state, RaiseLevel(OLDEST_SERVED_LEVEL), SubmitWorkflow("order", (pay, fallback)))
     (flow,) = state.tables.workflows.by_id.values()
-    request = workflow_request(state, StoredWorkflow(Origin(flow.id), flow), "k", lambda text: text)
+    request = workflow_request(
+        state, StoredWorkflow(Origin(flow.id, "default"), flow), "k", lambda text: text
+    )
     assert request is not None
     assert request["failure_rule"] == "implicit"

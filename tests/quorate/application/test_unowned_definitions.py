@@ -13,12 +13,12 @@ TAGS = [f"{DECLARED}shop:app"]  # An application without a name gave this tag to
 
 async def store_schedule(site: Site, schedule_id: str, task: str, **fields: object) -> None:
     body = {"name": task, "every_seconds": 3600, **fields}
-    await site.client.transport.request("PUT", f"/v1/schedules/{schedule_id}", body=body)
+    await site.client.transport.json("PUT", f"/v1/schedules/{schedule_id}", body)
 
 
 async def store_rule(site: Site, name: str, task: str, **fields: object) -> None:
     body = {"event": "paid", "job": {"name": task, **fields}}
-    await site.client.transport.request("PUT", f"/v1/rules/{name}", body=body)
+    await site.client.transport.json("PUT", f"/v1/rules/{name}", body)
 
 
 async def unowned(site: Site) -> tuple[list[str], str]:
