@@ -34,7 +34,7 @@ class Expected(msgspec.Struct, forbid_unknown_fields=True):
 
 EXPECTED = msgspec.toml.decode(
     Path(__file__).with_name("expected_failures.toml").read_bytes(), type=dict[str, list[Expected]]
-)["failure"]
+).get("failure", [])
 
 
 def test_each_expected_failure_has_one_reason() -> None:
@@ -57,6 +57,8 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
         shutil.copy(ROOT / name, folder / name)
     for name in NODE_MODULES:
         (folder / name).symlink_to(ROOT / name)
+    for snapshot_test in folder.glob("tests/quorate/public_api/test_released_*.py"):
+        snapshot_test.unlink()  # Today's snapshots have the same lines, without deliberate breaks.
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
