@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..errors import QuorateError, TaskDefinitionError
+from ..errors import TaskDefinitionError
 from ..wire import decoders
 from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
 
@@ -52,13 +52,3 @@ def add_key_limit(app: Scheduler, limit: DeclaredLimit) -> None:
             "values with `quorate limits set`"
         )
     app._key_limits[subject] = limit
-
-
-def refusal_text(error: QuorateError) -> str:
-    """Returns a cluster's refusal of a declaration. Nodes up to 0.6.0 do not know `limits`."""
-    if error.code == "validation" and "no field `limits`" in str(error):
-        return (
-            "limits in code need feature level 17. Upgrade all nodes, and run `quorate cluster "
-            "upgrade`."
-        )
-    return str(error)

@@ -9,7 +9,6 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta, json
 from msgspec.structs import replace
 
-from .applications import DECLARED as DECLARED  # noqa: PLC0414 (its released import path)
 from .base import Answer, JsonValue, Request, Time, choice
 from .cross_field_rules import (
     FieldRule,

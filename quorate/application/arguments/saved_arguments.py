@@ -67,8 +67,7 @@ async def fixed_payload(
     except (PayloadInvalid, msgspec.DecodeError):
         return fit(payload)  # The executor reports the error.
     # The cluster ends a cancelled job that saves work before it has declared its clean-up.
-    is_urgent = fixed.urgent is not None and not past.is_cancelled
-    if is_urgent and (past.is_durable or await store().keeps_job_notes()):
+    if fixed.urgent is not None and not past.is_cancelled:
         record = SavedInterruption(ADDED, ARGUMENTS, source=fixed.urgent)
         answer = await store().send_move(record.as_move())
         if not answer.code and fixed.urgent == fixed.unsaved:

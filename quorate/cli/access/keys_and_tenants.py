@@ -12,7 +12,6 @@ from ...wire.api_keys import ROLES
 from ..command_helpers import (
     Printer,
     add_client_command,
-    add_yes_option,
     item_printer,
     table_printer,
     text_printer,
@@ -144,7 +143,6 @@ def add(verbs: Subparsers) -> None:
     delete = add_subcommand(
         verbs, "delete", run_delete, "delete a tenant: its keys, secrets, settings and jobs"
     )
-    add_yes_option(delete)
     for parser in (encrypt, delete):
         parser.add_argument("tenant")
     rotate = add_subcommand(

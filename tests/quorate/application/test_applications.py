@@ -285,10 +285,9 @@ def pipeline(
     *,
     dedupes: bool = False,
     undoes: bool = False,
-    name: str | None = "shop",
 ) -> tuple[Scheduler, Flow]:
     """stage -> a wait for the event `go` -> perhaps dedupe -> publish, which has a fixed payload"""
-    app = site.app(name)
+    app = site.app()
     flow = app.workflow("sales")
     stage = flow.add(site.task(app, "stage", "stage"))
     if undoes:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
+from stored_folders import stored_node
 
 from quorate import Client, Conflict, Scheduler
 from quorate.application.workflow_functions import Flow
 from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
-from quorate.testing import local_node
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.pipeline_steps import admit, findings, replace_workers, roll_out
 
@@ -79,13 +80,15 @@ async def test_the_jobs_of_another_tenant_do_not_count(site: Site) -> None:
     assert await findings(new) == {}
 
 
-async def test_a_task_from_before_the_record_keeps_the_finding() -> None:
-    async with local_node(feature_level_max=16) as url, AsyncExitStack() as stack:
+async def test_a_task_from_before_the_record_keeps_the_finding(tmp_path: Path) -> None:
+    """Release 0.7.0 deployed and ran `with_cleanup` at a level without the record."""
+    node = stored_node("task_without_record_of_callers", tmp_path)
+    async with node as url, AsyncExitStack() as stack:
         site = Site(url, stack)
-        await roll_out(site, "1", with_cleanup(site))
-        await asyncio.sleep(5)
+        worker = await site.start(with_cleanup(site), release="1")
+        assert (await site.during(5))["cleanup"]
         assert await findings(site.with_tasks("ship")) == {"callers:cleanup": "warning"}
-        await site.stop(site.workers[0])
+        await site.stop(worker)
 
 
 def pipeline(site: Site, change: str = "") -> tuple[Scheduler, Flow]:

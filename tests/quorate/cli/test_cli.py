@@ -295,11 +295,11 @@ async def test_the_feature_level_is_raised(
     [
         ({"before": 3, "level": 3, "dry_run": False}, "at feature level 3 already"),
         (
-            {"before": OLDEST_SERVED_LEVEL, "level": 3, "dry_run": True},
+            {"before": 2, "level": 3, "dry_run": True},
             "can be raised from feature level 2 to 3",
         ),
         (
-            {"before": OLDEST_SERVED_LEVEL, "level": 3, "dry_run": False},
+            {"before": 2, "level": 3, "dry_run": False},
             "raised from feature level 2 to 3",
         ),
     ],

@@ -99,49 +99,16 @@ async def test_bulk_cancellation_shows_the_count_and_can_be_aborted(
         assert await run(*purge, "--yes") == (0, "cancelled 0 jobs of queue q\n")
 
 
-async def test_deleting_a_name_that_is_no_tenant_can_be_aborted(
-    url: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for stream in (sys.stdin, sys.stdout):
-        monkeypatch.setattr(stream, "isatty", lambda: True)
-
-    def press_ctrl_c(seconds: float) -> None:
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(irreversible.time, "sleep", press_ctrl_c)
-
-    async def delete(*argv: str) -> int:
-        return await asyncio.to_thread(main, ["access", "delete", *argv, "--nodes", url])
-
-    async with Client(url) as client:
-        job = await client.submit("t", queue="billing.high")
-        await job.cancel()
-        assert await delete("billing") == 1
-        assert "no tenant is named billing" in capsys.readouterr().err
-        assert await job.status() == "cancelled"
-        await client.access.set_quotas("red", Quotas(jobs=5))
-        assert await delete("red") == 0
-        assert await client.access.tenants() == []
-        assert await delete("billing", "--yes") == 0
-        with pytest.raises(NotFound):
-            await client.jobs.get(job.id)
-
-
-async def test_a_script_is_warned_of_what_an_unknown_tenant_would_lose(
+async def test_deleting_a_name_that_is_no_tenant_deletes_nothing(
     url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Client(url) as client:
-        for queue in ("dead.mail", "deadly.mail"):
-            job = await client.submit("t", queue=queue, queue_timeout=0.01)
-            with pytest.raises(QuorateError):
-                await job.result(30)
-        argv = ["access", "delete", "dead", "--no-json", "--nodes", url]
-        assert await asyncio.to_thread(main, argv) == 0
-        printed = capsys.readouterr()
-        assert "no tenant is named dead" in printed.err
-        assert printed.err.endswith("including the dead letters of dead.mail\n")
-        assert "tenant" not in printed.out
-        assert [each.queue for each in (await client.dlq.list()).items] == ["deadly.mail"]
+        job = await client.submit("t", queue="dead.mail", queue_timeout=0.01)
+        with pytest.raises(QuorateError):
+            await job.result(30)
+        assert await asyncio.to_thread(main, ["access", "delete", "dead", "--nodes", url]) == 1
+        assert "no tenant is named dead" in capsys.readouterr().err
+        assert [each.queue for each in (await client.dlq.list()).items] == ["dead.mail"]
 
 
 async def test_a_client_refuses_to_delete_an_unknown_tenant(url: str) -> None:

@@ -172,30 +172,6 @@ async def test_a_submission_without_exactly_one_id_has_an_unknown_outcome(
         await submission_batching.submit_one(client.transport, JobRequest(name="t"))
 
 
-async def test_a_job_whose_trace_is_refused_is_submitted_without_it(
-    canned: CannedNode, client: Client
-) -> None:
-    def refused(index: int, field: str) -> dict[str, Any]:
-        return {
-            "index": index,
-            "code": "validation",
-            "detail": "no",
-            "pointer": f"/{index}/{field}",
-        }
-
-    first = [refused(1, "traceparent"), refused(2, "queue"), refused(3, "traceparent")]
-    canned.on(
-        BATCH,
-        accepted("1", None, None, None, errors=first),
-        accepted("2", None, errors=[refused(1, "tags")]),
-    )
-    jobs = [b'{"name":"%d","traceparent":"00-ab"}' % number for number in range(4)]
-    ids, refusals = await submission_batching.post_batch(client.transport, jobs)
-    assert ids == ["1", "2", None, None]
-    assert {index: error.pointer for index, error in refusals.items()} == {2: "/queue", 3: "/tags"}
-    assert canned.bodies(BATCH)[1] == [{"name": "1"}, {"name": "3"}]
-
-
 async def test_concurrent_submissions_to_several_cells_are_sent_by_tenant(
     canned: CannedNode, client: Client
 ) -> None:

@@ -14,7 +14,6 @@ from aiohttp import web
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.api.endpoint_framework import SERVICES
-from cluster.api.errors import ProblemError
 from quorate import Client, Unavailable
 from quorate.clients.connection.member_discovery import HOLD_MAX_SECONDS
 from quorate.worker.connection_failure_logging import OutageLog
@@ -28,9 +27,7 @@ class Members:
         self.cluster = cluster
         self.urls: dict[str, str] = {}
         self.epoch = 0
-        self.can_hold = True  # Earlier releases have no long poll.
         self.held = 0  # The number of long polls so far.
-        self.refused = 0  # The number of long polls that were refused.
         self._changed = asyncio.Event()
         cluster.scripted["/v1/cluster/members"] = self._answer
 
@@ -44,9 +41,6 @@ class Members:
         self._changed.clear()
 
     async def _answer(self, request: web.Request) -> web.Response:
-        if "wait" in request.query and not self.can_hold:
-            self.refused += 1
-            return ProblemError("validation", "there is no parameter `wait`").response(request)
         if request.query.get("epoch") == str(self.epoch):
             self.held += 1
             with suppress(TimeoutError):
@@ -109,21 +103,6 @@ async def test_an_idle_client_costs_one_long_poll(cluster: ObservedCluster) -> N
         asked = len(cluster.requests)
         await asyncio.sleep(HOLD_MAX_SECONDS)
         assert len(cluster.requests) == asked + 1
-
-
-@simulation(nodes=3)
-async def test_a_release_without_long_polls_is_still_polled(
-    cluster: ObservedCluster, members: Members
-) -> None:
-    urls, members.can_hold = cluster.urls, False
-    members.become(0, 1)
-    async with Client(urls[0]) as client:
-        await client.stats()
-        await cluster.until(lambda: client.transport.nodes == urls[:2])
-        members.become(0, 2)
-        await cluster.until(lambda: client.transport.nodes == [urls[0], urls[2]])
-        await asyncio.sleep(30)
-    assert members.refused == 1
 
 
 @simulation(nodes=3)

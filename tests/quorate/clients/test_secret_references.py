@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from cluster.actors.payloads.encryption_envelopes import TEXT, TenantCipher
-from cluster.machine.feature_level_support import LEVEL_12
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker, outside_tenant
 from quorate.cli.options import UsageError
@@ -33,7 +33,6 @@ from quorate.outbox import Relay, table_sql
 from quorate.testing import local_node
 from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing import stored_secret_references as references
-from quorate.worker import secrets as worker_secrets
 
 VALUE = "sk_live_0123456789"
 MARKER = "m" * 16
@@ -144,7 +143,7 @@ def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_marking_an_envelope_as_data_keeps_the_value_of_text_that_looks_like_one() -> None:
     value = ["qbox-v:red:QUJD;", '"qbox-p:red:QUJD;"']
-    assert json.loads(escape_for_payload(LEVEL_12, json.dumps(value).encode())) == value
+    assert json.loads(escape_for_payload(HIGHEST_LEVEL, json.dumps(value).encode())) == value
 
 
 @pytest.mark.matrix(2)
@@ -326,7 +325,7 @@ async def test_a_bound_secret_reaches_only_its_tasks() -> None:
         assert (await secrets.set("mailkey", VALUE)).tasks == ["*"]
 
 
-async def test_the_http_task_expands_no_data_in_its_url(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_http_task_expands_no_data_in_its_url() -> None:
     asked = list[tuple[dict[str, str], str]]()
 
     async def handle(request: web.Request) -> web.Response:
@@ -341,9 +340,6 @@ async def test_the_http_task_expands_no_data_in_its_url(monkeypatch: pytest.Monk
         call = {"url": url, "headers": {"Authorization": f"Bearer {OWN}"}}
         await (await rig.app.submit("http", call)).result(30)
         assert asked == [({"q": "secret://mailkey", "key": "a&b=c#d e"}, f"Bearer {VALUE}")]
-        monkeypatch.setattr(worker_secrets, "VERBATIM_HEADERS", {})  # as an older worker asks
-        with pytest.raises(JobFailed, match="upgrade the worker"):
-            await (await rig.app.submit("http", call, max_retries=0)).result(30)
 
 
 PIECES = ["secret://a", "secret:", "//", "/", "\\", "a", '"', "\\u003a", "{secret:a:", "}", " "]

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate import Context, Scheduler, Secret, Worker
-from quorate.application.durable.step_result_encoding import decode_step_result
+from quorate.application.durable.step_result_encoding import StepRefused, decode_step_result
 from quorate.clients import one_time_warnings, payloads
 from quorate.clients.values.codec import Codec
 from quorate.clients.values.comparison import is_plain
@@ -173,6 +173,9 @@ def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> No
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value", "message"), CHANGED)
 def test_a_change_is_refused(route: str, kind: Any, value: Any, message: str) -> None:
+    if route == "result" and kind in (Any, dict[str, Any]):  # The work is done, and has no type.
+        assert send(route, kind, value) == json.loads(payloads.encode_payload(value))
+        return
     with pytest.raises((NonRetryable, JobFailed), match=message.replace("$", r"\$")) as refusal:
         send(route, kind, value)
     assert "hunter2" not in str(refusal.value)
@@ -365,9 +368,9 @@ async def test_an_unusable_annotation_is_refused_before_the_work(kind: Any) -> N
         await run_task(listen)
 
 
-def test_steps_saved_without_markers_decode_as_before(caplog: pytest.LogCaptureFixture) -> None:
-    assert decode_step_result(Codec(Paid | Refused), b'{"amount":"1"}', b'"a"') == {"amount": "1"}
-    assert "saved without its class" in caplog.text
+def test_a_step_saved_without_markers_is_decoded_or_refused() -> None:
+    with pytest.raises(StepRefused, match="saved without its class"):
+        decode_step_result(Codec(Paid | Refused), b'{"amount":"1"}', b'"a"')
     saved = decode_step_result(Codec(Approved | Declined), b'{"order":1}', b'"a"')
     assert saved == Approved(order=1)
 

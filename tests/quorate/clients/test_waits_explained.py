@@ -94,6 +94,3 @@ async def test_a_failed_request_for_the_reason_is_repeated_and_not_replaced_by_a
     client.jobs.why = AsyncMock(side_effect=[Unavailable("no leader"), gone, answer])
     await Handle(client, "1")._wait(None)
     assert caplog.messages == ["job 1 (send) waits: w1 lacks a label"]
-    client.jobs.why = AsyncMock(side_effect=NotFound("an older node", code="not_found"))
-    reason = await Handle(client, "1")._explain_no_worker(view)
-    assert reason == "no worker serves queue mail and runs send"

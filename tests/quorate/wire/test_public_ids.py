@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -10,18 +11,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from observed_nodes import ObservedNode, StartWorker
+from stored_folders import stored_node
 
 import quorate
-from cluster.actors.maintenance.feature_level_upgrader import FeatureLevelUpgrader
-from cluster.epoch_opening import EpochOpener
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.cells import ID_RANGE_BITS
 from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
-from quorate import Context, JobFailed, NotFound, QuorateError, Scheduler, Worker
+from quorate import Context, NotFound, Scheduler, Worker
 from quorate.testing import ContextStub, eager, local_node
 from quorate.wire.public_ids import cell_number_of, cipher_of
 
@@ -128,22 +127,14 @@ async def test_a_worker_that_is_limited_to_queues_does_not_get_the_secret() -> N
 
 
 @pytest.mark.slow
-async def test_public_ids_begin_with_the_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(EpochOpener, "_level_to_open", lambda _: LEVEL_13)
-    app = Scheduler(name="shop")
-    identify = with_task(app)
-    monkeypatch.setattr(FeatureLevelUpgrader, "_due_level", lambda _: 0)
-    async with local_node() as url:
-        app.use_nodes(url)
+async def test_a_job_from_before_public_ids_gets_one(tmp_path: Path) -> None:
+    """Release 0.7.0 stored the pending job at a level without public ids."""
+    async with stored_node("job_without_public_id", tmp_path) as url:
+        with_task(app := Scheduler(url, name="shop"))
+        (stored,) = (await app.client.jobs.list()).items
+        job = app.handle(stored.job_id)
         async with Worker(app):
-            early = await identify.submit()
-            with pytest.raises(JobFailed, match="feature level 14"):
-                await early.result(30)
-            with pytest.raises(QuorateError, match="feature level 14"):
-                await early.public_id()
-            await app.client.upgrade()
-            await app.client.jobs.retry(early.id)
-            assert await early.result(30) == await early.public_id()
+            assert await job.result(30) == await job.public_id()
         await app.close()
 
 
