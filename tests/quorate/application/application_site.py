@@ -9,9 +9,18 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from quorate import Scheduler, Worker
 from quorate.testing import local_node
+from quorate.wire.applications import DECLARED
+
+
+class UnversionedWorker(Worker):
+    """Announces no version, like the 0.7.0 worker of an application without a name."""
+
+    def _prepare_announcement(self, app: Scheduler) -> None:
+        pass
 
 
 class Site:
@@ -51,8 +60,21 @@ class Site:
         app.every("2s", id="cleanup", **({} if payload is None else {"payload": payload}))(task)
         return app
 
-    async def start(self, app: Scheduler, **options: Any) -> Worker:
-        worker = await Worker(app, **options).__aenter__()
+    async def store_without_owner(self, app: Scheduler) -> None:
+        """Stores the declarations one by one, as 0.7.0 does for an application without a name."""
+        source = f"{DECLARED}tasks:app"
+        for spec in app.schedules:
+            await app.client.schedules.ensure(
+                replace(spec, options={**spec.options, "tags": [source]})
+            )
+        for declared in app.reactions:
+            rule = declared.rule()
+            await app.client.rules.set(declared.name, rule.event, rule.job, rule.when)
+        for name, template in app.templates.items():
+            await app.client.templates.bring(name, template.content, source)
+
+    async def start(self, app: Scheduler, kind: type[Worker] = Worker, **options: Any) -> Worker:
+        worker = await kind(app, **options).__aenter__()
         self.workers.append(worker)
         registered = asyncio.ensure_future(worker.registered.wait())
         assert worker._task is not None

@@ -294,9 +294,8 @@ def test_a_field_as_the_default_has_its_constraints_checked(is_alone: bool) -> N
         pass_argument(int, -500, is_alone=is_alone, default=field)
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-def test_a_task_gets_the_default_of_a_field(name: str | None) -> None:
-    app = Scheduler(name=name)
+def test_a_task_gets_the_default_of_a_field() -> None:
+    app = Scheduler(name="shop")
 
     @app.task()
     def refund(

@@ -20,7 +20,7 @@ from quorate.cli import main
 from quorate.clients.resources.workflows import Run
 from quorate.deploys.plan import plan_deploy
 from quorate.errors import WorkerRefused
-from tests.quorate.application.application_site import Site, site
+from tests.quorate.application.application_site import Site, UnversionedWorker, site
 
 __all__ = ["site"]  # a fixture
 
@@ -95,19 +95,18 @@ async def test_nobody_else_replaces_or_deletes_a_definition_or_a_task_default(si
 
 @pytest.mark.slow
 async def test_an_application_that_gets_its_name_adopts_its_definitions(site: Site) -> None:
-    def release(name: str | None) -> Scheduler:
-        app = site.ticking("tick", name, queue="low")
+    def release() -> Scheduler:
+        app = site.ticking("tick", queue="low")
         app.on("x", id="rule")(app.tasks["cleanup"])
         app.template("report")(app.tasks["cleanup"])
         return app
 
-    old = release(None)
-    old.name = "tasks:app"
-    worker = await site.start(old)
+    await site.store_without_owner(old := release())
+    worker = await site.start(old, UnversionedWorker)
     await asyncio.sleep(5)
     before = await site.client.schedules.get("cleanup")
-    await site.start(release("shop"))
-    await old.sync_schedules()  # An old worker that restarts is not refused.
+    await site.start(release())
+    await site.store_without_owner(old)  # An old worker that restarts is not refused.
     await site.stop(worker)
     await asyncio.sleep(6)
     after = await site.client.schedules.get("cleanup")
@@ -238,15 +237,14 @@ async def test_attempts_and_failure_rates_have_their_version(site: Site) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["shop", None])
 @pytest.mark.parametrize("change", [{"queue": "maintenance"}, {"queue": "low", "task": "sweep"}])
 async def test_a_waiting_run_follows_a_renamed_queue_or_task(
-    site: Site, name: str | None, change: dict[str, str]
+    site: Site, change: dict[str, str]
 ) -> None:
-    await site.stop(await site.start(site.ticking("old", name, queue="low")))
+    await site.stop(await site.start(site.ticking("old", queue="low")))
     await asyncio.sleep(4)
     (waiting,) = (await site.client.jobs.list(status="pending")).items
-    await site.start(site.ticking("new", name, **change))
+    await site.start(site.ticking("new", **change))
     assert (await site.during(7))["new"] >= 3
     assert (await site.client.jobs.get(waiting.id)).status == "completed"
 
@@ -602,8 +600,8 @@ async def test_a_plan_replays_a_scheduled_function_that_moves_to_a_renamed_queue
 async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
     site: Site, uses_default_queue: bool
 ) -> None:
-    def service(mark: str, name: str | None, **options: Any) -> Scheduler:
-        app = site.ticking(mark, name, **options)
+    def service(mark: str, **options: Any) -> Scheduler:
+        app = site.ticking(mark, mark, **options)
 
         @app.on("deleted", id="forget")
         @app.task(**options)
@@ -613,8 +611,9 @@ async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
         app.template("report")(app.tasks["cleanup"])
         return app
 
-    await site.start(service("web", None))
-    mail = service("mail", "mail", queue="mail")
+    await site.store_without_owner(web := service("web"))
+    await site.start(web, UnversionedWorker)
+    mail = service("mail", queue="mail")
     if uses_default_queue:
         site.task(mail, "other", "other")
     await site.start(mail, queues=["mail"])

@@ -17,7 +17,7 @@ from quorate.application.arguments.sender_shapes import (
 )
 from quorate.deploys.plan import plan_deploy
 from quorate.wire.applications import VERSION_LABEL
-from tests.quorate.application.application_site import Site, site
+from tests.quorate.application.application_site import Site, UnversionedWorker, site
 from tests.quorate.application.contract_tasks import (
     PartialRefund,
     Refund,
@@ -85,7 +85,9 @@ async def test_the_cache_works_while_only_its_writer_has_workers(site: Site) -> 
 
 async def test_a_result_of_0_4_is_reused_until_its_type_changes(site: Site) -> None:
     labels = {VERSION_LABEL: await announce_by_days(site)}
-    worker = await site.start(returning(site.app("caller"), PartialRefund).app, labels=labels)
+    worker = await site.start(
+        returning(site.app(), PartialRefund).app, UnversionedWorker, labels=labels
+    )
     same, new = (returning(site.app(), kind) for kind in (PartialRefund, Refund))
     first = await cached_id(same)
     await site.stop(worker)

@@ -73,14 +73,11 @@ async def peak_of(site: Site, service: Service, label: str = "shop", **options: 
     return service.peak[label]
 
 
-@pytest.mark.parametrize("name", ["shop", None])
-async def test_a_backlog_from_before_the_first_worker_keeps_the_limit(
-    site: Site, name: str | None
-) -> None:
+async def test_a_backlog_from_before_the_first_worker_keeps_the_limit(site: Site) -> None:
     service = Service()
     jobs = await submit(site.client, 12)
     for _ in range(2):
-        await site.start(calling(site.app(name), service, concurrency=3))
+        await site.start(calling(site.app(), service, concurrency=3))
     await finish(jobs)
     assert service.peak["shop"] == 3
 
@@ -96,12 +93,11 @@ async def test_a_rate_holds_across_workers_and_why_names_the_application(site: S
     assert min(b - a for a, b in pairwise(service.starts)) >= 1.99
 
 
-@pytest.mark.parametrize("names", [("shop", "crm", "blog"), (None, None, None)])
-async def test_applications_with_one_task_name_count_separately(site: Site, names: Any) -> None:
+async def test_applications_with_one_task_name_count_separately(site: Site) -> None:
     service = Service()
     limits = {"shop": 2, "crm": 3, "blog": None}
-    for name, (queue, limit) in zip(names, limits.items(), strict=True):
-        app = calling(site.app(name), service, queue, queue=queue, concurrency=limit)
+    for queue, limit in limits.items():
+        app = calling(site.app(queue), service, queue, queue=queue, concurrency=limit)
         await site.start(app, queues=[queue])
     await finish([job for queue in limits for job in await submit(site.client, 8, queue=queue)])
     assert [service.peak[each] for each in limits] == [2, 3, 8]
@@ -392,16 +388,12 @@ async def test_an_application_without_workers_yields_to_its_successor(
     assert await peak_of(site, service) == after
 
 
-@pytest.mark.parametrize("shared_name", ["shop", None])
-@pytest.mark.parametrize("own_name", ["own", None])
-async def test_a_tenants_declaration_in_another_queue_lifts_no_shared_limit(
-    site: Site, shared_name: str | None, own_name: str | None
-) -> None:
+async def test_a_tenants_declaration_in_another_queue_lifts_no_shared_limit(site: Site) -> None:
     service = Service()
-    shared = site.app(shared_name, (await site.client.access.init()).key)
+    shared = site.app("shop", (await site.client.access.init()).key)
     key = (await shared.client.access.create("red", "admin", tenant="red")).key
     await site.start(calling(shared, service, concurrency=2), queues=["*"])
-    own = calling(site.app(own_name, key), service, queue="own", max_retries=1)
+    own = calling(site.app("own", key), service, queue="own", max_retries=1)
     await site.stop(await site.start(own, queues=["own"]))
     site.client = own.client
     assert await peak_of(site, service, queue="default") == 2

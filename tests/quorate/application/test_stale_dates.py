@@ -26,8 +26,8 @@ WAIT: dict[str, Any] = {"timeout": "20h", "every": "30m"}
 class Shop:
     """An application whose steps are logged, and fail or hang on demand."""
 
-    def __init__(self, name: str | None = "shop") -> None:
-        self.app = Scheduler(name=name)
+    def __init__(self) -> None:
+        self.app = Scheduler(name="shop")
         self.log: list[str] = []
         self.broken: set[str] = set()
         self.slow: set[str] = set()
@@ -98,19 +98,6 @@ async def test_a_rollup_waits_for_the_slices_that_cover_its_interval(way: str) -
         (used,) = (await shop.schedules.dates("rollup", DAY_2, DAY_2)).items[0].inputs
         assert (used.schedule_id, used.end) == ("slices", datetime(2026, 5, 5, tzinfo=UTC))
         assert len(used.run_ids) == (5 if way == "yesterday" else 4)
-
-
-async def test_without_a_name_a_date_means_only_the_runs_of_that_date() -> None:
-    shop = Shop(None)
-
-    def wait(ctx: Any) -> Any:
-        return sensors.schedule_run(shop.app, "office", ctx.run_date - timedelta(1))
-
-    shop.add("office", "0 9,17 * * *")
-    shop.add("report", "0 1 * * *", wait, overlap="allow_all")
-    async with shop.running() as world:
-        await world.run("27h")
-        assert shop.log[-1] == "report 05 01"
 
 
 async def test_stale_dates_are_repaired_in_order_across_pipelines() -> None:
@@ -336,13 +323,12 @@ async def test_a_sensor_does_not_take_a_trimmed_date_that_was_skipped_for_a_succ
         assert await shop.dates("report", "running") == [DAY_2]
 
 
-@pytest.mark.parametrize("name", ["shop", None])
 @pytest.mark.parametrize("days", [1, 3, 7], ids=["kept", "trimmed", "merged"])
 async def test_a_skip_releases_the_dates_that_wait_in_order(
-    name: str | None, days: int, monkeypatch: pytest.MonkeyPatch
+    days: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ledger, "UNSETTLED_MAX", 3)
-    shop = Shop(name)
+    shop = Shop()
     shop.add("balances", "0 0 * * *", depends_on_past=True, keep_runs=2)
     shop.broken = {"balances 04 00", "balances 05 00"}
     async with shop.running() as world:
@@ -519,29 +505,9 @@ async def test_a_repeated_date_withdraws_its_events(verb: str) -> None:
         assert await shop.dates("consumer", "stale") == []
 
 
-async def test_without_a_name_a_repeated_date_keeps_its_events() -> None:
-    shop = Shop(None)
-    add_producer_and_consumer(shop, consumes="0 6 * * *")
-    async with shop.running() as world:
-        await world.run("2h")
-        shop.is_silent = True
-        await shop.schedules.backfill("producer", DAY_1, DAY_1)
-        await world.run("6h")
-        assert await shop.dates("consumer", "completed") == [DAY_1]
-        assert await shop.dates("consumer", "stale") == []
-        shop.slow = {"produce 04 00"}
-        for name in ("producer", "consumer"):
-            await shop.schedules.backfill(name, DAY_1, DAY_1)
-            await world.run("1m")
-        assert await shop.dates("consumer", "stale") == [DAY_1]
-
-
-@pytest.mark.parametrize("name", ["shop", None])
 @pytest.mark.parametrize("consumes", ["0 9 * * *", "0 22 * * *"], ids=["waits", "comes_later"])
-async def test_the_event_of_a_partial_run_completes_no_date(
-    name: str | None, consumes: str
-) -> None:
-    shop = Shop(name)
+async def test_the_event_of_a_partial_run_completes_no_date(consumes: str) -> None:
+    shop = Shop()
     add_producer_and_consumer(shop, "0 22 * * *", consumes)
     shop.slow = {"produce 04 22"}
     async with shop.running() as world:
@@ -549,8 +515,8 @@ async def test_the_event_of_a_partial_run_completes_no_date(
         await shop.schedules.trigger("producer")
         await world.run("15h")
         assert await shop.dates("consumer", "completed") == [DAY_1]
-        assert await shop.dates("consumer", "stale") == ([] if name else [DAY_1])
-        assert shop.log[-1].startswith("consume" if name else "produce")
+        assert await shop.dates("consumer", "stale") == []
+        assert shop.log[-1].startswith("consume")
 
 
 @pytest.mark.parametrize("hours", [1, 25], ids=["kept", "expired"])
@@ -715,12 +681,9 @@ async def test_the_original_graph_does_not_feed_a_function_with_other_inputs() -
         assert loaded == [100, 100]
 
 
-@pytest.mark.parametrize("name", ["shop", None])
 @pytest.mark.parametrize("graph", ["original", "current"])
-async def test_a_function_that_a_rerun_continues_keeps_its_events(
-    name: str | None, graph: str
-) -> None:
-    shop = Shop(name)
+async def test_a_function_that_a_rerun_continues_keeps_its_events(graph: str) -> None:
+    shop = Shop()
     producer = shop.app.workflow("producer")
     consumer = shop.app.workflow("consumer")
 
