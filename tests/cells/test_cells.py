@@ -141,7 +141,7 @@ async def test_a_key_without_a_tenant_follows_names_and_ids_but_never_spans_cell
         ("/v1/jobs", {**of_red, "on_failure": {"name": "t"}}),
         ("/v1/jobs/cancel", {"ids": [here, there]}),
         ("/v1/workflows", {"name": "w", "steps": steps}),
-        ("/v1/workers", {"tasks": ["t"], "queues": ["red.mail", "mail"]}),
+        ("/v1/workers", {"speaks": [], "tasks": ["t"], "queues": ["red.mail", "mail"]}),
     ):
         for via in ("home", "c2"):
             assert (await cells.call(via, "POST", path, body)).refusal == (409, "spans_cells"), body

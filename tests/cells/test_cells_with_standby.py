@@ -161,7 +161,13 @@ async def test_a_worker_may_retry_if_the_cell_becomes_unconfirmed_while_it_conne
     url, headers = f"{cells.url('home')}/v1/workers/stream", {"Authorization": f"Bearer {ADMIN}"}
     async with cells.session.ws_connect(url, headers=headers, protocols=[SUBPROTOCOL]) as worker:
         monkeypatch.setattr(tables, "is_confirmed", lambda state: False)
-        offer = {"name": "w", "slots": 1, "queues": ["mail"], "tasks": ["send"]}
+        offer = {
+            "speaks": ["all_reports"],
+            "name": "w",
+            "slots": 1,
+            "queues": ["mail"],
+            "tasks": ["send"],
+        }
         await worker.send_bytes(msgspec.msgpack.encode(["register", offer]))
         assert msgspec.msgpack.decode(await worker.receive_bytes())[:2] == ["error", "try_again"]
 

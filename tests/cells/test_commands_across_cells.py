@@ -134,7 +134,7 @@ async def test_a_tenant_is_not_placed_away_from_what_starts_its_jobs(cells: Cell
         answer = await cells.call("home", "PUT", "/v1/placements/red", {"cell": "c2"})
         assert answer.refusal == (409, "spans_cells") and Path(path).name in answer.json["detail"]
         await cells.must("home", "DELETE", path)
-    await cells.must("home", "POST", "/v1/workers", {"tasks": ["t"], "queues": ["*"]})
+    await cells.must("home", "POST", "/v1/workers", {"speaks": [], "tasks": ["t"], "queues": ["*"]})
     await cells.tenant("red", "c2")
 
 
@@ -435,7 +435,9 @@ async def test_a_release_is_promoted_once_it_is_ready_in_all_cells(
         assert not any(each.by_name["shop"].current for each in tables)
         labels = {"quorate.version": (await post(cell, "/v1/apps/shop/versions", version))["label"]}
         await post(
-            cell, "/v1/workers", {"queues": ["default"], "tasks": ["ship"], "labels": labels}
+            cell,
+            "/v1/workers",
+            {"speaks": [], "queues": ["default"], "tasks": ["ship"], "labels": labels},
         )
     assert (await quorate("apps promote shop 1 --wait 0"))[0] == 0
     assert all(each.by_name["shop"].current for each in tables)

@@ -70,8 +70,12 @@ async def test_a_split_that_cannot_work_is_refused_and_changes_nothing(cells: Ce
         ("/v1/jobs", OF_NOBODY | {"on_success": OF_RED}, "a follow-up of job"),
         ("/v1/workflows", {"name": "w", "steps": steps}, "the workflow"),
         ("/v1/schedules", OF_RED | {"id": "nightly", "every_seconds": 3600}, "schedule nightly"),
-        ("/v1/workers", {"queues": ["*"], "tasks": ["other"]}, "the worker w1"),
-        ("/v1/workers", {"queues": ["red.mail"], "tasks": ["other"]}, "the key of the worker w2"),
+        ("/v1/workers", {"speaks": [], "queues": ["*"], "tasks": ["other"]}, "the worker w1"),
+        (
+            "/v1/workers",
+            {"speaks": [], "queues": ["red.mail"], "tasks": ["other"]},
+            "the key of the worker w2",
+        ),
     ):
         await cells.must("home", "POST", path, body)
         answer = await cells.call("home", "PUT", SPLIT, good)

@@ -67,7 +67,12 @@ async def pending_job(caller: Caller, **fields: Any) -> Names:
 
 async def worker(caller: Caller, task: str = "") -> Names:
     task = task or caller.new_name()
-    offer = {"queues": [caller.queue], "tasks": [task], "labels": {"pool": f"pool-{task}"}}
+    offer = {
+        "speaks": [],
+        "queues": [caller.queue],
+        "tasks": [task],
+        "labels": {"pool": f"pool-{task}"},
+    }
     return {"worker_id": (await caller.must("POST", "/v1/workers", offer))["worker_id"]}
 
 
@@ -227,7 +232,12 @@ async def application(caller: Caller) -> Names:
     announced = await caller.must(request.method, request.path, request.body)
     assert announced["is_current"], announced
     labels = {VERSION_LABEL: announced["label"]}
-    offer = {"queues": [caller.queue], "tasks": [request.names["name"]], "labels": labels}
+    offer = {
+        "speaks": [],
+        "queues": [caller.queue],
+        "tasks": [request.names["name"]],
+        "labels": labels,
+    }
     registered = await caller.must("POST", "/v1/workers", offer)
     await caller.must("DELETE", f"/v1/workers/{registered['worker_id']}")
     return request.names | {"version": announced["version"]}
@@ -256,7 +266,7 @@ async def admitted_application(caller: Caller) -> Names:
     await caller.must("POST", f"/v1/apps/{name}/deploy", version | {"canary": True})
     announced = await caller.must(request.method, request.path, version | {"starts_worker": True})
     labels = {VERSION_LABEL: announced["label"]}
-    offer = {"queues": [caller.queue], "tasks": [name], "labels": labels}
+    offer = {"speaks": [], "queues": [caller.queue], "tasks": [name], "labels": labels}
     await caller.must("POST", "/v1/workers", offer)
     return request.names
 

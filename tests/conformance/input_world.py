@@ -338,7 +338,7 @@ class Things:
 
     async def worker(self) -> str:
         queue = self._known["worker_queue"] = await self.new()
-        offer = {"tasks": ["t"], "queues": [queue], "labels": {"pool": queue}}
+        offer = {"speaks": [], "tasks": ["t"], "queues": [queue], "labels": {"pool": queue}}
         return (await self._ask("POST", "/v1/workers", offer))["worker_id"]
 
     async def pool(self) -> str:
@@ -521,7 +521,9 @@ class Things:
         version = {"manifest": {"release": "a", "tasks": {"nothing": {}}}}
         announced = await self._ask("POST", "/v1/apps/staffed/versions", version)
         labels = {"quorate.version": announced["label"]}
-        await self._ask("POST", "/v1/workers", {"tasks": ["nothing"], "labels": labels})
+        await self._ask(
+            "POST", "/v1/workers", {"speaks": [], "tasks": ["nothing"], "labels": labels}
+        )
         return "staffed"
 
     async def rule(self) -> str:

@@ -95,7 +95,9 @@ async def taken_by_hand(caller: Caller, name: str, queue: str, **fields: Any) ->
 
 
 async def polled(caller: Caller, name: str, queue: str, **offer: Any) -> dict[str, Any]:
-    worker = await caller.must("POST", "/v1/workers", {"queues": [queue], "tasks": [name], **offer})
+    worker = await caller.must(
+        "POST", "/v1/workers", {"speaks": [], "queues": [queue], "tasks": [name], **offer}
+    )
     path = f"/v1/workers/{worker['worker_id']}"
     (job,) = (await caller.must("POST", f"{path}/poll", {"wait": 20}))["jobs"]
     return {**job, "worker": path}

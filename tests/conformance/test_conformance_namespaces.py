@@ -170,7 +170,9 @@ async def test_a_job_that_has_ended_out_of_sight_is_not_named(site: Site, kind: 
     }[kind]
     job_id, must = await post(caller, path, body), site.admin.must
     await must("PATCH", f"/v1/jobs/{job_id}", {"queue": "red.hidden"})
-    worker = await must("POST", "/v1/workers", {"tasks": ["t"], "queues": ["red.hidden"]})
+    worker = await must(
+        "POST", "/v1/workers", {"speaks": [], "tasks": ["t"], "queues": ["red.hidden"]}
+    )
     await must("POST", f"/v1/workers/{worker['worker_id']}/poll", {"wait": 20})
     await must("PUT", f"/v1/jobs/{job_id}/complete", {"attempt": 1})
     answer = await caller.request("POST", path, body)

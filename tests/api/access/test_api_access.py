@@ -82,7 +82,7 @@ async def test_where_workers_are_connected_they_have_an_hour_to_get_keys(api: Ap
     admin = bearer(answer.json["key"])
     assert answer.json["grace_until"] is not None
     assert (await api("POST", "/v1/jobs", {"name": "t"})).status == 201
-    assert (await api("POST", "/v1/workers", {"tasks": ["t"]})).status == 201
+    assert (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).status == 201
     assert (await api("POST", "/v1/queues/default/pause")).code == "forbidden"
     assert (await api.get("/v1/access"))["payloads"] is True
     api.node.wall.advance(HOUR_MS)
@@ -122,7 +122,9 @@ async def test_long_polls_and_streams_end_when_their_key_is_revoked(
     made = (await api("POST", "/v1/keys", {"name": "w", "role": "worker"}, **admin)).json
     mine = bearer(made["key"])
     job = (await api("POST", "/v1/jobs", {"name": "t"}, **mine)).json["id"]
-    worker = (await api("POST", "/v1/workers", {"tasks": ["other"]}, **mine)).json["worker_id"]
+    worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["other"]}, **mine)).json[
+        "worker_id"
+    ]
 
     async def is_cut(method: str, path: str, headers: dict[str, str]) -> bool:
         try:
@@ -258,9 +260,11 @@ async def test_a_worker_for_some_queues_gets_no_job_of_others(api: Api) -> None:
     mine = await made(api, admin, "worker", queues=["mail"])
     for queue in ("mail", "other"):
         await api("POST", "/v1/jobs", {"name": "t", "queue": queue}, **admin)
-    foreign = await api("POST", "/v1/workers", {"queues": ["other"], "tasks": ["t"]}, **mine)
+    foreign = await api(
+        "POST", "/v1/workers", {"speaks": [], "queues": ["other"], "tasks": ["t"]}, **mine
+    )
     assert foreign.code == "forbidden"
-    everything = {"queues": ["*"], "tasks": ["t"], "slots": 5}
+    everything = {"speaks": [], "queues": ["*"], "tasks": ["t"], "slots": 5}
     worker = (await api("POST", "/v1/workers", everything, **mine)).json["worker_id"]
     taken = (await api("POST", f"/v1/workers/{worker}/poll", {"max": 5}, **mine)).json["jobs"]
     assert [job["queue"] for job in taken] == ["mail"]

@@ -136,7 +136,9 @@ async def test_dead_letters_of_others_are_not_shown(
 ) -> None:
     admin, red, _ = teams
     job = (await submit(api, admin, "default", max_retries=0)).json["id"]
-    worker = (await api("POST", "/v1/workers", {"tasks": ["t"]}, **admin)).json["worker_id"]
+    worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]}, **admin)).json[
+        "worker_id"
+    ]
     await api("POST", f"/v1/workers/{worker}/poll", **admin)
     await api("PUT", f"/v1/jobs/{job}/fail", {"attempt": 1, "error": "x"}, **admin)
     assert (await api("GET", f"/v1/dlq/{job}", **admin)).status == 200

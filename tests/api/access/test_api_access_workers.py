@@ -12,7 +12,14 @@ from api_fakes import Api, until
 from cluster.api.access import auth_middleware
 from quorate.wire.frames import SUBPROTOCOL
 
-OFFER = {"name": "w", "slots": 4, "queues": ["default"], "tasks": ["t"], "labels": {}}
+OFFER = {
+    "speaks": ["all_reports"],
+    "name": "w",
+    "slots": 4,
+    "queues": ["default"],
+    "tasks": ["t"],
+    "labels": {},
+}
 
 
 class Worker:
@@ -97,7 +104,9 @@ async def test_a_running_job_outlives_the_key_of_a_polling_worker(api: Api) -> N
     admin = await opened(api)
     _, key = await key_of(api, admin, expires_seconds=60)
     mine = {"Authorization": f"Bearer {key}"}
-    worker = (await api("POST", "/v1/workers", {"tasks": ["t"]}, **mine)).json["worker_id"]
+    worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]}, **mine)).json[
+        "worker_id"
+    ]
     job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
     assert len((await api("POST", f"/v1/workers/{worker}/poll", **mine)).json["jobs"]) == 1
     api.node.wall.advance(60_000)
@@ -109,7 +118,7 @@ async def test_a_running_job_outlives_the_key_of_a_polling_worker(api: Api) -> N
 
 
 async def test_a_worker_that_polls_without_a_key_finishes_what_it_has(api: Api) -> None:
-    worker = (await api("POST", "/v1/workers", {"tasks": ["t"]})).json["worker_id"]
+    worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).json["worker_id"]
     admin = await opened(api)
     jobs = [(await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"] for _ in range(2)]
     assert len((await api("POST", f"/v1/workers/{worker}/poll")).json["jobs"]) == 1
@@ -130,7 +139,9 @@ async def test_a_worker_that_polls_without_a_key_finishes_what_it_has(api: Api) 
 async def test_workers_without_a_key_are_named_and_slowed_down(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    polls = (await api("POST", "/v1/workers", {"tasks": ["t"], "name": "old"})).json["worker_id"]
+    polls = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"], "name": "old"})).json[
+        "worker_id"
+    ]
     worker = await connected(api)
     first = (await api("POST", "/v1/access/init")).json
     assert first["workers"] == [f"{polls} old", "w2 w"]

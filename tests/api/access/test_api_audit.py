@@ -91,7 +91,9 @@ async def test_worker_activity_and_denied_requests_are_not_recorded(api: Api) ->
     body = {"name": "w", "role": "worker"}
     key = (await api("POST", "/v1/keys", body, **admin)).json["key"]
     mine = {"Authorization": f"Bearer {key}"}
-    worker = (await api("POST", "/v1/workers", {"tasks": ["t"]}, **mine)).json["worker_id"]
+    worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]}, **mine)).json[
+        "worker_id"
+    ]
     await api("POST", "/v1/jobs", {"name": "t"}, **mine)
     (job,) = (await api("POST", f"/v1/workers/{worker}/poll", **mine)).json["jobs"]
     await api("PUT", f"/v1/jobs/{job['job_id']}/complete", {"attempt": 1}, **mine)

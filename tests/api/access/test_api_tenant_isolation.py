@@ -84,7 +84,7 @@ async def settle(api: Api, tenant: str, key: Headers) -> dict[str, str]:
     own["WORKFLOW"] = (await api("POST", "/v1/workflows", flow, **key)).json["id"]
     cancelled = {"ids": [(await api("POST", "/v1/jobs", {"name": "t"}, **key)).json["id"]]}
     own["UNDO"] = (await api("POST", "/v1/jobs/cancel", cancelled, **key)).json["undo"]
-    offer = {"queues": ["idle"], "tasks": ["none"]}
+    offer = {"speaks": [], "queues": ["idle"], "tasks": ["none"]}
     own["WORKER"] = (await api("POST", "/v1/workers", offer, **key)).json["worker_id"]
     own["ID"] = (await api.get("/v1/access", **key))["key_id"]
     for method, path, body in (

@@ -70,7 +70,7 @@ async def test_workflows_and_locks_of_tenants_do_not_collide(tenants: Tenants) -
 async def test_workers_get_jobs_of_their_tenant_and_its_names(tenants: Tenants) -> None:
     for who in ("cluster", "red", "blue"):
         await tenants(who, "POST", "/v1/jobs", {"name": "t", "payload": who})
-    offer = {"queues": ["default"], "tasks": ["t"], "slots": 5}
+    offer = {"speaks": [], "queues": ["default"], "tasks": ["t"], "slots": 5}
     worker = (await tenants("red", "POST", "/v1/workers", offer)).json["worker_id"]
     taken = (await tenants("red", "POST", f"/v1/workers/{worker}/poll", {"max": 5})).json["jobs"]
     assert [(job["queue"], job["payload"]) for job in taken] == [("default", "red")]
@@ -282,7 +282,7 @@ async def test_nothing_of_another_tenant_is_found_by_any_route(tenants: Tenants)
     job = (await tenants("blue", "POST", "/v1/jobs", {"name": "t", "payload": SECRET})).json["id"]
     schedule = {"name": "t", "every_seconds": 60, "payload": SECRET}
     await tenants("blue", "PUT", "/v1/schedules/mine", schedule)
-    offer = {"queues": ["default"], "tasks": ["none"]}
+    offer = {"speaks": [], "queues": ["default"], "tasks": ["none"]}
     worker = (await tenants("blue", "POST", "/v1/workers", offer)).json["worker_id"]
     key = (await tenants.get("blue", "/v1/access"))["key_id"]
     graph = {"name": "w", "steps": [{"id": "a", "name": "t", "each": []}]}

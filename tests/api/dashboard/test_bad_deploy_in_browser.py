@@ -55,7 +55,13 @@ def orders() -> list[dict[str, Any]]:
 
 async def fail_all(node: Node, client: Client, count: int) -> None:
     """Fails `count` jobs, as a worker with the bad release would."""
-    body = {"name": "bad", "slots": AT_ONCE, "queues": ["default"], "tasks": ["charge"]}
+    body = {
+        "speaks": [],
+        "name": "bad",
+        "slots": AT_ONCE,
+        "queues": ["default"],
+        "tasks": ["charge"],
+    }
     worker = msgspec.json.decode((await ask(client, "POST", "/v1/workers", body)).body)["worker_id"]
     while count:
         answer = await ask(client, "POST", f"/v1/workers/{worker}/poll", {"max": AT_ONCE})

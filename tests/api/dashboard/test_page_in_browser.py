@@ -147,7 +147,14 @@ async def fail_hostile(client: Client) -> None:
     """Fails jobs as a worker whose name, errors and logs contain injection attempts too."""
     names = list(ATTACKS[:9])
     labels = {ATTACKS[0]: ATTACKS[1]}
-    body = {"name": ATTACKS[1], "slots": 100, "queues": names, "tasks": names, "labels": labels}
+    body = {
+        "speaks": [],
+        "name": ATTACKS[1],
+        "slots": 100,
+        "queues": names,
+        "tasks": names,
+        "labels": labels,
+    }
     worker = msgspec.json.decode((await ask(client, "POST", "/v1/workers", body)).body)
     wanted = {"max": 60}
     path = f"/v1/workers/{worker['worker_id']}/poll"

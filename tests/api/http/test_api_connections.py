@@ -151,7 +151,13 @@ async def test_a_malformed_chunk_is_refused_without_a_traceback(
 
 
 async def test_a_worker_may_be_silent_between_its_frames(served: Served) -> None:
-    offer = {"name": "w", "slots": 1, "queues": ["default"], "tasks": ["t"]}
+    offer = {
+        "speaks": ["all_reports"],
+        "name": "w",
+        "slots": 1,
+        "queues": ["default"],
+        "tasks": ["t"],
+    }
     url = f"http://127.0.0.1:{served.acceptor.port}/v1/workers/stream"
     async with (
         aiohttp.ClientSession() as session,

@@ -79,7 +79,7 @@ async def test_a_page_ends_where_its_answer_would_get_too_large(api, node, monke
 async def test_pages_of_workers_and_schedules_are_limited_in_size_too(api, monkeypatch):
     monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 6_000)
     for n, tasks in enumerate((1, 600, 600, 1, 1)):
-        offer = {"name": str(n), "tasks": [f"task-{i}" for i in range(tasks)]}
+        offer = {"speaks": [], "name": str(n), "tasks": [f"task-{i}" for i in range(tasks)]}
         assert (await api("POST", "/v1/workers", offer)).status == 201
         times = [f"2030-01-01T00:{i // 60:02}:{i % 60:02}Z" for i in range(tasks)]
         schedule = {"name": "t", "id": f"at-{n}", "at": times}

@@ -37,7 +37,7 @@ async def fill(served: Served) -> None:
     for n in range(50):
         for path, body in (
             ("/v1/jobs", {"name": "t", "payload": "x" * 20_000}),
-            ("/v1/workers", {"tasks": [f"task-{i:010}" for i in range(1_000)]}),
+            ("/v1/workers", {"speaks": [], "tasks": [f"task-{i:010}" for i in range(1_000)]}),
             ("/v1/schedules", {"name": "t", "id": f"at-{n}", "at": times}),
         ):
             client.send(post(msgspec.json.encode(body), path=path))

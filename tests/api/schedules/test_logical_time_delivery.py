@@ -32,7 +32,7 @@ async def test_a_clone_has_the_time_of_its_original(api, end, keep_runs):
 async def test_a_worker_that_polls_gets_the_time(api):
     await store(api, JOB)
     await api("POST", f"{X}/backfill", DAY)
-    worker = (await api("POST", "/v1/workers", {"tasks": ["t"]})).json["worker_id"]
+    worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).json["worker_id"]
     (job,) = (await api("POST", f"/v1/workers/{worker}/poll")).json["jobs"]
     assert (job["payload"], job["logical_time"]["run_date"]) == ("2026-03-30", "2026-03-30")
     logical = _assignment(

@@ -127,7 +127,9 @@ async def test_item_results_are_encrypted_and_need_no_history(
         {"id": "c", "name": "t", "after": ["b"], "payload": inputs},
     ]
     flow = (await tenants("red", "POST", "/v1/workflows", {"name": "f", "steps": steps})).json["id"]
-    worker = (await tenants("red", "POST", "/v1/workers", {"tasks": ["t"]})).json["worker_id"]
+    worker = (await tenants("red", "POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).json[
+        "worker_id"
+    ]
 
     async def work() -> Any:
         (job,) = (await tenants("red", "POST", f"/v1/workers/{worker}/poll", {"wait": 5})).json[
