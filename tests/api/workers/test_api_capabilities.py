@@ -46,6 +46,8 @@ async def test_a_job_with_a_secret_waits_for_a_worker_that_resolves_it(api, spea
             await asyncio.wait_for(link.next(), 1)
         await other.register(speaks=["secrets"])
         await other.send("credit", 1)
+        api.node.wall.advance(1_000)
+        await api("POST", "/v1/events/tick", {})  # Time passes with the entries of the log.
         (assignment,) = (await other.next())[1]
     assert assignment[1:3] == [2, "t"], "the first attempt was taken back"
 
