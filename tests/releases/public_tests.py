@@ -5,7 +5,8 @@ The unit is a top-level statement of a module. A statement is internal if it
 * imports a name of Quorate that `released_names.txt` lacks, or a test helper from outside `HARNESS`
   and the release's own folders;
 * uses a private attribute, patches something by its path, or looks into a node;
-* needs an application without a name, a compatibility mode or a lower feature level; or
+* needs an application without a name, a compatibility mode, a lower feature level or a worker
+  without `speaks`; or
 * refers to an internal statement, asks for an internal fixture, or names a program with either.
 
 Internal statements are blanked, so a module still imports after the internals have changed.
@@ -49,7 +50,7 @@ PATCHED_PATH = re.compile(r"(quorate|cluster)\..*|_(?!_)\w+")
 PROGRAM = re.compile(r"\b(?!test_|conftest)(?:\w+_\w+|\w+(?=\.py))")
 # The markers, fixtures and arguments with which the release's tests ask for deleted behaviours.
 DELETED_NAMES = frozenset({"unnamed", "app_name", "feature_level_max", "ingest"})
-DELETED_TEXT = re.compile(r"QUORATE_BEHAVE_AS|quorate\.celery|Scheduler\((?![^)]*name=)")
+DELETED_TEXT = re.compile(r"QUORATE_BEHAVE_AS|quorate\.(celery|aliases)|Scheduler\((?![^)]*name=)")
 EVERYTHING = "*"  # All tests of a module depend on a statement that defines this name.
 
 
@@ -75,6 +76,8 @@ def _needs_deleted_behaviour(node: ast.AST) -> bool:
         case ast.Call(func=ast.Name(id="Scheduler") | ast.Attribute(attr="Scheduler")):
             given = {each.arg: ast.unparse(each.value) for each in node.keywords}
             return "strict" in given or given.get("name", "None") == "None"
+        case ast.Call(args=[*_, ast.Constant("POST"), ast.Constant("/v1/workers"), offer]):
+            return "speaks" not in ast.unparse(offer)
     return False
 
 

@@ -19,6 +19,8 @@ AREAS = {
     "sdk-1": ("tests/quorate", slice(0, None, 2)),
     "sdk-2": ("tests/quorate", slice(1, None, 2)),
 }
+# Today's snapshots of the API replace those of the release, which predate the deliberate breaks.
+OF_SNAPSHOTS = ("test_aliases.py", "test_released_interfaces.py", "test_released_names.py")
 REPEATS_MAX = 20
 NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/node_modules")
 
@@ -57,8 +59,8 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
         shutil.copy(ROOT / name, folder / name)
     for name in NODE_MODULES:
         (folder / name).symlink_to(ROOT / name)
-    for snapshot_test in folder.glob("tests/quorate/public_api/test_released_*.py"):
-        snapshot_test.unlink()  # Today's snapshots have the same lines, without deliberate breaks.
+    for name in OF_SNAPSHOTS:
+        (folder / "tests/quorate/public_api" / name).unlink()
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
