@@ -2,7 +2,7 @@
 
 Three nodes run as the manual deploys them: with TLS, API keys and the timeouts of production.toml.
 
-The workers belong to a named application. Each worker holds ten long jobs, and has one more slot
+The workers belong to an application. Each worker holds ten long jobs, and has one more slot
 for a backlog of short jobs, which keeps the leader busy. The workers' ledger must show that no
 worker was lost, and that every job started exactly once.
 """

@@ -1,6 +1,6 @@
 """K: the rate that one web process sustains with its API key, if all settings are the defaults.
 
-As in docs/run/deploy.md, the nodes require keys, and a named application submits one job per call
+As in docs/run/deploy.md, the nodes require keys, and an application submits one job per call
 with a submitter's key. The run ends at the first refusal. The time for which the key must then wait
 counts as part of the run, so a quota shows in the rate.
 """

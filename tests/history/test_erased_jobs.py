@@ -13,9 +13,9 @@ from cluster.history import History
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.transfer_message import TransferCodec
 from cluster.machine import snapshot
-from cluster.machine.base.feature_levels import LEVEL_16
 from cluster.machine.erasures import table
 from cluster.machine.erasures.table import Erasure, erasures, pack_ids
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
 
 NOW_MS = 1_800_000_000_000
@@ -34,7 +34,7 @@ async def filled(path: Path) -> History:
 async def follow(history: History, *rows: Erasure) -> None:
     """Tells the history of erasures through a snapshot, as if its node had been down."""
     state = State()
-    state.level = LEVEL_16
+    state.level = HIGHEST_LEVEL
     for row in rows:
         erasures(state).add(row)
     tasks = set[asyncio.Task[None]]()

@@ -127,7 +127,7 @@ def _code_problem(state: State, fit: CodeFit, current: Version, flow: Workflow, 
 
 
 def stuck_step(state: State, fit: CodeFit, flow: Workflow, index: int) -> Mismatch | None:
-    """Return why a ready step of a named application's run must fail. Return None if a worker can
+    """Return why a ready step of an application's run must fail. Return None if a worker can
     run it, or if the code can and only its workers are down.
 
     A failure would undo the completed steps, such as a payment. A deploy must not cause that, so

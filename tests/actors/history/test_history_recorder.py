@@ -15,7 +15,7 @@ from cluster.history import History, HistoryError, ScheduleEventRecord
 from cluster.machine import views
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.audit.trail import Signed
-from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_15
 from cluster.machine.command_results import CreatedId, PerJobCodes
 from cluster.machine.commands import (
     CancelJobs,
@@ -27,6 +27,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.effects import UNDONE_ERROR_TYPE, Finished
 from cluster.machine.erasures.table import Erasure
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.commands import BeginUndo, Undo
@@ -126,11 +127,12 @@ async def test_a_job_restored_and_cancelled_in_one_entry_has_every_outcome_recor
     ]
 
 
-@pytest.mark.parametrize("level", [LEVEL_15, LEVEL_16])
+@pytest.mark.parametrize("level", [LEVEL_15, HIGHEST_LEVEL])
 @virtual
 async def test_a_deleted_tenant_is_also_erased_on_a_node_that_restores_a_snapshot(
     level: int,
 ) -> None:
+    """A deletion that is replayed at level 15 leaves only an audit entry, and no erasure."""
     rig, history, other = Rig(), Recorder(), Recorder()
     HistoryRecorder(rig.raft, cast(History, history))
     await rig.lead([])
