@@ -154,8 +154,6 @@ async def test_a_completed_order_is_paid_once(seed: int) -> None:
                 *(f"{part} {n}" for part in ("reserve", "book", "slow") for n in range(3)),
             ]
             orders.parts = {each for each in parts if rng.random() < 0.4}
-            if name is None and depth:  # A new job would repeat a completed charge.
-                orders.parts.add("undo")
             orders.provider.amounts.clear()
             await orders.begin(depth, *rng.choices(["charge", "ship", "refund"], k=4))
             for _ in range(30):

@@ -13,7 +13,7 @@ from quorate.application.durable.interruptible_thread_call import ThreadCall, Th
 
 PROFILED = """
 import cProfile
-from quorate.executors.thread_call import ThreadCall, ThreadStopped
+from quorate.application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
 
 def ends_late():
     try:

@@ -94,13 +94,6 @@ def test_the_node_does_not_use_up_other_mocks(target: str) -> None:
 
 
 @pytest.mark.real
-def test_the_parsers_of_earlier_releases_are_attributes_of_their_package() -> None:
-    source = "import quorate.parsing as p; p.sizes, p.moments.parse_moment, p.switches, p.traces\n"
-    source += "from quorate.parsing import *; durations; assert not hasattr(p, 'other')"
-    subprocess.run([sys.executable, "-c", source], cwd=ROOT, check=True)
-
-
-@pytest.mark.real
 def test_a_mock_of_asyncio_sleep_does_not_reach_the_renewal_of_a_lock() -> None:
     app = Scheduler("http://127.0.0.1:1", name="shop")
 

@@ -202,7 +202,7 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
         logged = "red.default wait, because their payloads cannot be decrypted: this node lacks"
         while logged not in caplog.text:
             path = f"/v1/workers/{worker['worker_id']}/poll"
-            assert not (await red.transport.json("POST", path, {"wait_seconds": 1}))["jobs"]
+            assert not (await red.transport.json("POST", path, {"wait": 1}))["jobs"]
         await red.transport.json("DELETE", f"/v1/workers/{worker['worker_id']}")
     async with local_node(**node, encryption_key=f"red={SECOND}") as url:
         app, admin = Scheduler(url, name="shop", key=lead), Client(url, key=own)

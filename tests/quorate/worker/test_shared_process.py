@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 APP = """
 import asyncio, atexit, os, signal, sys, threading, time
 from quorate import Scheduler
-from quorate.worker import signals
+from quorate.utils import stop_signals as signals
 
 signals.AGAIN_SECONDS = 0.01
 app = Scheduler(name="shop")
