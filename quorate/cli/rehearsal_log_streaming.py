@@ -17,7 +17,7 @@ from typing import Any
 
 from ..clients.client import Client
 from ..clients.resources.backups import verify_backup
-from ..errors import Conflict, NotFound, QuorateError, Unavailable
+from ..errors import Conflict, QuorateError, Unavailable
 from .output import complain
 
 FIRST_SECONDS, LONGEST_SECONDS = 30.0, 600.0  # Each round lasts twice as long as the previous one.
@@ -110,10 +110,6 @@ class RehearsalRound:
                     async with single_node_client(node) as node_client:
                         if await self._stream_from(node_client, deadline):
                             return
-                except NotFound:
-                    raise Unavailable(
-                        "the cluster's release is too old to stream its log: omit --for"
-                    ) from None
                 except Conflict:  # The node has already discarded the entries that we need.
                     self._reset()
                 except QuorateError as node_error:

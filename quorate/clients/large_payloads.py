@@ -17,7 +17,7 @@ import msgspec
 from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
-from ..errors import NotFound, PayloadTooLarge
+from ..errors import PayloadTooLarge
 from ..wire.large_value_store import StoreView
 from ..wire.parsing.encoded_attributes import argument_mark_of, with_argument_mark
 from ..wire.parsing.stored_secret_references import secret_names_in
@@ -65,8 +65,6 @@ class LargePayloads:
         if not self._outputs.address or not any(map(_is_large, requests)):
             return requests
         store_info = await self._store_info()
-        if store_info is None:
-            return requests
         if len(requests) == 1:
             return [await self._offload_request(requests[0], store_info)]
         await switch_to_loop()
@@ -84,11 +82,7 @@ class LargePayloads:
         if not self._outputs.address or len(payloads.encode_payload(steps)) <= ASKED_BYTES_MIN:
             return steps
         store_info = await self._store_info()
-        return (
-            steps
-            if store_info is None
-            else [await self._offload_step(each, store_info) for each in steps]
-        )
+        return [await self._offload_step(each, store_info) for each in steps]
 
     async def mark_used(
         self,
@@ -112,13 +106,10 @@ class LargePayloads:
             await switch_to_loop()
             await asyncio.gather(*map(call_blocking, mark_calls[start : start + AT_ONCE]))
 
-    async def _store_info(self) -> _CachedStoreInfo | None:
-        """Returns the cluster's store settings, or None if the nodes are too old to have any."""
+    async def _store_info(self) -> _CachedStoreInfo:
+        """Returns the cluster's store settings."""
         if self._cached_info is None or time.monotonic() - self._cached_info.at > KNOWN_SECONDS:
-            try:
-                response = await self._transport.request("GET", "/v1/store")
-            except NotFound:
-                return None
+            response = await self._transport.request("GET", "/v1/store")
             self._cached_info = _CachedStoreInfo(read(response.body, StoreView), time.monotonic())
         return self._cached_info
 

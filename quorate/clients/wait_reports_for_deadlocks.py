@@ -63,7 +63,7 @@ async def detecting_deadlock(
                 await report()
             except Unavailable:
                 pass
-            except QuorateError as error:  # The attempt has ended, or the node is too old.
+            except QuorateError as error:  # The attempt has ended.
                 if isinstance(error, Conflict) and error.code in REFUSALS:
                     refusals.append(error)
                     interrupt_scope.reschedule(0.0)

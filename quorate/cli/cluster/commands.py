@@ -228,11 +228,6 @@ async def run_add(client: Client, args: Namespace) -> Printer:
             raise
         existing = next((m for m in await client.members.list() if m.id == args.id), None)
         standing = existing.standing if existing is not None else standing
-        if standing == "learner" and not args.learner:
-            raise Conflict(
-                f"{args.id} is a learner, and the leader's release cannot promote learners: "
-                "upgrade the leader"
-            ) from None
     if not args.learner:
         member = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
         standing = member.standing

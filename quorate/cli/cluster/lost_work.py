@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 View = dict[str, Any]
 
 KINDS = ("job", "workflow", "message", "event", "answer")
-NO_IMPORT_CODES = ("forbidden", "feature_level")
 REPEAT_SIGNAL = "take it from --export-events and send it again"
 ACTIONS = {
     "exported": "were accepted and had not finished",
@@ -131,7 +130,7 @@ def _recover(args: Namespace, arguments: list[str], exports: list[str]) -> View:
         try:
             with_client(args, lambda client: import_losses(client, losses, lambda: _read(parts)))
         except QuorateError as error:
-            if error.code not in NO_IMPORT_CODES and error.message != OTHER_CLUSTER:
+            if error.code != "forbidden" and error.message != OTHER_CLUSTER:
                 raise
             complain(f"submitting copies under new ids, because the import was refused: {error}")
             # Only copies need decrypted payloads, so the first replay has not written them.
@@ -197,12 +196,9 @@ async def _send(client: Client, part: View) -> list[View]:
     try:
         response = await client.transport.json("POST", "/v1/cluster/import", {"data": part["data"]})
     except QuorateError as error:
-        if error.status == 413:
-            reason = f"it is too large for one request ({error}); see the setting request_max_bytes"
-        elif part.get("signals") and error.code in ("feature_level", "validation"):
-            reason = f"the cluster cannot import it ({error}); {REPEAT_SIGNAL}"
-        else:
+        if error.status != 413:
             raise
+        reason = f"it is too large for one request ({error}); see the setting request_max_bytes"
         return [{"id": number, "reason": reason} for number in part["ids"]]
     items: list[View] = response["items"]
     return items

@@ -129,8 +129,6 @@ def run_replay(args: argparse.Namespace) -> int:
     refused = sum(not each["ok"] for each in response["items"])
     verb = "Dry run: would replay" if args.dry_run else "replayed"
     _print_count(args, verb, response | {"refused": refused})
-    if "preview" not in response and (response.get("new_keys") or response.get("unrecorded_keys")):
-        complain("some steps run again with new idempotency keys, and so may charge again")
     if not args.ids:
         print_not_retried(response["items"])
         return 1 if args.require_all and (refused or response["more"]) else 0
