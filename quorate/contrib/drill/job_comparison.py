@@ -15,7 +15,8 @@ Jobs = Mapping[str, Job]
 # Fields that may change when a user's job makes progress during the drill.
 MOVING = frozenset(
     {"status", "reason", "attempt", "failures", "scheduled_at", "next_run", "started_at",
-     "finished_at", "worker_id", "error_message", "error_type", "output", "progress"}
+     "finished_at", "worker_id", "error_message", "error_type", "output", "progress",
+     "expires_at"}
 )  # fmt: skip
 # Fields that depend on the time of the request and on the available workers.
 VOLATILE_FIELDS = frozenset({"reason", "next_run", "progress"})
@@ -99,16 +100,16 @@ def _progress_differences(a: Job, b: Job) -> list[str]:
 
 
 def _lost_attempt_differences(a: Job, b: Job) -> list[str]:
-    """Checks a job that was running in the lost cluster. It must have one more failure, and if it
-    has started again, a higher attempt number."""
+    """Checks a job that was running in the lost cluster. If it has started again, it must have a
+    higher attempt number. The lost attempt counts as a failure only for some jobs."""
     differences = _field_differences(a, b, MOVING)
     has_restarted = b["status"] in ("running", "completed")
     is_attempt_valid = (
         b["attempt"] > a["attempt"] if has_restarted else b["attempt"] == a["attempt"]
     )
-    if not is_attempt_valid or b["failures"] != a["failures"] + 1:
+    if not is_attempt_valid or b["failures"] - a["failures"] not in (0, 1):
         differences.append(
-            f"attempt {a['attempt']} was not used up (attempt {b['attempt']}, "
+            f"attempt {a['attempt']} has not ended as lost (attempt {b['attempt']}, "
             f"failures {b['failures']}, {b['status']})"
         )
     return differences

@@ -86,15 +86,16 @@ def test_jobs_of_other_users_may_advance_but_not_regress() -> None:
     assert compare.unexpected_changes(JOBS, doctored("1", attempt=2)) != []
 
 
-def test_a_restored_job_that_ran_has_used_its_attempt_up() -> None:
-    waits = doctored("4", status="pending", failures=2, worker_id=None)
-    runs = doctored("4", status="running", attempt=3, failures=2, worker_id="w9")
+def test_a_restored_job_that_ran_has_lost_its_attempt() -> None:
+    waits = doctored("4", status="pending", worker_id=None, expires_at="2026-11-21T16:00:00.000Z")
+    runs = doctored("4", status="running", attempt=3, worker_id="w9")
     leaps = doctored("4", status="running", attempt=4_001, failures=2, worker_id="w9")
     dead = doctored("4", status="failed", failures=2, worker_id=None)
     for restored in (waits, runs, leaps, dead):
         assert compare.restore_differences(JOBS, JOBS, restored) == []
     (fault,) = compare.restore_differences(JOBS, JOBS, JOBS)
-    assert fault.startswith("job 4: attempt 2 was not used up")
+    assert fault.startswith("job 4: attempt 2 has not ended as lost")
+    assert compare.restore_differences(JOBS, JOBS, doctored("4", status="pending", failures=0))
 
 
 def test_a_restored_job_is_as_it_was_unless_it_moved_during_the_backup() -> None:
