@@ -32,7 +32,7 @@ LIMITS = """
 Payload of a job, without a store for large payloads | bytes | payload_max_bytes
 Result of a job, without a store for large outputs | bytes | output_max_bytes
 Message or result of a Celery task | bytes | message_max_bytes
-Result in a store for large outputs | bytes | quorate.large_outputs.STORED_BYTES_MAX
+Result in a store for large outputs | bytes | quorate.clients.large_outputs.STORED_BYTES_MAX
 Nesting of a payload or result | levels | wire.parsing.nesting_depth.NESTED_MAX
 Name of a task or queue, or one tag | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
 Unique key or idempotency key | characters | wire.parsing.job_fields.KEY_CHARACTERS_MAX

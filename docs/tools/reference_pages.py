@@ -26,7 +26,7 @@ from cluster.projections.metrics import GAUGE_HELP
 from cluster.settings.file_env_and_flags import env_var_of, flag_of
 from quorate.cli.command_line import build_parser
 from quorate.cli.help_sections import by_section
-from quorate.integrations import prometheus
+from quorate.contrib.integrations import prometheus
 from quorate.node import Node, Settings
 from quorate.testing import free_port
 from quorate.wire.frames import from_node, from_worker
