@@ -163,6 +163,7 @@ async def continuing(folder: Path, name: str, **settings: Any) -> AsyncIterator[
     """Yields a client of a leader that has replayed a log of release 0.7.0, and the log's facts.
     `stored_logs/make.py` shows how each log was made."""
     entries, now_ms, facts = stored_log(name)
+    settings |= {"feature_level_max": OLDEST_SERVED_LEVEL}
     async with serving(folder, entries=entries, now_ms=now_ms, **settings) as api:
         assert api.node.raft.feature_level == OLDEST_SERVED_LEVEL
         yield api, facts

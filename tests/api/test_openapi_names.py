@@ -99,9 +99,9 @@ async def test_the_schema_says_which_event_names_a_rule_may_have(document: Any, 
     content = document["paths"]["/v1/rules/{name}"]["put"]["requestBody"]["content"]
     schema = content["application/json"]["schema"]
     validator = Draft202012Validator({**schema, "components": document["components"]})
-    longest = "n" * 200
-    valid = ["a", "a b", "*", "a *", longest]
-    for event in (*valid, " a", "a ", " *", "a\tb", "a*b", f"{longest}n", f"{longest}*"):
+    longest = "n" * 128
+    valid = ["a", "a b", "*", "a *", longest, f"{longest}*"]
+    for event in (*valid, " a", "a ", " *", "a\tb", "a*b", f"{longest}n", f"{longest}n*"):
         request = {"event": event, "job": {"name": "t"}}
         status = (await api("PUT", "/v1/rules/r", request)).status
         assert status == (200 if event in valid else 422), event

@@ -135,7 +135,7 @@ async def test_a_full_tenant_cannot_trigger_retry_or_clone_but_gets_idempotent_r
 
 
 async def test_a_tenant_sees_its_workers_limits_and_quotas_and_no_others(tenants: Tenants) -> None:
-    offer, ids = {"queues": ["default"], "tasks": ["t"]}, {}
+    offer, ids = {"speaks": [], "queues": ["default"], "tasks": ["t"]}, {}
     for who in ("cluster", "red", "blue"):
         ids[who] = (await tenants(who, "POST", "/v1/workers", offer)).json["worker_id"]
         limit = "customer" if who == "cluster" else f"{who}.customer"

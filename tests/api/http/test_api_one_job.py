@@ -373,3 +373,23 @@ async def test_the_keys_that_the_sdk_makes_up_do_not_pile_up_for_a_day(
         await client.submit("t")
     (life_s,) = key_lives_s(served)
     assert 200 < life_s < 600
+
+
+async def test_a_unique_key_covers_one_queue_of_a_tenant(served: Served) -> None:
+    admin = await open_access(served)
+    await new_key(served, admin, tenant="red")
+    client, ids = await served.connect(), []
+    for queue in (b"red.a", b"red.b", b"red.a"):
+        _, answer = await submit(
+            client, b'{"name":"t","queue":"%b","unique_key":"k"}' % queue, admin
+        )
+        ids += answer["ids"]
+    assert ids[0] == ids[2] != ids[1]
+
+
+async def test_the_job_of_an_application_without_a_name_is_refused(served: Served) -> None:
+    admin = await open_access(served)
+    await new_key(served, admin, tenant="red")
+    for tenant, status in (("red", 403), ("mail", 201)):
+        sender = f"X-Quorate-Job-Tenant: {tenant}; compatible"
+        assert (await submit(await served.connect(), b'{"name":"t"}', admin, sender))[0] == status

@@ -39,7 +39,7 @@ async def test_a_search_finds_the_jobs_whose_key_has_expired(api: Api) -> None:
 
 async def test_a_workflow_in_a_tenants_queues_waits_for_its_events(tenants: Tenants) -> None:
     steps = [
-        {"id": "paid", "wait_for": "paid"},
+        {"id": "paid", "wait_for": {"event": "paid"}},
         {"id": "ship", "name": "t", "queue": "red.a", "after": ["paid"]},
     ]
     flow = await tenants("cluster", "POST", "/v1/workflows", {"name": "w", "steps": steps})

@@ -186,7 +186,7 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
     shown = await api.get("/v1/cluster")
     known = {"level": TOP, "known": TOP, "willing": TOP, "raises_in_seconds": None}
     assert shown["feature_level"] == known
-    assert shown["members"][0]["feature_levels"] == [BASE_LEVEL, TOP]
+    assert shown["members"][0]["feature_levels"] == [OLDEST, TOP]
     node.set_level(OLDEST)
     node.log.add_peer("b", **LevelSupport(TOP, held=OLDEST).meta())
     shown = await api.get("/v1/cluster")
@@ -448,7 +448,7 @@ async def test_a_state_of_an_older_level_is_not_served(api, node, consistency):
 
 async def test_readiness_names_the_members_that_run_an_earlier_release(node):
     node.set_level(OLDEST - 1)
-    node.log.add_peer("old-member", **LevelSupport(OLDEST - 1).meta())
+    node.log.add_peer("old-member", **LevelSupport(OLDEST, lowest=BASE_LEVEL).meta())
     reason = readiness_checks(node.services)["epoch_open"]
     assert "old-member" in reason
     assert STOPPED_UPGRADE in reason

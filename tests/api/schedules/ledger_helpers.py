@@ -45,6 +45,6 @@ def at_seven(api):
 
 
 def own(api, stopped_ms=0):
-    """Gives the schedule to a named application."""
+    """Gives the schedule to an application."""
     owned = Owned("schedule", "x", "x", stopped_ms)
     api.node.raft.state.tables.applications.put(Application("shop", owned=(owned,)))

@@ -11,7 +11,6 @@ from schedule_helpers import X, complete, copy_of, day, fail, fire, store, take
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.machine.invariants import check_invariants
 from cluster.machine.schedules import ledger
-from quorate.wire.cluster import WARNINGS_HEADER
 
 PIPELINE_OF_JOBS = {**JOB, "keep_runs": 100}
 both_kinds = pytest.mark.parametrize(
@@ -49,7 +48,7 @@ async def test_nights_behind_a_failed_backfill_count_and_name_it(api, worker):
         await fire(api)
     later(api, 8)
     blocked = f"it waits until {DAYS[1]} has succeeded"
-    assert failures(api).value == 4
+    assert failures(api).value == 5
     assert blocked in failures(api).text
     assert blocked in at_seven(api).text
     assert blocked in (await api.get(f"{X}/dates"))["items"][0]["text"]
@@ -99,18 +98,18 @@ async def test_dates_that_an_outage_has_lost_count_until_they_are_settled(api, w
         assert failures(api).value == len(await overview(api)) == left
 
 
-@pytest.mark.parametrize("is_named", [False, True])
-async def test_only_a_named_application_counts_old_failures_and_pauses(api, worker, is_named):
+@pytest.mark.parametrize("is_owned", [False, True])
+async def test_old_failures_and_pauses_count(api, worker, is_owned):
     await store(api, ONE_STEP)
-    if is_named:
+    if is_owned:
         own(api)
     await night(api, worker, fail)
     await night(api, worker)
     later(api, 8)
-    assert (failures(api).value, bool(at_seven(api).value)) == (is_named, is_named)
+    assert (failures(api).value, bool(at_seven(api).value)) == (1, True)
     await api("POST", f"{X}/pause")
     later(api, 24)
-    assert failures(api).value == 2 * is_named
+    assert failures(api).value == 2
     assert (await overview(api))[0]["count"] == 2
     first, *_, last = await items(api)
     await api("POST", f"{X}/skip", {"from": first["date"], "to": last["date"]})
@@ -196,7 +195,7 @@ async def test_a_partial_run_announces_and_marks_the_date_it_overwrites(api, wor
     refused = await api("POST", f"{X}/trigger")
     assert (refused.code, await items(api)) == ("conflict", [green])
     started = await api("POST", f"{X}/trigger", {"allow_partial": True})
-    assert day(job) in started.headers[WARNINGS_HEADER]
+    assert day(job) in started.json["warning"]
     await complete(api, worker, *await take(worker))
     (marked,) = await items(api, "&status=partial")
     assert (marked["date"], marked["is_late"]) == (day(job), True)
@@ -205,9 +204,8 @@ async def test_a_partial_run_announces_and_marks_the_date_it_overwrites(api, wor
     assert await overview(api) == []
 
 
-async def test_a_named_application_needs_consent_for_a_partial_run(api, worker):
+async def test_a_partial_run_needs_consent(api, worker):
     await store(api, ONE_STEP, schedule="0 22 * * *")
-    own(api)
     await night(api, worker)
     later(api, 1)
     assert "--last-complete" in (await api("POST", f"{X}/trigger")).json["detail"]
@@ -349,11 +347,12 @@ async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch
     assert not failures(api).value
 
 
-@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize(("level", "is_owned"), [(17, False), (17, True), (18, False)])
 @pytest.mark.parametrize("verb", ["trigger", "backfill"])
-async def test_tonights_run_waits_for_a_manual_run(api, worker, verb, is_named):
+async def test_tonights_run_waits_for_a_manual_run(api, worker, verb, level, is_owned):
+    api.node.set_level(level)
     await store(api, ONE_STEP)
-    if is_named:
+    if is_owned:
         own(api)
     job = await night(api, worker, fail)
     later(api, 23)
@@ -362,7 +361,8 @@ async def test_tonights_run_waits_for_a_manual_run(api, worker, verb, is_named):
     await fire(api)
     await complete(api, worker, *await take(worker))
     tonight = (await api.get(f"{X}/dates"))["items"][0]
-    assert (tonight["reason"] or tonight["status"]) == ("running" if is_named else "overlap")
+    waits = is_owned or level == 18
+    assert (tonight["reason"] or tonight["status"]) == ("running" if waits else "overlap")
 
 
 async def test_a_rerun_keeps_to_max_active_runs(api, worker):

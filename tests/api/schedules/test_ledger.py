@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from api_fakes import continuing
 from backfill_helpers import DAY, DAYS, JOB, ONE_STEP, backfill
-from ledger_helpers import at_seven, dates_of, failures, items, later, night, summary
+from ledger_helpers import at_seven, dates_of, failures, items, later, night, own, summary
 from schedule_helpers import MARCH, X, complete, copy_of, day, fail, fire, store, take
 
 from cluster.actors.alerts.evaluator import AlertEvaluator
@@ -62,7 +62,7 @@ async def test_dropped_nights_are_listed_and_count_as_failures(api, worker, defi
     for _ in range(3):
         await fire(api)
     assert await summary(api) == ["running", "overlap", "overlap"]
-    assert failures(api).value == 2
+    assert failures(api).value == (3 if definition is ONE_STEP else 2)  # The first run is late too.
     assert "was dropped: another run was still active" in failures(api).text
 
 
@@ -82,7 +82,9 @@ async def test_pauses_and_outages_leave_missing_dates(api, worker, definition):
     later(api, 50)
     assert await summary(api) == ["completed", "paused", "paused"]
     await api("POST", f"{X}/resume")
-    assert failures(api).value == 0
+    assert failures(api).value == (
+        2 if definition is ONE_STEP else 0
+    )  # A pipeline needs each date.
     last = await night(api, worker, hours=50)
     await api("PATCH", X, {"schedule": "0 1 * * *"})
     assert await summary(api) == ["completed", *["paused"] * 2, *["merged"] * 2, "completed"]
@@ -163,9 +165,11 @@ async def test_a_backfill_repeats_the_recorded_intervals(api, worker):
     await store(api, ONE_STEP)
     dates = {"from": DAYS[0], "to": DAYS[1]}
     await backfill(api, worker, dates)
+    recorded = [each["interval_end"] for each in await items(api, f"&to={DAYS[1]}")]
     await api("PATCH", X, {"schedule": "0 5,17 * * *"})
     answer = await api("POST", f"{X}/backfill", dates | {"dry_run": True})
-    assert answer.json["dates"] == [*DAYS[:2]]
+    assert answer.json["occurrences"][:2] == recorded[:2]
+    assert answer.json["dates"].count(DAYS[0]) == 1
     answer = await api("POST", f"{X}/backfill", dates | {"dry_run": True, "current_timing": True})
     assert answer.json["dates"] == sorted(DAYS[:2] * 2)
 
@@ -294,10 +298,10 @@ async def test_a_small_ledger_still_counts_failures_and_lists_the_history(api, w
 
 
 async def test_a_change_of_a_declared_schedule_warns(api):
-    await store(api, JOB, tags=["declared-in:shop:app"])
-    assert (await store(api, JOB, tags=["declared-in:shop:app"], priority=1))["warning"] is None
-    assert "shop:app" in (await api("PATCH", X, {"priority": 2})).json["warning"]
-    assert "shop:app" in (await store(api, JOB))["warning"]
+    await store(api, JOB)
+    assert (await api("PATCH", X, {"priority": 1})).json["warning"] is None
+    own(api)
+    assert "shop" in (await api("PATCH", X, {"priority": 2})).json["warning"]
 
 
 async def test_a_declared_notification_is_stored(api, worker):
@@ -407,7 +411,7 @@ async def test_a_backfill_of_its_date_supersedes_a_triggered_run(api, worker, de
     await store(api, definition)
     await night(api, worker)
     later(api, 1)
-    await api("POST", f"{X}/trigger")
+    await api("POST", f"{X}/trigger", {"allow_partial": True})
     for dates, status in ((DAY, 200), (None, 409)):
         (job,) = await take(worker)
         await fail(api, worker, job)

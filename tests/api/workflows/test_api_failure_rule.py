@@ -100,6 +100,8 @@ async def test_a_new_definition_is_declared_unless_it_states_a_rule(
 async def test_a_stored_definition_keeps_its_rule(
     tmp_path: Path, way: str, log: str, status: str
 ) -> None:
+    if (log, way) == ("implicit_13", "schedule template"):
+        status = "undoing"  # At that level, such a template was stored without its rule.
     async with continuing(tmp_path, f"rule_{log}") as (api, running):
         assert await outcome(api, way, running) == status
 
@@ -141,7 +143,7 @@ async def test_a_rollback_returns_to_the_rule_of_the_old_version(tmp_path: Path)
     async with continuing(tmp_path, "rule_unstated_17") as (api, running):
         new = await must(api, "PUT", "/v1/templates/order", {"workflow": order()})
         assert (new["version"], new["definition"]["failure_rule"]) == (2, "declared")
-        await must(api, "POST", "/v1/templates/order/rollback", {})
+        await must(api, "POST", "/v1/templates/order/activate", {"version": 1})
         assert await outcome(api, "templated", running) == "completed"
 
 

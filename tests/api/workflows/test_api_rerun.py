@@ -56,6 +56,18 @@ async def test_a_rerun_is_refused_when_the_history_has_lost_the_items_results(
     assert (await api("POST", path, {"steps": ["shrink"]})).status == 200
 
 
+async def test_marking_an_incomplete_fan_out_needs_consent(api: Api) -> None:
+    await anybody(api)
+    flow = await begin(api, *FAN_OUT)
+    await end(api, "find", output=["a", "b"])
+    await end(api, "shrink", output=1)
+    await end(api, "shrink", error="no")
+    path, mark = f"/v1/workflows/{flow}/mark", {"step": "shrink"}
+    refused = await api("POST", path, mark)
+    assert (refused.code, "allow_partial" in refused.json["detail"]) == ("conflict", True)
+    assert (await api("POST", path, mark | {"allow_partial": True})).status == 200
+
+
 async def test_a_marked_fan_out_counts_as_complete_for_a_threshold(api: Api) -> None:
     await anybody(api)
     after = [{"step": "shrink", "at_least": 2}]

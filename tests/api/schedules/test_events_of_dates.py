@@ -1,0 +1,47 @@
+"""From level 18 on, the events of a pipeline's dates are protected without an application too."""
+
+import pytest
+from backfill_helpers import ONE_STEP
+from ledger_helpers import HOUR_MS, dates_of, night, own
+from schedule_helpers import TIMING, X, complete, store, take
+
+from cluster.api.job_rendering import time_text
+
+WAITING = {"name": "report", "steps": [{"id": "wait", "wait_for": {"event": "loaded"}}]}
+
+
+@pytest.fixture(params=[(17, False, False), (17, True, True), (18, False, True)], ids=str)
+async def is_protected(api, request):
+    level, is_owned, is_protected = request.param
+    api.node.set_level(level)
+    await store(api, ONE_STEP)
+    if is_owned:
+        own(api)
+    return is_protected
+
+
+async def announce(api, job):
+    logical = {"nominal_at": time_text(job.logical.nominal_ms), "schedule_id": "x"}
+    assert (await api("POST", "/v1/events/loaded", {"logical_time": logical})).status < 300
+
+
+async def test_repeating_a_date_withdraws_its_events(api, is_protected):
+    worker = await api.worker()
+    job = await night(api, worker)
+    await announce(api, job)
+    assert (await api("POST", f"{X}/backfill", dates_of(job))).status == 201
+    flow = (await api("POST", "/v1/workflows", WAITING)).json
+    assert (flow["status"] != "completed") == is_protected
+
+
+async def test_a_scheduled_workflow_ignores_the_event_of_a_triggered_run(api, is_protected):
+    worker = await api.worker()
+    await night(api, worker)
+    await api("PUT", "/v1/schedules/y", TIMING | {"workflow": WAITING})
+    api.node.wall.advance(23 * HOUR_MS + 45 * 60_000)  # The next date has no run yet.
+    await api("POST", f"{X}/trigger")
+    (job,) = await take(worker)
+    await announce(api, job)
+    await complete(api, worker, job)
+    run = (await api("POST", "/v1/schedules/y/trigger")).json["workflow_id"]
+    assert ((await api.get(f"/v1/workflows/{run}"))["status"] != "completed") == is_protected
