@@ -1,8 +1,8 @@
 """From level 18 on, the events of a pipeline's dates are protected without an application too."""
 
 import pytest
-from backfill_helpers import ONE_STEP
-from ledger_helpers import HOUR_MS, dates_of, night, own
+from backfill_helpers import DAY, ONE_STEP
+from ledger_helpers import HOUR_MS, dates_of, later, night, own
 from schedule_helpers import TIMING, X, complete, store, take
 
 from cluster.api.job_rendering import time_text
@@ -29,6 +29,7 @@ async def test_repeating_a_date_withdraws_its_events(api, is_protected):
     worker = await api.worker()
     job = await night(api, worker)
     await announce(api, job)
+    later(api, 1)
     assert (await api("POST", f"{X}/backfill", dates_of(job))).status == 201
     flow = (await api("POST", "/v1/workflows", WAITING)).json
     assert (flow["status"] != "completed") == is_protected
@@ -43,5 +44,6 @@ async def test_a_scheduled_workflow_ignores_the_event_of_a_triggered_run(api, is
     (job,) = await take(worker)
     await announce(api, job)
     await complete(api, worker, job)
-    run = (await api("POST", "/v1/schedules/y/trigger")).json["workflow_id"]
-    assert ((await api.get(f"/v1/workflows/{run}"))["status"] != "completed") == is_protected
+    assert (await api("POST", "/v1/schedules/y/backfill", DAY)).status == 201
+    run = (await api.get("/v1/workflows"))["items"][0]
+    assert (run["name"], run["status"] != "completed") == ("report", is_protected)
