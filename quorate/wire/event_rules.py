@@ -12,8 +12,11 @@ from .parsing.job_fields import INVALID_PREFIX
 from .triggered_jobs import EventName, StartedRequest
 from .workflows import Condition, WhenRequest
 
-# Nodes accept a name that is too long for any event, because stored rules may have one.
-RuleEvent = Annotated[EventName, Meta(extra_json_schema={"not": {"pattern": INVALID_PREFIX}})]
+# The route refuses a name that is too long for any event. The type does not, because stored
+# manifests may have one.
+RuleEvent = Annotated[
+    EventName, Meta(extra_json_schema={"not": {"pattern": f"{INVALID_PREFIX}|^[^*]{{129}}"}})
+]
 
 
 class RuleRequest(Request):

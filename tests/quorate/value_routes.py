@@ -3,9 +3,10 @@
 from typing import Any
 
 import msgspec
+import pytest
 from pydantic import BaseModel
 
-from quorate import Context, Scheduler
+from quorate import Context, JobFailed, NonRetryable, QuorateError, Scheduler
 from quorate.testing import eager
 
 ARGUMENT_ROUTES = ["argument", "named", "many"]
@@ -25,6 +26,13 @@ def exact(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return type(value), [exact(item) for item in value]
     return type(value), value
+
+
+def refused(route: str, problem: str) -> pytest.RaisesExc[Exception]:
+    """Expects the error of a value that would change. A step has run by then, so its job stops."""
+    if route == "step":
+        return pytest.raises(QuorateError, match=f"has stopped: .*{problem}")
+    return pytest.raises((NonRetryable, JobFailed), match=problem)
 
 
 def send(route: str, kind: Any, value: Any) -> Any:

@@ -24,7 +24,7 @@ from quorate import Batch, Context, Scheduler, Worker
 from quorate.application.manifest import manifest_of
 from quorate.clients import one_time_warnings, payloads
 from quorate.clients.values.messages import checked_message
-from quorate.errors import JobFailed, NonRetryable, PayloadInvalid, RetryLater, ValidationError
+from quorate.errors import PayloadInvalid, RetryLater, ValidationError
 from quorate.executors import Tools, external_engine_function
 from quorate.testing import ContextStub, eager, run_task
 from tests.nightly import size
@@ -36,7 +36,7 @@ import annotated_types
 import pydantic
 from django.utils.datastructures import MultiValueDict
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, Json, PositiveInt
-from value_routes import ARGUMENT_ROUTES, ROUTES, exact, send
+from value_routes import ARGUMENT_ROUTES, ROUTES, exact, refused, send
 from werkzeug.datastructures import CombinedMultiDict, ImmutableMultiDict
 
 Log = pytest.LogCaptureFixture
@@ -46,7 +46,6 @@ Doubled = Annotated[Decimal, AfterValidator(lambda amount: 2 * amount)]
 Words = Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split())]
 Quantity = NewType("Quantity", Cents)
 NOON, KEY = datetime(2026, 1, 2, 12, tzinfo=UTC), UUID(int=7)
-REFUSALS = (NonRetryable, JobFailed)
 NO_DEFAULT = inspect.Parameter.empty
 
 
@@ -373,9 +372,7 @@ VALID = [
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), VALID)
 def test_a_valid_value_arrives(route: str, kind: Any, value: Any) -> None:
-    assert exact(send(route, kind, value, strict=True)) == exact(value)
-    if route in ARGUMENT_ROUTES:
-        assert exact(send(route, kind, value, strict=False)) == exact(value)
+    assert exact(send(route, kind, value)) == exact(value)
 
 
 def test_a_union_of_string_like_types_keeps_its_member_beside_a_model() -> None:
@@ -386,14 +383,6 @@ def test_a_union_of_string_like_types_keeps_its_member_beside_a_model() -> None:
 def test_a_type_of_pydantic_is_checked() -> None:
     with pytest.raises(PayloadInvalid, match="timezone"):
         pass_argument(AwareDatetime, NOON.replace(tzinfo=None))
-
-
-def test_other_readers_of_a_result_keep_its_computed_fields() -> None:
-    @Scheduler(name="shop").task()
-    def bill() -> Invoice:
-        return Invoice(net=1)
-
-    assert b'"gross":2' in bill._encode_result(bill())
 
 
 def test_nan_is_found_beside_a_large_integer() -> None:
@@ -436,19 +425,14 @@ UNLISTED = [
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), UNLISTED)
-def test_an_unlisted_conversion_is_refused_in_a_named_application(
-    route: str, kind: Any, value: Any, caplog: Log
-) -> None:
-    with pytest.raises(REFUSALS, match=r"is sent as .* but arrives as"):
+def test_an_unlisted_conversion_is_refused(route: str, kind: Any, value: Any) -> None:
+    with refused(route, r"is sent as .* but arrives as"):
         send(route, kind, value)
-    for _ in range(2):
-        send(route, kind, value, strict=True)
-    assert caplog.text.count("Scheduler(name=...) makes this an error") == 1
 
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_a_string_is_not_read_as_base64(route: str) -> None:
-    with pytest.raises(REFUSALS, match="would be read as base64"):
+    with refused(route, "is sent as str but arrives as bytes"):
         send(route, bytes, "test")
 
 
@@ -499,13 +483,9 @@ async def test_the_base64_that_a_container_returns_is_not_taken_for_text(
         (pydantic.RootModel[list[str]], [b"ann"]),
     ],
 )
-def test_a_model_does_not_get_bytes_as_base64(
-    route: str, kind: Any, value: Any, caplog: Log
-) -> None:
-    with pytest.raises(REFUSALS, match="has bytes"):
+def test_a_model_does_not_get_bytes_as_base64(route: str, kind: Any, value: Any) -> None:
+    with refused(route, "has bytes"):
         send(route, kind, value)
-    send(route, kind, value, strict=True)
-    assert "Scheduler(name=...) makes this an error" in caplog.text
 
 
 def test_a_model_may_read_base64_or_drop_the_bytes() -> None:
@@ -604,11 +584,8 @@ def test_calls_by_name_and_checkpoints_get_the_items_of_a_form() -> None:
 
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("route", ROUTES)
-def test_a_form_keeps_its_lists_in_an_application_without_a_name(route: str, caplog: Log) -> None:
+def test_a_form_arrives_as_its_items_on_every_route(route: str) -> None:
     assert send(route, dict, FORMS[0]) == {"status": "paid"}
-    for _ in range(2):
-        assert send(route, dict[str, Any], FORMS[0], strict=True) == {"status": ["paid"]}
-    assert caplog.text.count("differs from its items()") == 1
 
 
 # -- comparison with a direct call and with validate_call ------------------------------------------

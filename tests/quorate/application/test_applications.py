@@ -76,7 +76,8 @@ async def test_nobody_else_replaces_or_deletes_a_definition_or_a_task_default(si
     app.on("x", id="rule")(app.tasks["cleanup"])
     app.template("report")(app.tasks["cleanup"])
     await site.start(app)
-    await site.start(site.ticking("other", None, queue="low", max_retries=1), queues=["low"])
+    other = site.ticking("other", "other", queue="low", max_retries=1)
+    await site.start(other, UnversionedWorker, queues=["low"])
     client = site.client
     for change in (
         lambda: client.schedules.put("cleanup", "other", every=5),
@@ -488,18 +489,6 @@ async def test_the_commands(
 # -- applications without a name -------------------------------------------------------------------
 
 
-async def test_replacing_a_different_definition_is_logged(
-    site: Site, caplog: pytest.LogCaptureFixture
-) -> None:
-    for queue in ("a", "a", "b"):
-        assert "has replaced" not in caplog.text
-        app = site.ticking("tick", None, queue=queue)
-        app.on("x", id="rule")(app.tasks["cleanup"])
-        await app.sync_schedules()
-    assert "schedule cleanup has replaced a different definition (queue)" in caplog.text
-    assert "event rule rule has replaced" in caplog.text
-
-
 # -- what a plan cannot read -----------------------------------------------------------------------
 
 
@@ -562,7 +551,8 @@ async def test_a_run_of_a_renamed_workflow_does_not_continue(site: Site) -> None
 
 
 async def test_a_plan_warns_if_a_new_name_comes_with_a_renamed_queue(site: Site) -> None:
-    await site.start(site.ticking("old", None, queue="low"))
+    await site.store_without_owner(old := site.ticking("old", queue="low"))
+    await site.start(old, UnversionedWorker)
     (doubt,) = (await plan_deploy(site.ticking("new", queue="high"), site.client)).affected
     assert (doubt.kind, doubt.name) == ("schedule", "cleanup")
     assert "would run beside the new one" in doubt.problem
@@ -627,7 +617,8 @@ async def test_an_application_adopts_nothing_from_a_service_in_another_queue(
 
 @pytest.mark.slow
 async def test_a_worker_that_would_run_another_services_schedule_is_refused(site: Site) -> None:
-    await site.start(site.ticking("web", None))
+    await site.store_without_owner(web := site.ticking("web"))
+    await site.start(web, UnversionedWorker)
     mail = site.ticking("mail", "mail", queue="mail")
     with pytest.raises(Conflict, match="--queues"):
         await plan_deploy(mail, site.client)

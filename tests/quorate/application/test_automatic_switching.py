@@ -174,7 +174,7 @@ async def test_a_lost_worker_counts_as_a_crash_and_its_attempts_as_failures(site
 
     announced = await post("/v1/apps/shop/versions", {"manifest": {"tasks": {"ship": {}}}})
     labels = {VERSION_LABEL: announced["label"]}
-    worker = await post("/v1/workers", {"tasks": ["ship"], "labels": labels})
+    worker = await post("/v1/workers", {"tasks": ["ship"], "labels": labels, "speaks": []})
     await site.client.submit("ship")
     await post(f"/v1/workers/{worker['worker_id']}/poll", {})
     await asyncio.sleep(90)

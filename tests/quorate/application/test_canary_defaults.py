@@ -123,12 +123,9 @@ async def test_the_queue_applies_only_while_a_worker_serves_it(site: Site) -> No
     assert await options_of(site) == ("default", 0)
 
 
-@pytest.mark.parametrize("other", ["billing", None])
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_the_declaration_of_another_program_wins(
-    site: Site, other: str | None, is_first: bool
-) -> None:
-    site.task(program := site.app(other), "payout", "other", max_retries=5)
+async def test_the_declaration_of_another_program_wins(site: Site, is_first: bool) -> None:
+    site.task(program := site.app("billing"), "payout", "other", max_retries=5)
     await roll_out(site, "1", site.with_tasks("ship"))
     if is_first:
         await site.start(program)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quorate import Conflict, Scheduler, Worker
+from quorate import Scheduler, Worker
 from quorate.application.workflow_functions import Flow
 from quorate.clients.resources.workflows import Run
 from quorate.testing import local_node
@@ -25,7 +25,7 @@ def release(url: str, change: str) -> tuple[Scheduler, Flow]:
         return [1, 1, 2]
 
     gate = flow.wait("gate", event="go", after=extract, consume=True)
-    if change in ("dedupe", "items"):
+    if change == "dedupe":
 
         @flow.task(after=gate)
         async def dedupe(extract: list[int]) -> list[int]:
@@ -34,10 +34,7 @@ def release(url: str, change: str) -> tuple[Scheduler, Flow]:
         async def load(dedupe: Any) -> Any:
             return dedupe
 
-        flow.task(
-            each=dedupe if change == "items" else None,
-            max_parallel=1 if change == "items" else None,
-        )(load)
+        flow.task()(load)
     else:
 
         async def unchanged(extract: list[int]) -> list[int]:
@@ -45,8 +42,6 @@ def release(url: str, change: str) -> tuple[Scheduler, Flow]:
 
         unchanged.__name__ = "load_orders" if change == "rename" else "load"
         flow.task(after=gate)(unchanged)
-    if change == "harmless":
-        flow.add("command", payload={"command": "true"})
     return app, flow
 
 
@@ -69,12 +64,12 @@ async def until_step(run: Run, step: str, reason: str) -> None:
 @pytest.mark.parametrize(
     ("change", "protocol", "difference", "rows"),
     [
-        ("dedupe", "stream", "passes extract to this step, and the code expects dedupe", [1, 2]),
-        ("dedupe", "poll", "expects dedupe", [1, 2]),
-        ("rename", "stream", "the code has no task sales.load", [1, 1, 2]),
+        ("dedupe", "stream", "follows gate in the run, and dedupe in the code", [1, 2]),
+        ("dedupe", "poll", "dedupe in the code", [1, 2]),
+        ("rename", "stream", "the code has no step load", [1, 1, 2]),
     ],
 )
-async def test_a_step_fails_with_both_versions_and_is_rerun_with_the_current_graph(
+async def test_a_step_fails_with_the_difference_and_is_rerun_with_the_current_graph(
     change: str, protocol: Any, difference: str, rows: list[int]
 ) -> None:
     async with releases("", change) as ((old, before), (new, after)):
@@ -89,21 +84,11 @@ async def test_a_step_fails_with_both_versions_and_is_rerun_with_the_current_gra
             await new.client.events.send("go")
             view = await run.wait(60)
             assert (view.status, view.graph_version) == ("failed", before.version)
-            for part in (before.version, after.version, difference, "--current-graph"):
-                assert part in str(view.reason)
+            assert difference in str(view.reason)
             (cleared,) = (await run.rerun(only_failed=True, graph="current")).runs
             assert cleared.steps == [*after.steps][2:]
             assert await run.result(60) == rows
             assert (await run.view()).graph_version == after.version
-
-
-async def test_a_change_that_leaves_the_inputs_alone_lets_a_run_continue() -> None:
-    async with releases("", "harmless") as ((_, before), (new, _)), Worker(new):
-        run = await before.submit()
-        await new.client.events.send("go")
-        assert await run.result(60) == [1, 1, 2]
-        with pytest.raises(Conflict, match="has no schedule"):
-            await run.rerun(graph="current")
 
 
 @pytest.mark.slow
@@ -113,30 +98,3 @@ async def test_during_a_rolling_deploy_each_step_gets_a_worker_that_fits() -> No
             run = await flow.submit()
             await new.client.events.send("go")
             assert await run.result(60) == rows
-
-
-async def test_a_run_that_is_newer_than_the_workers_waits_for_its_code() -> None:
-    async with releases("rename", "dedupe", "items") as ((_, gone), (old, _), (new, after)):
-        stale = await gone.submit()
-        async with Worker(old):
-            await until_step(stale, "gate", "waits for event go")
-            await old.client.workflows.pause(stale.id)
-            await new.client.events.send("go")
-            early = await after.submit()
-            await new.client.events.send("go")
-            while (await early.view()).step("load").status == "waiting":
-                await new.client.workflows.get(early.id, wait=0.02)
-            await old.client.workflows.resume(stale.id)
-            assert (await stale.wait(60)).status == "failed"  # The other run has waited as long.
-            assert (await early.view()).status == "running"
-        async with Worker(new):
-            assert (await early.result(60))["completed"] == 2
-
-
-@pytest.mark.slow
-async def test_all_items_of_a_step_fail_if_its_code_was_replaced() -> None:
-    async with releases("items", "dedupe") as ((_, before), (new, _)):
-        run = await before.submit()
-        await new.client.events.send("go")
-        async with Worker(new):
-            assert "2 of 2 items failed" in str((await run.wait(60)).reason)

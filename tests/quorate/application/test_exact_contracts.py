@@ -259,15 +259,13 @@ EVERYTHING = tuple[purge("dryRun"), Flag("Right", "a b c"), beside_union(), InSe
 
 
 @pytest.mark.parametrize("release", ["v1", None])
-@pytest.mark.parametrize("step", [1, -1])
-async def test_an_sdk_without_exact_contracts_shares_the_version(
-    site: Site, release: str | None, step: int
+async def test_a_version_stored_without_exact_contracts_is_the_same_version(
+    site: Site, release: str | None
 ) -> None:
     app = declare(site.app(), echoing(EVERYTHING)).app
     manifest = manifest_of(app, release)
-    deployed, announced = [manifest, without_exact_contracts(manifest)][::step]
-    await site.client.apps._deploy("shop", DeployRequest(deployed))
-    answer = await site.client.apps._announce("shop", AnnounceRequest(announced))
+    await site.client.apps._deploy("shop", DeployRequest(without_exact_contracts(manifest)))
+    answer = await site.client.apps._announce("shop", AnnounceRequest(manifest))
     assert answer.is_current and not answer.warnings
     plan = await plan_deploy(app, site.client, release="v2")
     assert not plan.changes and not plan.findings and not plan.strict_findings

@@ -27,10 +27,10 @@ def shop() -> Scheduler:
     return Scheduler("http://127.0.0.1:1", name="shop")
 
 
-@pytest.fixture(params=["shop", None])
-async def connected(request: pytest.FixtureRequest) -> AsyncIterator[Scheduler]:
+@pytest.fixture
+async def connected() -> AsyncIterator[Scheduler]:
     async with local_node() as url:
-        app = Scheduler(url, name=request.param)
+        app = Scheduler(url, name="shop")
         yield app
         await app.close()
 

@@ -79,7 +79,7 @@ class Shop:
 @pytest.mark.extended
 @pytest.mark.parametrize("way", ["yesterday", "interval", "default"])
 async def test_a_rollup_waits_for_the_slices_that_cover_its_interval(way: str) -> None:
-    shop = Shop(None if way == "interval" else "shop")
+    shop = Shop()
 
     def wait(ctx: Any) -> Any:
         times = {"yesterday": ctx.run_date - timedelta(1), "interval": ctx.data_interval}

@@ -1,5 +1,6 @@
 """A value arrives as it was sent, or the sender is told."""
 
+import asyncio
 import json
 import operator
 from dataclasses import dataclass, make_dataclass
@@ -22,7 +23,7 @@ from quorate.clients import one_time_warnings, payloads
 from quorate.clients.values.codec import Codec
 from quorate.clients.values.comparison import is_plain
 from quorate.clients.values.messages import check_received, checked_message
-from quorate.errors import JobFailed, MessageRejected, NonRetryable, PayloadInvalid
+from quorate.errors import MessageRejected, NonRetryable, PayloadInvalid
 from quorate.testing import ContextStub, local_node, run_task
 
 pytest.importorskip("pydantic")
@@ -35,7 +36,7 @@ from pydantic import (
     field_validator,
     model_validator,
 )
-from value_routes import ROUTES, exact, send
+from value_routes import ROUTES, exact, refused, send
 
 
 class Colour(StrEnum):
@@ -146,7 +147,7 @@ PRESERVED = [
     (tuple[Patch, dict[str, Any]], (Patch(name="A"), {"$quorate_type": "Patch"})),
 ]
 CHANGED = [
-    (Entry, Entry(code="007"), "sent as str but arrives as Decimal. Members of its union"),
+    (Entry, Entry(code="007"), "sent as str but arrives as Decimal"),
     (Entry, Entry(counts={1: 2}), "has int keys"),
     (Entry, Entry().with_fee(), "_fee` arrives with another value"),
     (Approved | dict, {"order": 1, "z": 2}, "sent as dict but arrives as Approved"),
@@ -176,7 +177,7 @@ def test_a_change_is_refused(route: str, kind: Any, value: Any, message: str) ->
     if route == "result" and kind in (Any, dict[str, Any]):  # The work is done, and has no type.
         assert send(route, kind, value) == json.loads(payloads.encode_payload(value))
         return
-    with pytest.raises((NonRetryable, JobFailed), match=message.replace("$", r"\$")) as refusal:
+    with refused(route, message.replace("$", r"\$")) as refusal:
         send(route, kind, value)
     assert "hunter2" not in str(refusal.value)
 
@@ -241,8 +242,11 @@ async def test_values_cross_a_real_node_and_worker() -> None:
 
         async with Worker(app):
             assert await (await order.submit(Decimal(2))).result(30) == Refused(Decimal(2))
-            with pytest.raises(JobFailed, match="step 'price' of task double is sent as Decimal"):
-                await (await double.submit()).result(30)
+            job = await double.submit()
+            async with asyncio.timeout(30):
+                while not (error := (await job.job()).error):
+                    await job.client.jobs.get(job.id, wait=0.05)
+            assert "'price' has run, but its result is sent as Decimal" in error
         await app.client.close()
 
 
