@@ -16,6 +16,7 @@ from quorate import Scheduler, Worker, WorkerRefused
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
 from quorate.worker.served_tasks_and_queues import built_in_task_warnings
+from quorate.worker.worker_labels import STANDARD_LABELS
 
 LIMITS = JobLimits(memory_bytes=2 << 30, cpu_seconds=1, open_files=64, file_bytes=1_000_000)
 HERE = Path(__file__).parent  # a sandbox lets nobody write here
@@ -188,8 +189,9 @@ async def test_commands_can_be_bound_to_queues(
     offers = {link.offer["name"]: link.offer for link in observed.streams}
     assert (offers["w"]["queues"], offers["w"]["tasks"]) == (["default"], ["http", "simulate"])
     assert (offers["w-command"]["queues"], offers["w-command"]["tasks"]) == (["ops"], ["command"])
-    assert offers["w-command"]["labels"] == {"zone": "eu"}  # The resources are not offered twice.
-    assert len(offers["w"]["labels"]) == 2
+    labels = {"zone": "eu", **STANDARD_LABELS}
+    assert offers["w-command"]["labels"] == labels  # The resources are not offered twice.
+    assert len(offers["w"]["labels"]) == len(labels) + 1
     first, second = built_in_task_warnings([worker, *worker.beside])
     assert first.startswith("whoever may submit to default can send HTTP requests")
     assert second.startswith("whoever may submit to ops can run shell commands as user")

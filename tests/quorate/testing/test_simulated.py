@@ -406,13 +406,9 @@ async def test_a_job_fails_when_its_release_has_had_no_worker_for_an_hour() -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("is_restarted", "before", "margin"), [(True, "25s", "1m"), (False, "59m", "3m")]
-)
-async def test_a_step_that_the_code_lacks_fails_after_its_wait(
-    is_restarted: bool, before: str, margin: str
-) -> None:
-    """If the workers are newer than the run, the wait is `deploy_wait_seconds`."""
+@pytest.mark.parametrize("is_restarted", [True, False])
+async def test_a_step_that_the_code_lacks_fails_after_its_wait(is_restarted: bool) -> None:
+    """The wait is `release_wait_seconds`. A worker that restarts brings no other version."""
     app = Scheduler(name="shop")
 
     @app.workflow("sales").task()
@@ -424,9 +420,9 @@ async def test_a_step_that_the_code_lacks_fails_after_its_wait(
         run = await workflows.submit("sales", [{"id": "gone", "name": "sales.gone"}])
         if is_restarted:
             world.kill_worker()
-        await world.run(before)
+        await world.run("59m")
         assert (await workflows.get(run.id)).status == "running"
-        await world.run(margin)
+        await world.run("3m")
         assert (await workflows.get(run.id)).status == "failed"
 
 

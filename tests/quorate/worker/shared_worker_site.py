@@ -73,8 +73,16 @@ class Site:
         self, body: Callable[[Context], Awaitable[Any]], queue: str = "red.default"
     ) -> Any:
         self.body = body
-        with outside_tenant():
-            return await result(self.admin.submit("probe", queue=queue, max_retries=0))
+        return await result(self.admin.submit("probe", queue=queue, max_retries=0))
+
+    async def run_outside(self, body: Callable[[Context], Awaitable[Any]]) -> Any:
+        """Runs `body` in a job of the tenant red, under `outside_tenant`."""
+
+        async def outside(ctx: Context) -> Any:
+            with outside_tenant():
+                return await body(ctx)
+
+        return await self.run(outside)
 
     async def deposit(self, key: str, queue: str = "red.default") -> Any:
         return await self.run(lambda _: self.app.messages.request(self.account.job(key=key)), queue)
@@ -111,4 +119,5 @@ async def running(
         site = Site(admin, Scheduler(url, key=key, name="shop"))
         stack.push_async_callback(site.app.close)
         await enter(Worker(site.app, queues=QUEUES, grace=0))
-        yield site
+        with outside_tenant():  # The test shares the worker's process, but is no job.
+            yield site

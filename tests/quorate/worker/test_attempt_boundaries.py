@@ -24,7 +24,6 @@ from observed_nodes import (
 )
 
 from quorate import Context, JobFailed, Scheduler
-from quorate.clients import one_time_warnings
 from quorate.testing import eager, simulated
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -41,8 +40,8 @@ def decorated(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def reading_app(nodes: Any, name: str | None) -> Scheduler:
-    app, tokens = Scheduler(nodes, name=name), []
+def reading_app(nodes: Any) -> Scheduler:
+    app, tokens = Scheduler(nodes, name="shop"), []
 
     @app.hooks.worker_start
     async def start() -> None:
@@ -70,29 +69,21 @@ async def read_twice(app: Scheduler) -> list[Any]:
     return [await (await app.submit(name)).result() for name in ["plain", "awaited"] * 2]
 
 
-@pytest.mark.parametrize(("name", "pushed"), [("shop", "unset"), (None, "import")])
-async def test_jobs_of_a_named_application_get_only_the_variables_of_hooks(
-    observed: ObservedNode,
-    start_worker: StartWorker,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    name: str | None,
-    pushed: str,
+async def test_jobs_get_only_the_variables_of_hooks(
+    observed: ObservedNode, start_worker: StartWorker
 ) -> None:
-    monkeypatch.setattr(one_time_warnings, "_warned", set())
     PUSHED.set("import")
     HOOKED.set("hook")  # The hook sets the same value again.
-    app = reading_app(observed.urls, name)
+    app = reading_app(observed.urls)
     await start_worker(app)
-    assert await read_twice(app) == [[pushed, "hook"]] * 4
-    assert caplog.text.count("all jobs share the values") == (name is None)
+    assert await read_twice(app) == [["unset", "hook"]] * 4
     await app.close()
 
 
 @pytest.mark.slow
 async def test_the_test_kit_gives_jobs_the_same_variables(caplog: pytest.LogCaptureFixture) -> None:
     PUSHED.set("import")
-    app = reading_app("http://127.0.0.1:1", "shop")
+    app = reading_app("http://127.0.0.1:1")
     with eager(app):
         assert await read_twice(app) == [["unset", "hook"]] * 4
     async with simulated(app, nodes=1, workers=1):
@@ -229,18 +220,8 @@ def test_eager_runs_the_start_hooks_and_all_async_jobs_on_one_loop() -> None:
     assert loops[0][0].is_closed()
 
 
-def test_eager_leaves_out_the_start_hooks_without_a_name(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(one_time_warnings, "_warned", set())
-    app = reading_app("http://127.0.0.1:1", None)
-    with eager(app):
-        assert app.submit_sync("plain").result() == ["unset", "unset"]
-    assert "`eager` runs the hooks" in caplog.text
-
-
 def test_eager_raises_a_failed_start_hook() -> None:
-    app = reading_app("http://127.0.0.1:1", "shop")
+    app = reading_app("http://127.0.0.1:1")
     app.hooks.worker_start(lambda: 1 / 0)
     with eager(app), pytest.raises(Exception, match="failed: ZeroDivisionError"):
         app.submit_sync("plain")
@@ -298,7 +279,7 @@ from quorate.executors import job_processes
 from quorate.worker import runner
 
 runner.COOPERATIVE_SECONDS = job_processes.TERM_SECONDS = 0.2
-app = Scheduler(name=NAME)
+app = Scheduler(name="shop")
 SESSION = contextvars.ContextVar("session", default="unset")
 SESSION.set("import")
 
@@ -486,18 +467,17 @@ STARTED = [
 @pytest.mark.real
 @pytest.mark.counts_work
 @pytest.mark.parametrize(
-    ("name", "cases"),
-    [(None, AWAITED), ("shop", INDIRECT), (None, JOINED + POOLS), ("shop", STARTED + POOLS)],
+    "cases",
+    [AWAITED, INDIRECT, JOINED + POOLS, STARTED],
     ids=["awaited", "indirect", "joined", "started"],
 )
 async def test_a_retry_never_runs_beside_the_processes_of_a_timed_out_attempt(
     observed: ObservedNode,
     start_process: StartProcess,
     tmp_path: Path,
-    name: str | None,
     cases: list[tuple[str, str]],
 ) -> None:
-    await start_process(APP.replace("NAME", repr(name)), "--slots", "16")
+    await start_process(APP, "--slots", "16")
     await observed.finished(await observed.add("session"))  # The process pool is ready.
     jobs = {}
     for number, (task, how) in enumerate(cases):
@@ -522,28 +502,11 @@ async def test_a_retry_never_runs_beside_the_processes_of_a_timed_out_attempt(
 
 @pytest.mark.real
 @pytest.mark.counts_work
-async def test_a_shared_helper_of_an_unnamed_application_outlives_a_stopped_job(
-    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
-) -> None:
-    await start_process(APP.replace("NAME", "None"))
-    jobs = {}
-    for task in ("share", "share_async"):
-        payload = f"echo $$ > {tmp_path / task}; exec sleep 60"
-        jobs[task] = await observed.add(task, payload, timeout_seconds=2, max_retries=0)
-    for task, job_id in jobs.items():
-        assert (await observed.finished(job_id))["error_type"] == "timeout"
-        pid = await pid_in(tmp_path / task)
-        assert is_alive(pid)
-        os.kill(pid, signal.SIGKILL)
-
-
-@pytest.mark.real
-@pytest.mark.counts_work
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM])
 async def test_a_shared_pool_outlives_a_stopped_job_but_not_the_worker(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path, end: int
 ) -> None:
-    worker = await start_process(APP.replace("NAME", "'shop'"))
+    worker = await start_process(APP)
     done = tmp_path / "done"
     began = tmp_path / "began"
     line = f"touch {began}; sleep 2; touch {done}"
@@ -563,15 +526,12 @@ async def test_a_shared_pool_outlives_a_stopped_job_but_not_the_worker(
 
 @pytest.mark.real
 @pytest.mark.counts_work
-@pytest.mark.parametrize(("name", "uses"), [("shop", ["get", "poll", "raise"]), (None, ["get"])])
 async def test_a_failed_job_waits_for_its_calls_in_a_pool_that_it_leaves_open(
     observed: ObservedNode,
     start_process: StartProcess,
     tmp_path: Path,
-    name: str | None,
-    uses: list[str],
 ) -> None:
-    await start_process(APP.replace("NAME", repr(name)))
+    await start_process(APP)
     # From Python 3.14 on, the first pool starts a fork server, which can outlast the timeout below.
     first = await observed.add("use_pool", {"how": "first", "line": "true"})
     assert (await observed.finished(first))["status"] == "completed"
@@ -588,7 +548,7 @@ async def test_a_failed_job_waits_for_its_calls_in_a_pool_that_it_leaves_open(
         job_id = await observed.add("use_pool", {"how": how, "line": "true"}, max_retries=0)
         assert (await observed.finished(job_id))["status"] == "completed"
 
-    await asyncio.gather(*map(check, uses))
+    await asyncio.gather(*map(check, ["get", "poll", "raise"]))
 
 
 @pytest.mark.real
@@ -598,7 +558,7 @@ async def test_a_worker_that_exits_ends_the_calls_of_a_job_before_it_returns_the
 ) -> None:
     # On a busy machine, the worker could reach its shutdown deadline before it returns the jobs.
     no_deadline = "import quorate.worker\nquorate.worker.SHUTDOWN_SECONDS = 600\n"
-    source = APP.replace("NAME", "'shop'") + no_deadline
+    source = APP + no_deadline
     worker = await start_process(source, "--grace-seconds", "0")
     jobs = {}
     for task in ("use_pool", "use_executor"):
@@ -614,10 +574,10 @@ async def test_a_worker_that_exits_ends_the_calls_of_a_job_before_it_returns_the
 
 @pytest.mark.real
 @pytest.mark.counts_work
-async def test_a_job_of_a_named_application_ends_with_its_processes(
+async def test_a_job_ends_with_its_processes(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    worker = await start_process(APP.replace("NAME", "'shop'"), "--slots", "1")
+    worker = await start_process(APP, "--slots", "1")
 
     async def run(task: str, how: str, line: str) -> Any:
         job_id = await observed.add(task, {"how": how, "line": line}, max_retries=0)

@@ -143,7 +143,7 @@ async def test_no_way_stores_plain_text(is_outside: bool, tmp_path: Path) -> Non
 
 
 async def test_the_search_finds_the_payloads_of_an_unencrypted_tenant(tmp_path: Path) -> None:
-    async with running(tmp_path) as site:
+    async with running(tmp_path) as site, Worker(site.app, queues=["blue.billing"]):
         await use_all_ways(site, "blue.default")
     assert plain_texts(tmp_path) == WAYS.keys()
 
@@ -152,7 +152,7 @@ async def child_of_red(site: Site, **options: Any) -> str:
     async def body(_: Context) -> str:
         return (await site.app.submit("record", {"text": f"{PLANTED}-submit!"}, **options)).id
 
-    return str(await site.run(body))
+    return str(await site.run_outside(body))
 
 
 async def test_another_tenant_reads_and_clones_what_was_sent_to_it(tmp_path: Path) -> None:
@@ -174,7 +174,7 @@ async def test_a_tenant_is_deleted_only_when_no_waiting_work_needs_its_key(tmp_p
             await site.admin.access.delete_tenant("red")
         await site.admin.access.delete_tenant("green")
         await site.admin.jobs.cancel(job_id)
-        await site.run(lambda ctx: schedule(site, ctx, "text"))
+        await site.run_outside(lambda ctx: schedule(site, ctx, "text"))
         await asyncio.sleep(1)
         with pytest.raises(Conflict, match="has created schedule yearly outside the tenant"):
             await site.admin.access.delete_tenant("red")
@@ -204,7 +204,7 @@ async def test_a_deletion_is_refused_for_each_kind_of_work_that_may_still_run(
     tmp_path: Path, create: Callable[[Site, Context], Awaitable[None]], named: str
 ) -> None:
     async with running(tmp_path) as site:
-        await site.run(lambda ctx: create(site, ctx))
+        await site.run_outside(lambda ctx: create(site, ctx))
         with pytest.raises(Conflict, match=f"{named} .* outside the tenant"):
             await site.admin.access.delete_tenant("red")
 
@@ -247,7 +247,7 @@ async def test_a_condition_reads_a_common_event(tmp_path: Path, is_waiting: bool
     async with running(tmp_path) as site:
         if is_waiting:
             await site.admin.workflows.submit("flow", steps)
-        await site.run(lambda _: site.app.client.events.send("e", {"is_paid": True}))
+        await site.run_outside(lambda _: site.app.client.events.send("e", {"is_paid": True}))
         if not is_waiting:
             await site.admin.workflows.submit("flow", steps)
         await asyncio.sleep(5)

@@ -25,7 +25,8 @@ async def ask(cluster: ObservedCluster, method: str, path: str, **body: Any) -> 
 
 async def register(cluster: ObservedCluster, **fields: Any) -> str:
     """Registers a polling worker that the test plays, and returns its path."""
-    answer = await ask(cluster, "POST", "/v1/workers", **{"tasks": ["work"], "slots": 99, **fields})
+    offer = {"tasks": ["work"], "slots": 99, "speaks": [], **fields}
+    answer = await ask(cluster, "POST", "/v1/workers", **offer)
     return f"/v1/workers/{answer['worker_id']}"
 
 
@@ -60,17 +61,16 @@ async def test_a_timeout_counts_from_the_delivery(
 @pytest.mark.slow
 @simulation()
 async def test_a_dropped_attempt_uses_a_retry(cluster: ObservedCluster) -> None:
-    worker, runs = await register(cluster, speaks=[]), 0
+    worker, runs = await register(cluster), 0
     handle = await cluster.app.submit("work", max_retries=3)
     while cluster.status(handle.id) != "failed":
         runs += len(await poll(cluster, worker))
     assert (runs, cluster.job(handle.id)["error_type"]) == (4, "dropped")
 
 
-@pytest.mark.parametrize("speaks", [["all_reports"], None], ids=str)
 @simulation()
-async def test_a_lost_poll_response_uses_no_retry(cluster: ObservedCluster, speaks: Any) -> None:
-    worker = await register(cluster, speaks=speaks)
+async def test_a_lost_poll_response_uses_no_retry(cluster: ObservedCluster) -> None:
+    worker = await register(cluster, speaks=["all_reports"])
     handle = await cluster.app.submit("work", max_retries=0, timeout=1)
     assert await poll(cluster, worker)
     while not (jobs := await poll(cluster, worker)):
@@ -95,29 +95,23 @@ async def runs_until_the_end(cluster: ObservedCluster, worker: str, job_id: str)
 
 
 @pytest.mark.parametrize("max_retries", [0, 2])
-@pytest.mark.parametrize(
-    "offer",
-    [{}, {"speaks": []}, {"tasks": ["work", "http"]}],
-    ids=["no speaks", "empty speaks", "no speaks and a built-in task"],
-)
 @simulation()
 async def test_an_attempt_that_a_worker_lists_and_then_drops_uses_a_retry(
-    cluster: ObservedCluster, offer: dict[str, Any], max_retries: int
+    cluster: ObservedCluster, max_retries: int
 ) -> None:
-    worker = await register(cluster, **offer)
+    worker = await register(cluster)
     handle = await cluster.app.submit("work", max_retries=max_retries)
     assert await runs_until_the_end(cluster, worker, handle.id) == max_retries + 1
     assert cluster.job(handle.id)["error_type"] == "dropped"
 
 
-@pytest.mark.parametrize("speaks", [None, []], ids=str)
 @pytest.mark.parametrize("is_listed_again", [False, True])
 @simulation(nodes=3)
 async def test_a_new_leader_blames_only_an_attempt_that_was_listed_to_it(
-    cluster: ObservedCluster, speaks: Any, is_listed_again: bool
+    cluster: ObservedCluster, is_listed_again: bool
 ) -> None:
     """Heartbeats are not replicated, so the new leader cannot rule out a lost poll response."""
-    worker = await register(cluster, speaks=speaks)
+    worker = await register(cluster)
     handle = await cluster.app.submit("work", max_retries=0)
     (job,) = await poll(cluster, worker)
     await heartbeat(cluster, worker, job)
@@ -143,12 +137,11 @@ async def test_an_attempt_that_a_returning_worker_lists_and_then_drops_uses_a_re
     assert await runs_until_the_end(cluster, worker, handle.id) == 1
 
 
-@pytest.mark.parametrize("speaks", [None, []], ids=str)
 @simulation()
 async def test_a_worker_that_obeys_a_cancellation_has_dropped_nothing(
-    cluster: ObservedCluster, speaks: Any
+    cluster: ObservedCluster,
 ) -> None:
-    worker = await register(cluster, speaks=speaks)
+    worker = await register(cluster)
     handle = await cluster.app.submit("work")
     (job,) = await poll(cluster, worker)
     for _ in range(3):  # longer than a TTL
@@ -170,6 +163,7 @@ async def test_an_attempt_that_a_stream_worker_omits_when_it_reconnects_uses_no_
     """The stream has no list in its heartbeats, and an omission is its way to return a job."""
     handle = await cluster.app.submit("work", max_retries=max_retries)
     offer: dict[str, Any] = {"name": "w", "slots": 1, "queues": ["default"], "tasks": ["work"]}
+    offer["speaks"] = ["all_reports"]
     async with aiohttp.ClientSession(cluster.urls[0]) as session:
 
         async def connect(**fields: Any) -> tuple[aiohttp.ClientWebSocketResponse, str]:
@@ -195,61 +189,17 @@ async def test_an_attempt_that_a_stream_worker_omits_when_it_reconnects_uses_no_
 async def test_releases_are_bounded_except_in_deployments(
     cluster: ObservedCluster, is_deployed: bool
 ) -> None:
-    worker = await register(cluster, speaks=[])
+    worker = await register(cluster)
     handle = await cluster.app.submit("work", max_retries=0)
     for _ in range(RELEASES_MAX + 1):
         (job,) = await poll(cluster, worker)
         await ask(cluster, "PUT", f"/v1/jobs/{handle.id}/release", attempt=job["attempt"])
         if is_deployed:
             await ask(cluster, "DELETE", worker)
-            worker = await register(cluster, speaks=[])
+            worker = await register(cluster)
     job = cluster.job(handle.id)
     expected = ("pending", None) if is_deployed else ("failed", "released_too_often")
     assert (job["status"], job["error_type"]) == expected
-
-
-@pytest.mark.slow
-@simulation()
-async def test_an_undeclared_worker_may_release_a_job_without_limit(
-    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    worker = await register(cluster)
-    handle = await cluster.app.submit("work", max_retries=0)
-    for _ in range(RELEASES_MAX + 2):
-        (job,) = await poll(cluster, worker)
-        await ask(cluster, "PUT", f"/v1/jobs/{handle.id}/release", attempt=job["attempt"])
-    assert cluster.status(handle.id) == "pending"
-    assert caplog.text.count("keeps releasing") == 1
-
-
-@pytest.mark.slow
-@simulation()
-async def test_a_job_that_an_undeclared_worker_keeps_dropping_fails(
-    cluster: ObservedCluster,
-) -> None:
-    worker = await register(cluster)
-    handle = await cluster.app.submit("work", max_retries=0)
-    runs = sum([len(await poll(cluster, worker)) for _ in range(8 * RELEASES_MAX)])
-    assert (runs, cluster.job(handle.id)["error_type"]) == (RELEASES_MAX + 1, "released_too_often")
-
-
-@simulation(encryption_key="ab" * 32)
-async def test_an_undeclared_worker_gets_secrets_unless_a_declared_worker_can_resolve_them(
-    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    await cluster.app.client.secrets.set("stripe", "sk_12345678")
-    worker = await register(cluster)
-    await register(cluster, speaks=["secrets"], tasks=["other"])
-    for _ in range(2):
-        handle = await cluster.app.submit("work", [Secret("stripe")])
-        assert len(await poll(cluster, worker)) == 1
-        answer = await ask(cluster, "POST", f"/v1/jobs/{handle.id}/secrets", attempt=1)
-        assert answer["values"] == {"stripe": "sk_12345678"}
-    assert caplog.text.count("gets jobs with secrets") == 1
-    assert (await ask(cluster, "GET", worker))["labels"] == {}
-    declared = await register(cluster, speaks=["secrets"])
-    await cluster.app.submit("work", [Secret("stripe")])
-    assert (len(await poll(cluster, worker)), len(await poll(cluster, declared))) == (0, 1)
 
 
 @pytest.mark.slow
@@ -282,14 +232,14 @@ async def test_a_job_waits_for_a_worker_that_can_resolve_its_payload(
 
 
 @simulation()
-async def test_one_job_of_a_batch_is_withheld_for_a_python_worker_of_an_earlier_release(
+async def test_one_job_of_a_batch_is_withheld_from_a_worker_that_cannot_resolve_it(
     cluster: ObservedCluster,
 ) -> None:
     worker = await register(cluster)
     jobs = [{"name": "work", "payload": [value]} for value in (*range(80), STORED)]
     await ask(cluster, "POST", "/v1/jobs/batch", jobs=jobs)
     assert len(await poll(cluster, worker)) == 80
-    (job,) = await poll(cluster, await register(cluster, tasks=["simulate", "work"]))
+    (job,) = await poll(cluster, await register(cluster, speaks=["stored"]))
     assert job["payload"] == [STORED]
 
 

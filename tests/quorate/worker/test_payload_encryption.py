@@ -241,9 +241,8 @@ async def test_late_reports_are_not_stored_in_plain_text(
         await client.upgrade()
         await client.access.encrypt("default")
         ask = client.transport.json
-        worker = (await ask("POST", "/v1/workers", {"slots": 9, "tasks": [SEEN], "queues": ["*"]}))[
-            "worker_id"
-        ]
+        offer = {"slots": 9, "tasks": [SEEN], "queues": ["*"], "speaks": []}
+        worker = (await ask("POST", "/v1/workers", offer))["worker_id"]
         ids = [(await client.submit(SEEN, 1, max_retries=0)).id for _ in range(2)]
         taken: list[Any] = []
         while len(taken) < len(ids):

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
 import pytest
 from left_on_disk import pieces
 from shared_worker_site import Site, running
+from stored_tenant_children import LISTEN, TEXT
 
-from quorate import Client, Context, outside_tenant
+from quorate import Client, Context
 from quorate.errors import Conflict
-
-TEXT = "planted-result"
 
 
 def is_on_disk(folder: Path) -> bool:
@@ -36,7 +37,7 @@ async def test_the_result_is_encrypted(tmp_path: Path) -> None:
         assert await site.run(body) == [TEXT] * 100
         ids = [await child(site), await child(site, key="k"), await child(site, "cached_echo")]
         ids.append((await site.admin.jobs.clone(ids[0])).id)
-        key = await site.admin.access.create("reader", role="submitter", queues=["default"])
+        key = await site.admin.access.create("reader", role="submitter", queues=["red.default"])
         async with Client(site.app.nodes, key=key.key) as reader:
             assert [(await reader.jobs.get(each, wait=30)).output for each in ids] == [TEXT] * 4
         assert await child(site, "cached_echo") == ids[2]
@@ -54,31 +55,30 @@ async def test_a_follow_up_gets_the_result(tmp_path: Path) -> None:
     assert not is_on_disk(tmp_path)
 
 
-async def test_a_workflow_reads_conditions_and_items_in_results(tmp_path: Path) -> None:
-    edge = {"step": "check", "when": {"pointer": "/is_paid", "op": "==", "value": True}}
-    steps = [
-        {"id": "check", "name": "echo", "payload": {"is_paid": True}},
-        {"id": "list", "name": "echo", "payload": [{"text": "a"}], "after": [edge]},
-        {"id": "items", "name": "record", "each": "list", "after": ["list"]},
-        {"id": "last", "name": "echo", "payload": TEXT, "after": ["items"]},
-    ]
+def with_stored_children(folder: Path) -> AbstractAsyncContextManager[Site]:
+    """Opens the folder that `stored_tenant_children.py` has left."""
+    shutil.unpack_archive(Path(__file__).with_name("tenant_children.tar.xz"), folder)
+    return running(folder, key=(folder / "key").read_text(), advertise=LISTEN)
 
-    async def body(_: Context) -> str:
-        return (await site.app.client.workflows.submit("flow", steps)).id
 
-    async with running(tmp_path) as site:
-        flow = await site.admin.workflows.get(await site.run(body), wait=30)
+async def test_a_stored_workflow_reads_conditions_and_items_in_results(tmp_path: Path) -> None:
+    async with with_stored_children(tmp_path) as site:
+        await site.admin.queues.resume("default")
+        (stored,) = (await site.admin.workflows.list()).items
+        flow = await site.admin.workflows.get(stored.id, wait=30)
         assert (site.recorded, flow.steps[-1].output) == ({"a"}, TEXT)
     assert not is_on_disk(tmp_path)
 
 
 async def test_results_that_are_meant_for_others_outlive_the_tenant(tmp_path: Path) -> None:
-    async def body(_: Context) -> str:
-        with outside_tenant():
-            return (await site.app.submit("echo", TEXT)).id
-
     async with running(tmp_path) as site:
-        ids = [await site.run(body), await child(site, queue="blue.default")]
+        ids = []
+        for queue in "default", "blue.default":
+
+            async def body(_: Context, queue: str = queue) -> str:
+                return (await site.app.submit("echo", TEXT, queue=queue)).id
+
+            ids.append(await site.run_outside(body))
         await asyncio.sleep(1)
         await site.admin.access.delete_tenant("red")
         assert [(await site.admin.jobs.get(each)).output for each in ids] == [TEXT] * 2
@@ -93,15 +93,18 @@ async def test_a_cached_result_whose_key_is_gone_is_computed_again(tmp_path: Pat
         assert (await site.admin.jobs.get(await child(site, "cached_echo"), wait=30)).output == TEXT
 
 
-async def test_the_key_stays_while_a_function_may_replay_the_result(tmp_path: Path) -> None:
+async def test_the_key_stays_while_a_function_may_replay_a_stored_childs_result(
+    tmp_path: Path,
+) -> None:
     async def waiter(ctx: Context) -> Any:
         output = await ctx.call("join", "echo", TEXT, key="k")
         await ctx.sleep("pause", 30)
         return output
 
-    async with running(tmp_path) as site:
-        await child(site, delay="2s", key="k")
-        waiting = asyncio.create_task(site.run(waiter, "default"))
+    async with with_stored_children(tmp_path) as site:
+        waiting = asyncio.create_task(site.run(waiter, "billing"))
+        await asyncio.sleep(2)
+        await site.admin.queues.resume("default")
         await asyncio.sleep(5)
         with pytest.raises(Conflict, match="whose result job"):
             await site.admin.access.delete_tenant("red")

@@ -72,12 +72,9 @@ async def test_a_returned_job_has_its_whole_queue_timeout_each_time(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "position"), [("shop", 1), (None, 20)])
 @simulation()
-async def test_the_queues_of_a_named_application_take_turns(
-    cluster: ObservedCluster, name: str | None, position: int
-) -> None:
-    cluster.app = Scheduler(cluster.urls, name=name)
+async def test_the_queues_of_a_worker_take_turns(cluster: ObservedCluster) -> None:
+    cluster.app = Scheduler(cluster.urls, name="shop")
     _, starts = define_work(cluster)
     handles = [
         await cluster.app.submit("work", {"name": queue, "seconds": 1}, queue=queue)
@@ -85,8 +82,7 @@ async def test_the_queues_of_a_named_application_take_turns(
     ]
     await cluster.start_worker(slots=1, queues=["bulk", "mail"])
     await asyncio.gather(*(handle.result() for handle in handles))
-    assert starts.index("mail") == position
-    assert not name or starts[:6] == ["bulk", "mail"] * 3
+    assert starts[:6] == ["bulk", "mail"] * 3
     await cluster.app.close()
 
 
@@ -162,12 +158,11 @@ async def test_the_last_of_several_attempts_outlasts_a_silence(cluster: Observed
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
-@pytest.mark.parametrize(("name", "status"), [("shop", "running"), (None, "failed")])
 @simulation(worker_return_seconds=60)
-async def test_only_the_last_attempts_of_a_named_application_wait_for_a_dead_worker(
-    cluster: ObservedCluster, protocol: str, name: str | None, status: str
+async def test_only_last_attempts_wait_for_a_dead_worker(
+    cluster: ObservedCluster, protocol: str
 ) -> None:
-    cluster.app = Scheduler(cluster.urls, name=name)
+    cluster.app = Scheduler(cluster.urls, name="shop")
     work, starts = define_work(cluster)
     worker = await cluster.start_worker(protocol=protocol)
     last = await work.submit("last", 5, max_retries=0)
@@ -176,7 +171,7 @@ async def test_only_the_last_attempts_of_a_named_application_wait_for_a_dead_wor
     cluster.kill_worker(worker)
     await cluster.start_worker()
     assert await other.result(timeout=30) == "other"
-    assert cluster.job(last.id)["status"] == status
+    assert cluster.job(last.id)["status"] == "running"
     with pytest.raises(JobFailed, match="was lost"):
         await last.result(timeout=60)
     assert (starts, len(cluster.workers)) == (["last", "other", "other"], 1)

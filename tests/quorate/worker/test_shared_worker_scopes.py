@@ -124,5 +124,5 @@ async def test_a_stored_key_outside_the_tenant_gets_no_second_job(tmp_path: Path
         await site.admin.upgrade()
         with pytest.raises(JobFailed, match="before the upgrade"):
             await site.deposit("ann")
-        queues = ["default", "red.default", "blue.default"]
+        queues = ["default", "red.default"]
         assert [await site.deposit("bob", queue) for queue in queues] == queues

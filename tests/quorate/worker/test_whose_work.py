@@ -10,7 +10,6 @@ import pytest
 from shared_worker_site import Site, result, running
 
 from quorate import Client, Scheduler, Worker, outside_tenant
-from quorate.clients import one_time_warnings
 from quorate.wire.tenants import Quotas
 
 pytestmark = pytest.mark.slow
@@ -72,16 +71,6 @@ async def test_the_waits_of_a_workflow_belong_to_its_tenant(
         key = (await site.admin.access.create("reader", role="admin", tenant="red")).key
         async with Client(site.admin.transport.nodes, key=key) as red:
             assert (await red.workflows.get(workflow_id)).name == "order"
-
-
-async def test_the_waits_of_an_unnamed_application_stay_shared_and_warn(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(one_time_warnings, "_warned", set())
-    async with running(tmp_path) as site:
-        await site.run(lambda _: submit(site, "red.default"))
-        assert "uses the events of a workflow outside its tenant" in caplog.text
-        assert await waits_ended_by(site, "blue") == 1
 
 
 async def test_a_declared_schedule_waits_for_the_events_of_its_queues_tenant(

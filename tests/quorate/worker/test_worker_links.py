@@ -86,7 +86,7 @@ async def test_a_node_that_reads_columns_gets_successes_without_rows() -> None:
     ]
     outbox.ack(1)
     assert outbox.held == {(3, 1), (4, 1), (5, 1)}
-    outbox.columns = False  # the next leader is of an older release
+    outbox.columns = False  # The next link does not offer columns.
     outbox.restart([(4, 1)], 0)
     assert [unpack(frame) for frame in outbox.take_frames()] == [
         ["done", 4, [[3, 1, b"3", None]], 0],
@@ -104,7 +104,7 @@ async def test_successes_with_and_without_an_output_share_a_frame() -> None:
     ]
     outbox.add_success((3, 1), None, None)
     assert len(outbox.take_frames()) == 1
-    outbox.columns = False  # the next leader is of an older release
+    outbox.columns = False  # The next link does not offer columns.
     outbox.restart([], 0)
     assert [unpack(frame) for frame in outbox.take_frames()] == [
         ["done", 3, [[2, 1, b"2", None], [1, 1, None, None], [3, 1, None, None]], 0]

@@ -16,7 +16,6 @@ from canned_node import (
     LOST,
     NO_CONTENT,
     NO_QUORUM,
-    NO_ROUTE,
     SILENCE,
     CannedNode,
     Reply,
@@ -46,6 +45,7 @@ from quorate.worker.websocket_link import RELAY, WebSocketLink
 
 REGISTER, POLL, HEARTBEAT = "POST workers", "POST workers/w1/poll", "POST workers/w1/heartbeat"
 COMPLETE, FAIL, STREAM = "PUT jobs/7/complete", "PUT jobs/7/fail", "GET workers/stream"
+ANNOUNCE, ANNOUNCED = "POST apps/shop/versions", {"version": "a1", "label": "shop@a1"}
 KEY, ATTEMPT = (7, 2), {"job_id": "7", "attempt": 2}
 ASSIGNMENT = {**ATTEMPT, "name": "work", "queue": "q", "payload": None}
 NO_NEWS = {"cancel": [], "stop": [], "drain": False}
@@ -142,29 +142,23 @@ async def test_a_heartbeat_lists_all_held_attempts_and_brings_instructions(
     parts.on_drain.assert_called_once_with()
 
 
-async def test_a_heartbeat_leaves_out_what_an_older_node_refuses(
-    canned: CannedNode, parts: Parts
-) -> None:
-    canned.on(HEARTBEAT, INVALID, INVALID, NO_NEWS)
+async def test_a_heartbeat_reports_usage_and_overruns(canned: CannedNode, parts: Parts) -> None:
+    canned.on(HEARTBEAT, NO_NEWS)
     parts.usage = Mock(read=lambda: (0.5, 1_000))
     parts.reports.overrunning.update({KEY: None})
     await parts.run(PollLink(parts), 7)
-    assert canned.bodies(HEARTBEAT)[:3] == [
-        {"over": [ATTEMPT], "cpu_cores": 0.5, "memory_bytes": 1_000},
-        {"over": [ATTEMPT]},
-        {},
-    ]
+    assert canned.bodies(HEARTBEAT)[0] == {
+        "over": [ATTEMPT],
+        "cpu_cores": 0.5,
+        "memory_bytes": 1_000,
+    }
 
 
-async def test_an_older_node_gets_an_outage_as_an_ordinary_failure(
-    canned: CannedNode, parts: Parts
-) -> None:
-    canned.on(FAIL, INVALID, NO_CONTENT)
+async def test_a_failure_says_whether_it_is_an_outage(canned: CannedNode, parts: Parts) -> None:
+    canned.on(FAIL, NO_CONTENT)
     parts.reports.add_failure(KEY, "HTTPError", "503", True, "its log", 2_000, is_outage=True)
     await parts.run(PollLink(parts), 1)
-    first, second = canned.bodies(FAIL)
-    assert "is_outage" not in second
-    assert first == second | {"is_outage": True}
+    assert [body["is_outage"] for body in canned.bodies(FAIL)] == [True]
 
 
 async def test_a_lost_worker_offers_its_attempts_until_a_node_accepts_it(
@@ -175,8 +169,6 @@ async def test_a_lost_worker_offers_its_attempts_until_a_node_accepts_it(
         {"worker_id": "w1"},
         DENIED,
         problem(500, "internal"),
-        INVALID,
-        INVALID,
         {"worker_id": "w2"},
     )
     canned.on(HEARTBEAT, UNKNOWN_WORKER)
@@ -189,10 +181,8 @@ async def test_a_lost_worker_offers_its_attempts_until_a_node_accepts_it(
     assert offers == [
         (None, None, True),
         *[("w1", [ATTEMPT], True)] * 3,
-        (None, None, True),
-        (None, None, False),
     ]
-    assert [round(each.at) for each in canned.to(REGISTER)] == [0, 3, 5, 6, 6, 6]
+    assert [round(each.at) for each in canned.to(REGISTER)] == [0, 3, 5, 6]
     assert parts.runner.worker_id == "w2"
     assert not parts.reports.steps.hold.is_connected  # Only a heartbeat confirms the attempts.
     await asyncio.sleep(3)
@@ -253,9 +243,7 @@ async def test_a_result_is_given_up_once_its_job_is_cancelled(
     assert parts.reports.held == set()
 
 
-async def test_a_refused_result_loses_its_newer_fields_and_then_becomes_a_failure(
-    canned: CannedNode, parts: Parts
-) -> None:
+async def test_a_refused_result_becomes_a_failure(canned: CannedNode, parts: Parts) -> None:
     canned.on(COMPLETE, INVALID)
     canned.on(FAIL, INVALID)
     await parts.run(PollLink(parts), 1)
@@ -267,10 +255,9 @@ async def test_a_refused_result_loses_its_newer_fields_and_then_becomes_a_failur
     usage = {"cpu_seconds": 2, "memory_bytes": 300, "slotless_seconds": 4, "took_seconds": 5}
     assert canned.bodies(COMPLETE) == [
         sender | {"output": 1, "log": "line"} | usage,
-        sender | {"output": 1},
     ]
     failure = sender | {"error": "validation", "error_type": "validation", "retryable": False}
-    assert canned.bodies(FAIL) == [failure | {"log": "line"}, failure]
+    assert canned.bodies(FAIL) == [failure | {"log": "line"}]
     assert parts.reports.held == set()
 
 
@@ -295,7 +282,7 @@ async def test_a_checkpoint_does_not_hold_up_the_failure_of_its_job(
     canned: CannedNode, parts: Parts
 ) -> None:
     canned.on("PUT jobs/7/checkpoint", FULL)
-    canned.on(FAIL, DENIED, INVALID, NO_CONTENT)
+    canned.on(FAIL, DENIED, NO_CONTENT)
     parts.start_job()
     parts.reports.checkpoint(KEY, b"[5]")
     await parts.run(PollLink(parts), 0.1)
@@ -305,7 +292,7 @@ async def test_a_checkpoint_does_not_hold_up_the_failure_of_its_job(
     assert [
         (int(each.at), each.json.get("retry_after_seconds"), each.json.get("postpones"))
         for each in canned.to(FAIL)
-    ] == [(0, 7, True), (2, 7, True), (2, None, None)]
+    ] == [(0, 7, True), (2, 7, True)]
 
 
 async def test_a_worker_with_an_undelivered_result_does_not_deregister(
@@ -672,7 +659,7 @@ async def test_options_are_declared_again_after_a_new_registration_without_repla
     app = Scheduler(canned.url, name="shop")
     for name in "abc":
         app.task(name=name, max_retries=9)(lambda: None)
-    canned.on("POST tasks", NO_QUORUM, NO_ROUTE, {})
+    canned.on("POST tasks", NO_QUORUM, {})
     declarer = task_declarations.TaskDeclarer(
         app.tasks, ["q"], "4f2c", lambda: Client(canned.url, retry_seconds=0, follow_members=False)
     )
@@ -688,8 +675,7 @@ async def test_options_are_declared_again_after_a_new_registration_without_repla
     assert declared == [
         (0, "ab", True),
         (1, "ab", True),
-        (31, "ab", True),
-        (31, "c", True),
+        (1, "c", True),
         (80, "ab", False),
         (80, "c", False),
     ]
@@ -711,6 +697,7 @@ async def test_a_hanging_job_restarts_a_worker_that_can_restart(
             with suppress(asyncio.CancelledError):
                 await gate.wait()
 
+    canned.on(ANNOUNCE, ANNOUNCED)
     canned.on(POLL, {"jobs": [ASSIGNMENT | {"timeout_seconds": 1}]}, SILENCE)
     canned.on(FAIL, NO_CONTENT)
     worker, watchdog = Worker(app, protocol="poll", slots=1), Mock(mark="", close=AsyncMock())
@@ -822,9 +809,23 @@ async def test_stop_hooks_run_only_after_a_graceful_end(
     async def close_database() -> None:
         called.append("stopped")
 
+    canned.on(ANNOUNCE, ANNOUNCED)
     worker = Worker(app, protocol="poll")
     running = asyncio.create_task(worker.run())
     await worker.registered.wait()
     getattr(worker, end)()
     await asyncio.gather(running, return_exceptions=True)
     assert called == hooks
+
+
+@pytest.mark.parametrize("has_application", [False, True])
+@pytest.mark.usefixtures("parts")
+async def test_every_worker_sends_the_labels_that_the_last_release_needs(
+    canned: CannedNode, has_application: bool
+) -> None:
+    canned.on(ANNOUNCE, ANNOUNCED)
+    app = Scheduler(canned.url, name="shop") if has_application else None
+    async with Worker(app, nodes=canned.url, protocol="poll") as worker:
+        await worker.registered.wait()
+    labels = canned.bodies(REGISTER)[0]["labels"]
+    assert (labels[frames.TURNS_LABEL], labels[frames.AWAITED_LABEL]) == ("true", "true")

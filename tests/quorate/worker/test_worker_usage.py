@@ -13,7 +13,6 @@ import pytest
 
 from quorate import Client, Worker
 from quorate.cli import main
-from quorate.clients.transport import Transport
 from quorate.errors import ValidationError
 from quorate.executors import cpu_and_memory_metering
 from quorate.testing import local_node
@@ -70,23 +69,3 @@ async def test_usage_reaches_the_api_the_metrics_and_the_command_line(
         with pytest.raises(ValidationError, match="cpu_cores"):
             path = f"/v1/workers/{found[0].id}/heartbeat"
             await client.transport.request("POST", path, b'{"cpu_cores": -1}')
-
-
-async def test_a_polling_worker_repeats_its_heartbeat_for_a_node_that_refuses_usage(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    request, beats = Transport.request, asyncio.Queue[bool]()
-
-    async def as_before(self: Transport, method: str, path: str, *rest: Any, **more: Any) -> Any:
-        if path.endswith("/heartbeat"):
-            beats.put_nowait(b"cpu_cores" in rest[0])
-            rest = (rest[0].replace(b"cpu_cores", b"unknown_field"), *rest[1:])
-        return await request(self, method, path, *rest, **more)
-
-    monkeypatch.setattr(Transport, "request", as_before)
-    monkeypatch.setattr(cpu_and_memory_metering, "USAGE_SECONDS", 0)
-    async with (
-        local_node(tmp_path, worker_ttl_seconds=3) as url,
-        Worker(nodes=url, protocol="poll"),
-    ):
-        assert [await beats.get() for _ in range(3)] == [True, False, False]
