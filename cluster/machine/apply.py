@@ -307,8 +307,7 @@ def _roll_digest(state: State, results: list[Result]) -> None:
 
 
 def _roll_legacy_digest(state: State, results: list[Result], counters: tuple[int, ...]) -> None:
-    """Update the digest as levels below LEVEL_6 do, so that old logs and older members still
-    match."""
+    """Update the digest as levels below LEVEL_6 do, so that old logs still match."""
     digest = zlib.crc32(_encode(counters), zlib.crc32(_encode(results), state.digest))
     tables = state.tables
     if state.missed_occurrences or tables.calendars or state.library_releases:

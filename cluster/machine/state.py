@@ -129,9 +129,9 @@ class State:
 
     @property
     def has_strict_defaults(self) -> bool:
-        """Whether a request or a definition that does not state its meaning has that of release
-        0.3.0, instead of that of 0.2.0. The clients of both releases send the same bytes, so these
-        keep the meaning that this cluster gave them before its upgrade."""
+        """Whether stored data that does not state its meaning has that of release 0.3.0, instead of
+        that of 0.2.0. Both releases stored the same bytes, so the data keeps the meaning that this
+        cluster gave it before its upgrade."""
         return self._level == LEVEL_13 or self.stopped_at_level_13
 
     def switch_off_fast_paths(self) -> None:

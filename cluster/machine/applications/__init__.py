@@ -1,4 +1,4 @@
-"""Named applications and their versions.
+"""Applications and their versions.
 
 A *version* is one manifest: everything that the code declares. An application has one *current*
 version, whose schedules, rules, templates and task defaults are stored in their usual tables. The

@@ -46,7 +46,7 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     the job is or was a dead letter. If it then has an `outcome` but no record in the caller's
     journal, the caller gets that outcome when it makes the call again.
 
-    From feature level 14 on, `is_named` says that the caller belongs to a named application, and
+    From feature level 14 on, `is_named` says that the caller belongs to an application, and
     `has_new_inputs` that a retry of the caller repeats work from before the call.
     `must_finish` is as in `Call`. From level 15 on, a job that repeats a call has the public id of
     the first job of that call, which is `public_job`. The job loses its `unique_key` when the call

@@ -1,10 +1,10 @@
 """Decides whose declared limits apply to a queue and task, and which values they have.
 
-A named application's limits are in the outlines of its versions. They apply in the queues of every
+An application's limits are in the outlines of its versions. They apply in the queues of every
 version that is current or has a worker, so a backlog keeps them while an earlier release drains it.
 The current release decides their values, and the others add the tasks and keys that it lacks,
 because jobs keep the names with which they were submitted.
-A program without a name has its limits in its task declarations.
+Task declarations that an earlier release stored without an application have their own limits.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ When a definition changes, its active runs are recorded as *outdated*. They cann
 once: a run may be on a worker that hands it back later. So the leader watches them, and proposes
 `UpdateRuns` when `next_move` has something to do.
 
-The runs of a named application always follow. Other runs keep their definition for as long as a
-worker can run them.
+The runs of a schedule that an application owns always follow. Other runs keep their definition for
+as long as a worker can run them.
 
 A submitted run has no schedule. For such a run, the leader proposes `TakeCurrentGraph`.
 """

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Code(NamedTuple):
-    """The version and release that a worker of a named application runs."""
+    """The version and release that a worker of an application runs."""
 
     version: str
     release: str

@@ -26,7 +26,7 @@ from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan, outcome_ref
-from cluster.machine.workflows.dag_index import NO_STEP, Graph, graph_of
+from cluster.machine.workflows.dag_index import NO_STEP, Graph
 from cluster.machine.workflows.step_readiness import is_fulfilled
 from cluster.machine.workflows.table import RUNNING, WAITING, Workflow
 
@@ -149,20 +149,6 @@ def _continues_without(
             has_success_edge = True
             is_essential = is_essential or (not has_run and sibling in essential_steps)
     return has_success_edge and not is_essential
-
-
-def implied_fallbacks(plans: Sequence[StepPlan]) -> set[str]:
-    """Return the ids of the steps without `handles_failure` for which the implicit rule means the
-    same as `handles_failure=True`."""
-    graph, verdicts = graph_of(plans), dict[int, bool]()
-    for step_index, plan in enumerate(plans):
-        for edge in plan.after:
-            sibling = _at_same_level(graph, step_index, edge.step)
-            if edge.on != "success" and sibling != NO_STEP:
-                reads = sibling == step_index and outcome_ref(edge.step) in plan.inputs
-                is_fallback = edge.on == "failure" and not reads
-                verdicts[sibling] = verdicts.get(sibling, True) and is_fallback
-    return {plans[n].id for n in verdicts if verdicts[n] and plans[n].handles_failure is None}
 
 
 def record_fallbacks(flow: Workflow, graph: Graph) -> None:
