@@ -256,14 +256,12 @@ async def test_a_restored_replica_of_level_13_spills_its_waiting_items(raft: Raf
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
-async def test_a_large_function_is_split_only_if_every_member_can_join_it(
-    raft: RaftState, level: int
-) -> None:
+async def test_a_large_function_is_split_and_joined(raft: RaftState, level: int) -> None:
     run(completed_calls, level, raft)
     data = b"".join(snapshot.dump(raft.state))
     sections = [section for section, _ in snapshot_records.records(data)]
     for section in ("functions", "callers"):
-        assert (sections.count(section) == 1) == (level == LEVEL_13)
+        assert sections.count(section) > 1
     before, after = raft.state.tables, snapshot.load([data]).tables
     assert encode_with_values(before.functions.find(1)) == msgpack.encode(after.functions.find(1))
     assert encode_with_values(before.callers.find(1)) == msgpack.encode(after.callers.find(1))
@@ -271,13 +269,11 @@ async def test_a_large_function_is_split_only_if_every_member_can_join_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [LEVEL_13, HIGHEST_LEVEL])
-async def test_a_large_mailbox_is_split_only_if_every_member_can_join_it(
-    raft: RaftState, level: int
-) -> None:
+async def test_a_large_mailbox_is_split_and_joined(raft: RaftState, level: int) -> None:
     run(full_mailbox, level, raft)
     data = b"".join(snapshot.dump(raft.state))
     sections = [section for section, _ in snapshot_records.records(data)]
-    assert (sections.count("mailboxes") == 1) == (level == LEVEL_13)
+    assert sections.count("mailboxes") > 1
     mailbox = snapshot.load([data]).tables.mailboxes.by_job[1]
     assert all((mailbox.unread, mailbox.received, mailbox.published))
     assert msgpack.encode(mailbox) == encode_with_values(raft.state.tables.mailboxes.by_job[1])

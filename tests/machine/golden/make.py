@@ -9,9 +9,9 @@ by the release of that level, at each level from 5 on at which operators could h
 Release 0.7.0 wrote the final states of all logs up to `v18`.
 
 `old-branches` has short runs that end differently if a reducer loses one of its old branches.
-`subject` names those reducers. The runs come from the tests and random moves of release 0.7.0. Each
-was held at an old level, without the commands and fields of later levels, and then shortened. That
-release replayed them and wrote the expected results.
+`subject` names those reducers. The runs come from tests, scripts and random moves on release 0.7.0.
+Each was held at an old level, without the commands and fields of later levels, and then shortened.
+That release replayed them and wrote the expected results.
 
     PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """
