@@ -50,7 +50,9 @@ PATCHED_PATH = re.compile(r"(quorate|cluster)\..*|_(?!_)\w+")
 PROGRAM = re.compile(r"\b(?!test_|conftest)(?:\w+_\w+|\w+(?=\.py))")
 # The markers, fixtures and arguments with which the release's tests ask for deleted behaviours.
 DELETED_NAMES = frozenset({"unnamed", "app_name", "feature_level_max", "ingest"})
-DELETED_TEXT = re.compile(r"QUORATE_BEHAVE_AS|quorate\.(celery|aliases)|Scheduler\((?![^)]*name=)")
+DELETED_TEXT = re.compile(
+    r"^app_name\b|QUORATE_BEHAVE_AS|quorate\.(celery|aliases)|Scheduler\((?![^)]*name=)"
+)
 EVERYTHING = "*"  # All tests of a module depend on a statement that defines this name.
 
 
