@@ -606,7 +606,8 @@ LEAVES: list[tuple[Any, Any]] = [  # The values have the annotated type, but may
     (Annotated[bytes, Field(min_length=1)], st.binary(max_size=3)),
     (Annotated[str, Field(pattern="^[A-Z]")], TEXTS),
     (pydantic.constr(max_length=3, to_lower=True), TEXTS),
-    (Annotated[int, Percentage()], st.integers(99, 102)),
+    # Not `Percentage`, because `validate_call` ignores a group inside a group.
+    (Annotated[int, annotated_types.Interval(ge=0, le=100)], st.integers(99, 102)),
     (AwareDatetime, st.datetimes(timezones=st.sampled_from([None, UTC]))),
 ]
 
