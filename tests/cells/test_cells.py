@@ -23,7 +23,7 @@ from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access.trusted_sso_issuers import SetSignOn, SignOn
 from cluster.machine.cells import CopyDirectory, Placement, first_id
-from quorate import Client, Scheduler, Worker
+from quorate import Client, Scheduler, Worker, outside_tenant
 from quorate.cli.command_line import run
 from quorate.clients.connection import member_discovery
 from quorate.errors import WorkerRefused
@@ -266,7 +266,6 @@ async def test_only_a_new_tenant_is_placed_and_its_deletion_covers_its_cell(cell
     deletion = partial(cells.call, "c2", "DELETE")
     assert (await deletion("/v1/tenants/red")).status == 204
     assert (await deletion("/v1/tenants/red")).refusal == (404, "unknown_tenant")
-    await cells.must("c2", "DELETE", "/v1/tenants/red")
     for via in cells.nodes:
         assert (await cells.call(via, "GET", "/v1/jobs", key=red)).status == 401
     assert (await cells.must("c2", "GET", "/v1/secrets", key=f"{ADMIN}@c2"))["items"] == []
@@ -406,7 +405,9 @@ async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
         Worker(app, nodes=home, key=f"{ADMIN}@c2", queues=["*"], grace=0),
         Client(home, key=ADMIN) as client,
     ):
-        assert await (await client.submit("double", {"n": 4}, queue="red.mail")).result() == 8
+        with outside_tenant():
+            job = await client.submit("double", {"n": 4}, queue="red.mail")
+        assert await job.result() == 8
         assert warning not in caplog.text
         async with Worker(app, nodes=home, key=ADMIN, queues=["*"], grace=0):
             await until(lambda: warning in caplog.text)

@@ -6,23 +6,27 @@ from pathlib import Path
 
 import pytest
 from cell_rig import ADMIN, running_cells, until
+from msgspec import Raw, msgpack
 
+from cluster.machine.commands import decode_batch
 from quorate import Scheduler, Worker
-from quorate.wire.cluster import TENANT_HEADER
+from tests.api.api_fakes import stored_log
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
 
 @pytest.mark.slow
 async def test_the_old_cell_still_decrypts_their_payloads_and_results(tmp_path: Path) -> None:
+    """Release 0.7.0 wrote the commands that encrypt red and submit the child, with
+    `tests/api/stored_logs/make.py`."""
     async with running_cells(tmp_path, has_tls=False) as cells:
         home = cells.nodes["home"]
         await cells.key(tenant="red")
-        await cells.must("home", "PUT", "/v1/tenants/red/encryption", {})
-        rule = {"event": "red.greeted", "job": {"name": "echo", "queue": "default"}}
-        await cells.must("home", "PUT", "/v1/rules/echo", rule)
-        event, headers = {"payload": {"text": "hello"}}, {TENANT_HEADER: "red; strict"}
-        await cells.call("home", "POST", "/v1/events/greeted", event, **headers)
+        entries, _, _ = stored_log("encrypted_child")
+        for entry in entries[1:]:  # The first entry has founded the cluster.
+            commands = [Raw(msgpack.encode(each)) for each in decode_batch(entry).commands]
+            home.raft.propose_raw(commands, lambda outcome, results: None)
+        await until(lambda: len(home.raft.state.tables.jobs) == 1)
         ((job_id, row),) = home.raft.state.tables.jobs.items()
         assert b"hello" not in bytes(row.payload)
         path = f"/v1/jobs/{job_id}?wait=30"

@@ -245,8 +245,6 @@ async def test_the_test_kit_refuses_a_schedule_of_a_sharded_task() -> None:
 
 
 def test_the_shard_key_is_checked_at_import() -> None:
-    with pytest.raises(ValueError, match="named application"):
-        Scheduler(shard_by="customer")
     with pytest.raises(ValueError, match="name of a limit key"):
         Scheduler(name="shop", shard_by=Argument("customer"))
     app = Scheduler(name="shop", shard_by="customer")

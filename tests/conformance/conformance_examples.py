@@ -416,7 +416,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/broker/broadcasts": Example(body={"items": [{"topic": "t", "payload": "p"}]}),
     "POST /v1/cluster/history/read": Example(body={"read": "gA=="}),
     "POST /v1/store/jobs": Example(running_job, {"job_ids": ["{job_id}"]}),
-    "POST /v1/workers": Example(body={"tasks": ["idle"], "queues": ["{queue}"]}),
+    "POST /v1/workers": Example(body={"speaks": [], "tasks": ["idle"], "queues": ["{queue}"]}),
     "POST /v1/tasks": Example(body=DECLARED),
     "DELETE /v1/tasks/{name}/options": Example(declared_task),
     "POST /v1/workers/release": Example(pool, {"pool": "{pool}", "count": 1}),

@@ -138,7 +138,7 @@ def changed_rule(services: Services, name: str, request: RuleRequest) -> Rule | 
     """Returns the row that stores a rule, or None if it is stored already. Raises ProblemError."""
     table, principal = event_rule_table(services.raft.state), PRINCIPAL.get()
     old = table.find(name)
-    if queues := key_scope_queues(services):
+    if queues := key_scope_queues():
         request.job = with_defaults(services, request.job, only=("queue",))
     # `validated_definition` checks the queues of follow-up jobs.
     require_queue_access(with_tenant(request.job.queue or "default"))

@@ -12,16 +12,16 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.payload_redaction import HIDDEN_FIELDS, USER_DATA_FIELDS, redacted_parameter
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
-from cluster.api.http.request_body_decoding import escape_pointer_segment
+from cluster.api.http.request_body_decoding import encode_json, escape_pointer_segment
 from cluster.api.templates.lookup import find_own, version_of
 from cluster.api.templates.template_routes import PATH_PARAMETERS, TEMPLATE_PATH
 from cluster.api.templates.validation_and_filling import (
     digest_among,
     run_off_loop,
+    shown_content,
     validated_content,
 )
 from cluster.machine.access import views as access_views
@@ -121,7 +121,7 @@ async def diff_template(call: ApiRequest[None, TemplateDiffQuery]) -> wire.Templ
     services, row = call.services, find_own(call.services, call.path("name"))
     after = version_of(row, call.query.after)
     before = version_of(row, call.query.before or str(_previous_version(row) or after.number))
-    texts = [decrypt_payload(services, each.content) for each in (before, after)]
+    texts = [encode_json(shown_content(services, row, each)) for each in (before, after)]
     changes = await run_off_loop(sum(map(len, texts)), diff_versions, *texts)
     return wire.TemplateDiff(
         without_tenant(row.name), before.number, after.number, row.active, changes
@@ -141,7 +141,7 @@ async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.T
     active = row.version(row.active)
     if active is not None and active.digest == digest:
         return wire.TemplateDiff(name, active.number, active.number, active.number)
-    before = None if active is None else decrypt_payload(services, active.content)
+    before = None if active is None else encode_json(shown_content(services, row, active))
     stored_number = next((each.number for each in row.versions if each.digest == digest), 0)
     changes = await run_off_loop(len(before or b"") + len(content), diff_versions, before, content)
     return wire.TemplateDiff(name, row.active, stored_number, row.active, changes)

@@ -154,6 +154,13 @@ async def keys_outside_tenants(api):
     return {"keys": tenants.keys, "ids": ids}
 
 
+async def encrypted_child(api):
+    await must(api, "PUT", "/v1/tenants/red/encryption", {})
+    headers = {"X-Quorate-Job-Tenant": "red; compatible", "X-Quorate-Meaning": "names-as-written"}
+    body = {"name": "echo", "payload": {"text": "hello"}}
+    assert (await api("POST", "/v1/jobs", body, **headers)).json["queue"] == "default"
+
+
 async def task_defaults(api, seed):
     """Only the facts are used, as a reference for the private queues of applications."""
     history = await test_api_private_queues.defaults_after_each_start(api, seed)
@@ -182,14 +189,16 @@ LOGS = {
     },
     "rule_flagged_17": (17, partial(failure_rule, workflow=order(handles_failure=False))),
     "rule_implicit_after_13": (13, partial(failure_rule, workflow=order("implicit"), raised_to=17)),
+    "encrypted_child": (17, encrypted_child),
     "keys_outside_tenants": (17, keys_outside_tenants),
     **{f"task_defaults_{seed}": (14, partial(task_defaults, seed=seed)) for seed in range(6)},
 }
+ENCRYPTION_KEYS = {"plain_rule": "ab" * 32, "encrypted_child": "cd" * 32}
 
 
 async def write(name):
     level, scenario = LOGS[name]
-    settings = {"encryption_key": f"red={'ab' * 32}"} if name == "plain_rule" else {}
+    settings = {"encryption_key": f"red={ENCRYPTION_KEYS[name]}"} if name in ENCRYPTION_KEYS else {}
     with tempfile.TemporaryDirectory() as folder:
         async with serving(Path(folder), feature_level_max=level, **settings) as api:
             assert api.node.raft.feature_level == level
