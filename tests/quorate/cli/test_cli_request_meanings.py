@@ -3,6 +3,9 @@ another meaning."""
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
 from canned_node import CannedNode
 from cli_runner import typed
@@ -38,3 +41,19 @@ async def test_a_command_states_the_meaning(
     (request,) = canned.to(route)
     assert request.headers.get("X-Quorate-Meaning") == meaning
     assert request.headers.get("X-Quorate-Strict") == strict
+
+
+@pytest.mark.parametrize("rule", [None, "implicit"])
+async def test_a_schedule_from_a_file_states_its_failure_rule(
+    canned: CannedNode, capsys: pytest.CaptureFixture[str], tmp_path: Path, rule: str | None
+) -> None:
+    steps = [
+        {"id": "a", "name": "t"},
+        {"id": "b", "name": "t", "after": [{"step": "a", "on": "failure"}]},
+    ]
+    workflow = {"name": "w", "steps": steps, **({"failure_rule": rule} if rule else {})}
+    file = tmp_path / "night.json"
+    file.write_text(json.dumps({"id": "night", "schedule": "@daily", "workflow": workflow}))
+    await typed(capsys, canned.url, "schedules", "apply", "--file", str(file))
+    (body,) = canned.bodies("PUT schedules/night")
+    assert body["workflow"]["failure_rule"] == (rule or "declared")

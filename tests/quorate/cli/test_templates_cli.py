@@ -210,3 +210,22 @@ async def test_a_key_that_sees_no_payloads_exports_nothing(
         line = ["templates", "export", str(tmp_path), "--nodes", url]
         assert await asyncio.to_thread(main, line) == 2
         assert not [*tmp_path.glob("*.json")]
+
+
+@pytest.mark.parametrize("rule", [None, "implicit"])
+async def test_a_file_with_a_failure_edge_is_unchanged_once_it_is_applied(
+    typed: Typed, tmp_path: Path, rule: str | None
+) -> None:
+    steps = [
+        {"id": "a", "name": "t"},
+        {"id": "b", "name": "t", "after": [{"step": "a", "on": "failure"}]},
+    ]
+    workflow = {"name": "w", "steps": steps, **({"failure_rule": rule} if rule else {})}
+    (tmp_path / "flow.json").write_text(json.dumps({"workflow": workflow}))
+    (tmp_path / "night.json").write_text(
+        json.dumps({"schedule": {"schedule": "@daily", "workflow": workflow}})
+    )
+    assert (await typed("apply", tmp_path)).code == 0
+    assert (await typed("plan", tmp_path, "--exit-code")).code == 0
+    (shown,) = (await typed("show", "flow")).lines
+    assert shown["definition"]["failure_rule"] == (rule or "declared")

@@ -244,7 +244,7 @@ async def test_values_cross_a_real_node_and_worker() -> None:
             assert await (await order.submit(Decimal(2))).result(30) == Refused(Decimal(2))
             job = await double.submit()
             async with asyncio.timeout(30):
-                while not (error := (await job.job()).error):
+                while not (error := (await job.job()).error_message):
                     await job.client.jobs.get(job.id, wait=0.05)
             assert "'price' has run, but its result is sent as Decimal" in error
         await app.client.close()
