@@ -6,7 +6,7 @@ import asyncio
 import json
 import os
 import tarfile
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from chaos.live.processes import LocalCluster
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate import Client
 from quorate.node import Node, Settings
 from quorate.testing import free_port
@@ -22,6 +24,7 @@ from quorate.testing.simulation.patched_time import patch_time_module
 
 ARCHIVES = Path(__file__).parent / "archives"
 DOWNTIME_S = 5
+COUNTDOWNS = {"due_seconds"}
 # Each heartbeat costs CPU time, and the tests wait for minutes of virtual time.
 SLOW_HEARTBEATS = {"heartbeat_ms": 1_000, "election_min_ms": 4_000, "election_max_ms": 5_000}
 
@@ -52,6 +55,12 @@ def unpack(name: str, ending: str, target: Path) -> Facts:
     return msgspec.json.decode((target / "facts.json").read_bytes(), type=Facts)
 
 
+def backup_in(unpacked: Path) -> Path:
+    """Returns the manual backup, or the folder with the automatic backup and its archived log."""
+    (backup,) = (unpacked / "backups").iterdir()
+    return backup
+
+
 @contextmanager
 def shortly_after(facts: Facts) -> Iterator[None]:
     """Sets the virtual clock, so that the data is a few seconds old whenever the test runs."""
@@ -74,6 +83,10 @@ class Cluster:
 
     async def get(self, path: str) -> Any:
         return json.loads((await self.client.transport.request("GET", path)).body)
+
+    async def raise_level(self) -> None:
+        await self.client.transport.request("POST", "/v1/cluster/upgrade")
+        assert (await self.get("/v1/cluster"))["feature_level"]["level"] == HIGHEST_LEVEL
 
     async def statuses(self) -> dict[str, str]:
         """Returns the status of the program's jobs by label."""
@@ -103,27 +116,47 @@ async def running(facts: Facts, folder: Path, **options: Any) -> AsyncIterator[C
         await asyncio.gather(*(node.stop() for node in nodes))
 
 
-def differences(old: Any, new: Any, path: str, ignored: frozenset[str]) -> Iterator[str]:
-    """Yields each place where `new` lacks or changes a value of `old`. It may have more fields."""
-    if isinstance(old, dict) and isinstance(new, dict):
-        for name in old.keys() - ignored:
-            yield from differences(old[name], new.get(name, "(missing)"), f"{path}.{name}", ignored)
-    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        for index, pair in enumerate(zip(old, new, strict=True)):
-            yield from differences(*pair, f"{path}[{index}]", ignored)
-    elif old != new:
-        yield f"{path}: {old!r} became {new!r}"
+@dataclass
+class Change:
+    """A value of an answer that differs. `parent` is the earlier object that had the value."""
+
+    place: str
+    old: Any
+    new: Any
+    parent: dict[str, Any] | None
+
+    @property
+    def field(self) -> str:
+        return self.place.rpartition(".")[2]
+
+    def __str__(self) -> str:
+        return f"{self.place}: {self.old!r} became {self.new!r}"
 
 
 async def changed_answers(
-    cluster: Any, answers: Mapping[str, Any], ignored: frozenset[str] = frozenset()
+    cluster: Cluster | LocalCluster,
+    answers: Mapping[str, Any],
+    is_expected: Callable[[Change], bool] = lambda change: False,
 ) -> list[str]:
-    """Asks a cluster again, and returns the differences apart from the `ignored` fields."""
-    changes: list[str] = []
+    """Asks a cluster again, and describes each value that it now lacks or has changed. Its answers
+    may have new fields."""
+    changes: list[Change] = []
     for path, old in answers.items():
-        new = await cluster.get(path)
-        changes += differences(_comparable(path, old), _comparable(path, new), path, ignored)
-    return changes
+        changes += _changes(
+            path, _comparable(path, old), _comparable(path, await cluster.get(path))
+        )
+    return [str(change) for change in changes if not is_expected(change)]
+
+
+def _changes(place: str, old: Any, new: Any, parent: Any = None) -> Iterator[Change]:
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name in old.keys() - COUNTDOWNS:
+            yield from _changes(f"{place}.{name}", old[name], new.get(name, "(missing)"), old)
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        for index, pair in enumerate(zip(old, new, strict=True)):
+            yield from _changes(f"{place}[{index}]", *pair, parent)
+    elif old != new:
+        yield Change(place, old, new, parent)
 
 
 def _comparable(path: str, answer: Any) -> Any:

@@ -5,7 +5,8 @@
 An archive has one folder for each way in which the nodes ended, `stopped` (SIGTERM) or `killed`
 (SIGKILL). Each of them holds:
 
-* `n1`, `n2` and so on, the data folders;
+* `n1`, `n2` and so on, the data folders. A stopped node has its work in a snapshot, and a killed
+  node has it only in the journal;
 * `backups`, a manual backup of the stopped cluster, or the automatic backup and the archived log of
   the killed cluster;
 * `facts.json`, with the program's ids and side effects, and the release's answers by path.
@@ -24,6 +25,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import tomllib
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -73,13 +75,22 @@ ARCHIVES = {
 async def make(name: str) -> None:
     recipe = ARCHIVES[name]
     with tempfile.TemporaryDirectory(prefix="quorate-") as scratch:
-        root = unpack(recipe.commit, Path(scratch), "cluster", "quorate", "node.py")
-        shutil.copytree(HERE / "programs", root / "tests/stored_data/programs")
-        (root / "tests/__init__.py").touch()  # It hides the tests of an installed checkout.
-        (root / "encryption.key").write_text(ENCRYPTION_KEY)
+        root = Path(scratch)
+        _install(recipe.commit, root)
         for ending in recipe.endings:
             await _write(recipe, root, ending)
         _pack(root, recipe.endings, HERE / "archives" / f"{name}.tar.xz")
+
+
+def _install(commit: str, root: Path) -> None:
+    """Puts a release and the programs into `root`, where they hide an installed checkout."""
+    unpack(commit, root, "cluster", "quorate", "node.py", "pyproject.toml")
+    version = tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
+    (root / "quorate.dist-info").mkdir()
+    (root / "quorate.dist-info/METADATA").write_text(f"Name: quorate\nVersion: {version}\n")
+    shutil.copytree(HERE / "programs", root / "tests/stored_data/programs")
+    (root / "tests/__init__.py").touch()
+    (root / "encryption.key").write_text(ENCRYPTION_KEY)
 
 
 async def _write(recipe: Recipe, root: Path, ending: str) -> None:
@@ -114,7 +125,7 @@ async def _write(recipe: Recipe, root: Path, ending: str) -> None:
 
     async with cluster:
         await cluster.until(is_ready, "the release's feature level, and its first backup", 30)
-        began = time.time()
+        leader, began = await cluster.leader(), time.time()
         program = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "tests.stored_data.programs", recipe.program, str(recipe.level),
             stdout=PIPE, cwd=root, env={**environment, "QUORATE_NODES": cluster.urls},
@@ -124,13 +135,13 @@ async def _write(recipe: Recipe, root: Path, ending: str) -> None:
             facts = json.loads(await program.stdout.readline())
             await asyncio.sleep(3)  # The last results arrive, and the nodes archive their log.
             headers = {"Authorization": f"Bearer {facts['key']}"} if "key" in facts else {}
-            async with aiohttp.ClientSession((await cluster.leader()).url, headers=headers) as http:
+            async with aiohttp.ClientSession(leader.url, headers=headers) as http:
                 facts["answers"] = await _answers(http)
-                if ending == "stopped":
-                    async with http.post("/v1/cluster/backup?history=true") as response:
-                        response.raise_for_status()
-                        (folder / "backups/manual.tar").write_bytes(await response.read())
-            await (cluster.stop() if ending == "stopped" else cluster.kill())
+            if ending == "stopped":
+                await _take_backups(cluster, folder / "backups/manual.tar")
+                await cluster.stop()
+            else:
+                await cluster.kill()
         finally:
             if program.returncode is None:
                 program.kill()
@@ -138,6 +149,14 @@ async def _write(recipe: Recipe, root: Path, ending: str) -> None:
     assert time.time() - began < PAUSE_S, "the machine was so slow that stored work became due"
     facts |= {"level": recipe.level, "nodes": RAFT_ADDRESSES[: recipe.nodes], "time": time.time()}
     (folder / "facts.json").write_text(json.dumps(facts))
+
+
+async def _take_backups(cluster: LocalCluster, file: Path) -> None:
+    """Asks every node for a backup, because that makes the node write a snapshot."""
+    async with aiohttp.ClientSession(raise_for_status=True) as http:
+        for node in cluster.nodes:
+            async with http.post(f"{node.url}/v1/cluster/backup?history=true") as response:
+                file.write_bytes(await response.read())
 
 
 async def _answers(http: aiohttp.ClientSession) -> dict[str, Any]:
@@ -167,6 +186,7 @@ def _pack(root: Path, folders: Sequence[str], archive: Path) -> None:
     with tarfile.open(archive, "w:xz") as tar:
         for path in sorted(files, key=lambda path: (path.name, path)):
             whole = path.read_bytes()
+            assert sys.base_prefix.encode() not in whole, f"{path} names a path of this machine"
             content = whole.rstrip(b"\0")
             member = tarfile.TarInfo(str(path.relative_to(root)))
             member.size = len(content)

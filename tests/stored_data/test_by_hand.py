@@ -18,6 +18,9 @@ async def test_the_journal_replays_to_the_same_runs_and_jobs(tmp_path: Path) -> 
     with shortly_after(facts):
         async with running(facts, tmp_path) as cluster:
             assert await changed_answers(cluster, facts.answers) == []
+            await cluster.raise_level()
+        async with running(facts, tmp_path) as cluster:  # The earlier entries keep their rules.
+            assert await changed_answers(cluster, facts.answers) == []
 
 
 async def test_a_cancelled_payout_stays_cancelled_and_a_late_date_continues(tmp_path: Path) -> None:
@@ -28,7 +31,7 @@ async def test_a_cancelled_payout_stays_cancelled_and_a_late_date_continues(tmp_
         async with running(facts, tmp_path) as cluster:
             app = Scheduler(cluster.urls, name="reports")
             by_hand.declare(app, ledger)
-            async with Worker(app, queues=["default", "sales", "stock", "payouts"]):
+            async with Worker(app, queues=[*by_hand.QUEUES, "stock", "payouts"]):
                 await cluster.client.schedules.backfill("sales", late, late)
                 await asyncio.sleep(30)
             await app.close()

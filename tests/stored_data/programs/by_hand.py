@@ -7,6 +7,7 @@ cancellation of the payout misses its job.
 """
 
 import asyncio
+import sys
 from contextlib import AsyncExitStack
 from datetime import UTC, date, datetime, timedelta
 from typing import Any
@@ -15,6 +16,7 @@ from quorate import Client, Context, NonRetryable, Scheduler, Worker
 
 from . import Ledger, until, until_status
 
+QUEUES = ("default", "sales", "reports")
 SALES = {
     "name": "sales",
     "steps": [
@@ -25,7 +27,14 @@ REPORT = {
     "name": "report",
     "steps": [
         {"id": "arrived", "wait_for": {"event": "sales:{{ quorate.run_date }}"}},
-        {"id": "render", "name": "render", "after": [{"step": "arrived"}]},
+        {"id": "render", "name": "render", "queue": "reports", "after": [{"step": "arrived"}]},
+    ],
+}
+DIGEST = {
+    "name": "digest",
+    "steps": [
+        {"id": "arrived", "wait_for": {"event": "report:{{ quorate.run_date }}"}},
+        {"id": "summarize", "name": "summarize", "after": [{"step": "arrived"}]},
     ],
 }
 STOCK = {"name": "stock", "steps": [{"id": "count", "name": "count", "queue": "stock"}]}
@@ -40,6 +49,11 @@ def declare(app: Scheduler, ledger: Ledger) -> None:
     @app.task()
     async def render(ctx: Context) -> None:
         ledger.add(f"render {ctx.run_date}")
+        await app.client.events.send(f"report:{ctx.run_date}")
+
+    @app.task()
+    async def summarize(ctx: Context) -> None:
+        ledger.add(f"summarize {ctx.run_date}")
 
     @app.task()
     async def count() -> None:
@@ -80,9 +94,10 @@ def declare(app: Scheduler, ledger: Ledger) -> None:
 
 
 async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, Any]:
+    sys.tracebacklimit = 0  # The traceback of a task group would name the path of this Python.
     app = Scheduler()
     declare(app, ledger)
-    await stack.enter_async_context(Worker(app, name="old", slots=8, queues=["default", "sales"]))
+    await stack.enter_async_context(Worker(app, name="old", slots=8, queues=QUEUES))
     client = await stack.enter_async_context(Client())
     await _run_pipelines(client, ledger)
     await _overlap_a_triggered_run(client)
@@ -95,9 +110,10 @@ async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, 
 
 async def _run_pipelines(client: Client, ledger: Ledger) -> None:
     today = datetime.now(UTC).date()
-    repeated, queued, cancelled, late = (today - timedelta(days) for days in (5, 4, 3, 2))
+    repeated, cancelled, late = (today - timedelta(days) for days in (4, 3, 2))
     await client.schedules.put("sales", schedule="0 0 * * *", workflow=SALES)
     await client.schedules.put("report", schedule="0 0 * * *", workflow=REPORT)
+    await client.schedules.put("digest", schedule="0 0 * * *", workflow=DIGEST)
 
     async def run_of(schedule: str, day: date, status: str) -> str:
         async def find() -> list[Any]:
@@ -122,15 +138,14 @@ async def _run_pipelines(client: Client, ledger: Ledger) -> None:
     await client.queues.resume("sales")
     await run_of("sales", repeated, "completed")
 
-    # So does the event of a run whose date is about to be repeated.
-    await client.queues.pause("sales")
-    await backfill("sales", queued, "running")
-    await client.schedules.backfill("sales", queued, queued, max_parallel=1, overlap="buffer_all")
-    await backfill("report", queued, "running")
-    await client.queues.resume("sales")
-    await ledger.wait_for(f"extract {queued}", 2)
-    await run_of("sales", queued, "completed")
-    await run_of("report", queued, "completed")
+    # Both reports are stale now. The later one releases a date while it waits for its repetition.
+    await client.queues.pause("reports")
+    await client.schedules.rerun_stale("report", max_parallel=1)
+    await run_of("report", repeated, "running")
+    await backfill("digest", today)
+    await client.queues.resume("reports")
+    await ledger.wait_for(f"render {today}", 2)
+    await run_of("report", today, "completed")
 
     await client.workflows.cancel(await backfill("report", cancelled, "running"))
     await backfill("report", late, "running")

@@ -128,7 +128,9 @@ async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, 
     await until_status(client, jobs["triggered"], "completed")
     await client.schedules.put("paused", "mail", every=PAUSE_S, payload="paused")
     await client.schedules.pause("paused")
-    await client.schedules.put("yearly", "mail", "30 2 29 2 *", timezone="Europe/Berlin", payload="")
+    await client.schedules.put(
+        "yearly", "mail", "30 2 29 2 *", timezone="Europe/Berlin", payload=""
+    )
 
     if level >= WORKFLOWS_FROM:
         jobs["skipped"] = (await tasks["mail"].submit("fay", depends_on=[jobs["dead"]])).id
