@@ -21,6 +21,7 @@ from quorate.cli import main
 from quorate.testing import local_node
 
 REFUSED = "refused"
+USAGE_ERROR = 2
 FALLBACK = [
     {"id": "pay", "name": "echo", "payload": "fail"},
     {"id": "tell", "name": "echo", "payload": "x", "after": [{"step": "pay", "on": "failure"}]},
@@ -62,6 +63,7 @@ class Site:
     async def _command(self, words: str) -> Any:
         self.capsys.readouterr()
         code = await asyncio.to_thread(main, [*words.split(), "--nodes", self.url, "--json"])
+        assert code != USAGE_ERROR
         return REFUSED if code else [*map(json.loads, self.capsys.readouterr().out.splitlines())]
 
 
@@ -92,7 +94,7 @@ async def test_a_mistyped_tenant_deletes_no_dead_letters(site: Site) -> None:
     await asyncio.sleep(1)
     answer = await site.act(
         lambda client: client.access.delete_tenant("mail"),
-        "access delete mail --yes",
+        "access delete mail",
         "DELETE /v1/tenants/mail",
     )
     assert answer == REFUSED
