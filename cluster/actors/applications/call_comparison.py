@@ -105,8 +105,8 @@ def position_problem(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> str:
             break
         if parameter.name != name:
             return (
-                f"the parameter {name} has moved, so a positional argument that is sent over HTTP, "
-                f"by task name or by an older SDK would go to {parameter.name}"
+                f"the parameter {name} has moved, so a positional argument that is sent over HTTP "
+                f"or by task name would go to {parameter.name}"
             )
     return ""
 
