@@ -18,12 +18,14 @@ CHECK = """
 import msgspec, test_golden_log as golden
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workflows import advancing
 
 for spec in (JobSpec("a"), JobSpec("a", first=1), JobSpec("a", second="x")):
     assert msgspec.msgpack.decode(encode_stable(spec), type=JobSpec) == spec
 assert len(msgspec.msgpack.decode(encode_stable(JobSpec("a")))) == 7
-for name in ("v11", "v12", "v13"):
-    golden.test_a_golden_log_replays_to_the_same_digests(name)
+advancing.READ_AT_ONCE = 2  # as when the golden states were written
+for name in ("v11", "v12", "v13", "old-branches"):
+    golden.test_a_golden_log_replays_to_the_same_digests_and_states(name)
 for command in golden.SAMPLES:
     golden.test_a_commands_encoding_is_unchanged(command)
 golden.test_a_golden_snapshot_is_written_back_unchanged()
