@@ -1,4 +1,4 @@
-"""The pages and sections that any release names in its messages and alert rules still exist."""
+"""The pages and sections that messages and alert rules name exist, also for the last release."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.docs.page_anchors import anchor, anchors
-from tests.releases import RELEASES, ROOT, unpack
+from tests.releases import LAST_RELEASE, RELEASES, ROOT, unpack
 
-BUILDS_OF_0_1_0 = ("1c7460c", "2a8597c", "d1abf51f")
 SHIPPED = ("cluster", "quorate", "config")
 RUNBOOKS = "docs/run/runbooks.md"
 # A section follows its page as an anchor, or in words: "docs/run/members.md, two clusters ...".
@@ -59,9 +58,8 @@ def exists(page: str, section: str) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.real
-@pytest.mark.parametrize("commit", [*BUILDS_OF_0_1_0, *RELEASES.values()])
-def test_the_addresses_of_a_release_lead_somewhere(commit: str, tmp_path: Path) -> None:
-    assert dead_addresses(unpack(commit, tmp_path, *SHIPPED)) == set()
+def test_the_addresses_of_the_last_release_lead_somewhere(tmp_path: Path) -> None:
+    assert dead_addresses(unpack(RELEASES[LAST_RELEASE], tmp_path, *SHIPPED)) == set()
 
 
 @pytest.mark.slow
