@@ -32,6 +32,8 @@ class Cluster:
 
     async def request(self, method: str, path: str, body: bytes = b"", params: Any = None) -> Any:
         if method == "GET":
+            if self.outcomes and isinstance(self.outcomes[0], QuorateError):
+                raise self.outcomes.pop(0)
             return SimpleNamespace(body=b'{"items": []}')
         moves = json.loads(body)["moves"]
         self.heard.append([(move["job_id"], move["number"], move["name"]) for move in moves])

@@ -101,6 +101,23 @@ async def test_a_cancellation_interrupts_a_running_clean_up_block(body: Any, pau
     assert [each.status for each in world.jobs] == ["cancelled"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("body", [in_finally, in_gather, in_manager, in_handler])
+async def test_a_deadline_lets_a_running_clean_up_block_finish(body: Any) -> None:
+    app, done = Scheduler(name="shop"), list[str]()
+
+    @app.task(total_timeout="10m")
+    async def order(ctx: Context) -> None:
+        await body(ctx, done, "2h")
+        await ctx.run("ship", done.append, "ship")
+
+    async with simulated(app, nodes=1) as world:
+        await order.submit()
+        await world.settle("1d")
+    assert done == ["release", "unlock"]
+    assert [each.status for each in world.jobs] == ["failed"]
+
+
 async def test_a_cancellation_does_not_wait_for_a_loop_a_fallback_or_a_task_group() -> None:
     app, done = Scheduler(name="shop"), list[str]()
 

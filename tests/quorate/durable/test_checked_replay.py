@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext, current
+from quorate.application.durable.replay_rule import ReplayRule
 from quorate.errors import Conflict
 from quorate.testing import run_task, simulated
 
@@ -80,6 +81,7 @@ def order() -> Order:
 async def test_a_cancellation_follows_the_calls_that_a_release_adds(order: Order, end: str) -> None:
     async def function(ctx: Context) -> None:
         if order.release == 2:
+            ctx.added("started", "publish", "audit", "pause", "approval")
             await ctx.now("started")
             await ctx.publish("state", "begun")
             await order.step("audit", 10)
@@ -269,6 +271,7 @@ async def test_a_payment_that_timed_out_at_a_lock_stays_skipped(order: Order) ->
 
     async def function(ctx: Context) -> None:
         if order.release == 2:
+            ctx.added("started")
             await ctx.now("started")
         lock = asyncio.Lock()
         await asyncio.gather(*(pay(lock, number) for number in range(3)))
@@ -411,6 +414,8 @@ async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seco
     """Release 2 adds the patch, and release 3 removes the old side."""
 
     async def function(ctx: Context) -> None:
+        if order.release == 3:
+            ctx.removed(("patched", "fee"))
         is_new = await ctx.patched("fee") if order.release == 2 else order.release == 3
         await order.step("new" if is_new else "old", seconds)
         await order.wait()
@@ -519,6 +524,8 @@ async def test_a_cancelled_job_does_not_pass_a_wait_that_was_removed(order: Orde
             await order.step("charge")
             if order.release == 1:
                 await order.wait()
+            else:
+                ctx.removed("wait")
             await order.step("ship")
         except BaseException:
             await order.step("refund")
@@ -613,7 +620,12 @@ async def test_a_step_is_undone_although_its_task_group_cancels_it(order: Order)
 
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("is_woken", [False, True])
-async def test_a_refunded_job_is_replayed_only_for_its_undos(order: Order, is_woken: bool) -> None:
+async def test_a_refunded_job_is_replayed_only_for_its_undos(
+    order: Order, is_woken: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a job whose retry an earlier release has stored can take this undeclared path."""
+    monkeypatch.setattr(ReplayRule, "covers_all_releases", False)
+
     async def check() -> None:
         raise NonRetryable("no stock")
 

@@ -66,7 +66,7 @@ async def test_results_have_their_declared_type_in_every_attempt() -> None:
     assert found == [[None, b"\x00\xff", {1, 2}, Point(1), Order(id=7, tags={"a"}), [1, 2]]] * 2
 
 
-async def test_a_result_that_cannot_be_saved_or_read_is_not_retried() -> None:
+async def test_a_result_that_cannot_be_saved_or_read_stops_the_job() -> None:
     async def strange() -> object:
         return asyncio.Lock()
 
@@ -76,7 +76,8 @@ async def test_a_result_that_cannot_be_saved_or_read_is_not_retried() -> None:
     async def function(ctx: Context) -> None:
         await ctx.run("strange", strange)
 
-    assert (await Attempts(function).attempt() or ("",))[0] == "dead"
+    said = await Attempts(function).attempt()
+    assert said is not None and said[1].startswith("ReplayDiverged: The step 'strange' has run")
 
     async def changed(ctx: Context) -> None:
         await ctx.run("number", number)

@@ -527,7 +527,8 @@ async def test_eager_delivers_messages() -> None:
     with eager(scheduler):
         job = own.job(turns=2, key="ann")
         for total in range(1, 6):
-            assert await scheduler.messages.request(job, Deposit(1)) == {"cents": total}
+            reply = await scheduler.messages.request(job, Deposit(1), returns=Deposit)
+            assert reply == Deposit(total)
         handle = await scheduler.messages.submit_or_send(job, Deposit(2))
         assert await handle.state("balance") == 7
         with pytest.raises(QuorateError, match="has not replied"):

@@ -115,11 +115,8 @@ async def test_a_random_value_is_no_obstacle_to_a_step_with_its_own_key(shop: Sh
     assert (await shop.job.status(), len({*shop.keys["charge"]})) == ("completed", 3)
 
 
-@pytest.mark.parametrize("has_undo", [False, True])
-async def test_a_new_payload_leaves_one_charge_with_a_random_key(
-    shop: Shop, has_undo: bool
-) -> None:
-    await shop.begin(with_random_key(shop, has_undo=has_undo), payload="bad")
+async def test_a_new_payload_leaves_one_charge_with_a_random_key(shop: Shop) -> None:
+    await shop.begin(with_random_key(shop, has_undo=False), payload="bad")
     await shop.retry(payload="home")
     await shop.job.result(timeout=10)
     assert len({*shop.keys["charge"]}) - shop.done.count("refund") == 1

@@ -233,7 +233,7 @@ async def test_a_retry_does_not_drop_an_unfinished_undo(how: Any, depth: int) ->
 
 
 async def test_a_call_is_not_made_again_while_its_undo_is_a_dead_letter() -> None:
-    async with open_orders(None) as orders:
+    async with open_orders() as orders:
         orders.parts = {"book 0", "unbook fails"}
         await orders.begin(0, "charge")
         jobs = orders.app.client.jobs
@@ -248,22 +248,21 @@ async def test_a_call_is_not_made_again_while_its_undo_is_a_dead_letter() -> Non
 
 
 @pytest.mark.parametrize(
-    ("name", "parts", "fault", "is_refused", "payments"),
+    ("parts", "fault", "is_refused", "payments"),
     [
-        ("shop", {"undo"}, "", False, 1),
-        ("shop", set(), "", True, 2),
-        (None, set(), "", False, 2),
-        (None, {"step retries"}, "charge", True, 2),
+        ({"undo"}, "", False, 1),
+        (set(), "", True, 2),
+        ({"step retries"}, "charge", True, 2),
     ],
 )
 @pytest.mark.parametrize("depth", [1, 2])
 async def test_a_cancelled_call_that_has_paid_is_made_again(
-    name: str | None, parts: set[str], fault: str, is_refused: bool, payments: int, depth: int
+    parts: set[str], fault: str, is_refused: bool, payments: int, depth: int
 ) -> None:
     async with open_orders() as orders:
         orders.parts = {f"sibling {depth}", "settle", *parts}
         await orders.begin(depth, "stock", fault)
-        is_refused |= name is not None and depth == 2  # The outer call ends before the inner one.
+        is_refused |= depth == 2  # The outer call ends before the inner one.
         if is_refused:
             with pytest.raises(Conflict, match=rf"'pay' \(job {orders.job_ids[depth - 1]}\)"):
                 await orders.retry()

@@ -12,6 +12,7 @@ from shop_releases import Shop, check, open_shop
 
 from quorate import Context, EndedJob, NonRetryable, current
 from quorate.errors import Conflict
+from quorate.node import Settings
 from quorate.wire.repairs import RepairPreview
 
 pytestmark = pytest.mark.slow
@@ -219,7 +220,7 @@ async def test_a_lost_attempt_is_unknown(shop: Shop, task: str, marks: list[str]
         path = f"/v1/workers/{worker['worker_id']}/poll"
         if not (await post("POST", path, {"wait": 5}))["jobs"]:
             break
-        await asyncio.sleep(60)
+        await asyncio.sleep(60 + Settings().worker_return_seconds)
     view = await shop.jobs.clone(job["job_id"], dry_run=True)
     assert (view.status, view.preview.work[0].marks) == ("failed", marks)
 

@@ -4,7 +4,9 @@ is not repeated, and the job continues once the code is fixed."""
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -232,6 +234,27 @@ async def test_a_timeout_around_a_step_with_an_undo_starts_no_handler(shop: Shop
     assert shop.done == ["book"]
 
 
+@pytest.mark.parametrize("value", [DEPARTURE, object()], ids=["inexact", "no JSON"])
+async def test_a_result_that_arrives_after_a_timeout_is_not_computed_again(value: Any) -> None:
+    calls = list[str]()
+
+    def book():
+        calls.append("book")
+        time.sleep(0.3)
+        return value
+
+    async def order(ctx: Context) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ctx.run("book", book), 0.1)
+        await ctx.run("book", book)
+
+    job = Attempts(order)
+    for _ in range(2):
+        _, message = await job.attempt()
+        assert message.startswith("ReplayDiverged: The step 'book' has run")
+    assert calls == ["book"]
+
+
 async def test_a_called_job_whose_result_does_not_fit_stops_its_caller(shop: Shop) -> None:
     async def child() -> str:
         shop.done.append("child")
@@ -253,6 +276,31 @@ async def test_a_called_job_whose_result_does_not_fit_stops_its_caller(shop: Sho
     await asyncio.sleep(3)
     assert "'child' does not fit" in await stop_reason(shop)
     assert shop.done == ["charge", "child"]
+
+
+async def test_a_renamed_step_keeps_its_refusal(shop: Shop) -> None:
+    async def renamed(ctx: Context) -> None:
+        ctx.renamed("book", "reserve")
+        await ctx.run("reserve", returning(shop, "b-1"))
+
+    async def order(ctx: Context) -> None:
+        await ctx.run("book", returning(shop, object()))
+
+    await shop.begin(order)
+    await shop.deploy(renamed)
+    assert "its result is lost" in await stop_reason(shop)
+    assert shop.done == ["book"]
+
+
+@pytest.mark.parametrize("kind", ["inexact", "no JSON"])
+async def test_a_worker_that_does_not_know_the_refusal_stops_too(
+    shop: Shop, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await shop.begin(trip(shop, *REFUSED[kind]))
+    monkeypatch.setattr("quorate.application.durable.step_journal.REFUSED_RESULT", "(unknown)")
+    await shop.deploy(trip(shop, *REFUSED[kind]))
+    assert "went on to 'book / (refused result)'" in await stop_reason(shop)
+    assert shop.done == ["charge", "book"]
 
 
 async def test_a_step_that_a_retry_repeats_is_not_refused_for_its_old_result(shop: Shop) -> None:

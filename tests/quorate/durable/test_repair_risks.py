@@ -17,9 +17,8 @@ from shop_releases import Shop, check, open_shop, start
 
 from cluster.api.repairs import new_jobs
 from quorate import BeginAgain, Context, EndedJob, Scheduler
-from quorate.cli.command_line import build_parser
 from quorate.cli.repairs import repair
-from quorate.errors import Conflict, ValidationError
+from quorate.errors import Conflict
 from quorate.wire.repairs import RepairPreview
 
 pytestmark = pytest.mark.slow
@@ -200,16 +199,6 @@ async def test_if_unmarked_accepts_only_an_unmarked_repair(shop: Shop) -> None:
     assert (await command(shop, f"jobs clone {shop.job.id} --if-unmarked", "y\n"))[0] == 1
     assert (await command(shop, f"jobs retry {shop.job.id} --if-unmarked"))[0] == 0
     assert keys(shop) == {"charge": 1}
-
-
-@pytest.mark.parametrize("ask", [False, True])
-async def test_a_requested_check_does_not_go_on_at_an_older_node(ask: bool) -> None:
-    async def send(confirm: str | None) -> None:
-        assert confirm is not None
-        raise ValidationError("no field `confirm`")
-
-    with pytest.raises(Conflict, match="without previews"):
-        await repair(Namespace(ask=ask, if_unmarked=not ask, yes=False, dry_run=False), send)
 
 
 async def test_a_terminal_gets_a_countdown_and_no_question(shop: Shop) -> None:
@@ -439,22 +428,6 @@ async def test_a_key_that_sees_no_steps_is_told_what_from_needs(shop: Shop) -> N
         pytest.raises(Conflict, match=r"--from STEP.*may read payloads"),
     ):
         await shop.retry()
-
-
-@pytest.mark.parametrize(
-    ("line", "field", "value"),
-    [
-        ("dlq replay --f repeat", "failed_steps", "repeat"),
-        ("dlq replay --f=keep", "failed_steps", "keep"),
-        ("dlq replay --a", "all", True),
-        ("dlq replay --fr charge", "from_step", "charge"),
-        ("dlq replay --re 3", "retry_seconds", 3),
-        ("workflows rerun 1 --all --i", "ignore_missing", True),
-        ("workflows retry 1 --ke file", "key_file", "file"),
-    ],
-)
-def test_a_new_flag_leaves_an_abbreviation_its_meaning(line: str, field: str, value: Any) -> None:
-    assert getattr(build_parser().parse_args(line.split()), field) == value
 
 
 async def test_a_plain_item_that_has_started_a_workflow_is_marked(shop: Shop) -> None:

@@ -29,8 +29,8 @@ from pydantic.alias_generators import to_camel
 from shop_releases import Shop, open_shop
 
 from quorate import Context, RetryLater, Scheduler, SyncContext, TaskDefinitionError
-from quorate.application.arguments.fixed_arguments import Fixed, Past, SavedArguments, encode_fixed
-from quorate.application.arguments.restored_values import Change, apply_change
+from quorate.application.arguments.fixed_arguments import Past, SavedArguments, encode_fixed
+from quorate.application.arguments.restored_values import Change
 from quorate.cli import main
 from quorate.clients import one_time_warnings
 from quorate.testing import survives_interruptions
@@ -115,8 +115,8 @@ async def test_a_corrected_field_wins_in_any_spelling(
     seen: list[Any] = []
     order = failing(kind, seen, RetryLater(60) if is_patched else None)
     await begin(shop, order, json.loads(payload.replace("DAY", "2001-03-01")))
-    # A job saves what a validator has supplied, and for 0.5.0 a field that has defaults inside.
-    assert ("2001-03-01" in await journal(shop)) == (kind in (Migrated, Payroll))
+    # A job saves what a validator has supplied.
+    assert ("2001-03-01" in await journal(shop)) == (kind is Migrated)
     corrected = json.loads(payload.replace("DAY", "2001-04-15"))
     if is_patched:
         await shop.jobs.change(shop.job.id, payload=corrected)
@@ -348,19 +348,6 @@ async def test_a_changed_constant_reaches_the_fields_derived_from_it(shop: Shop)
     await shop.retry()
     assert (seen[1].token, seen[1].path) == ("new-token", f"new/{seen[0].id}")
     assert "-token" not in await journal(shop)
-
-
-@pytest.mark.parametrize("kind", PAYLOADS)
-def test_a_record_is_complete_for_a_worker_of_0_5_0(kind: Any) -> None:
-    """Such a worker applies the changes to the payload as it was sent."""
-    task = Scheduler(name="shop").task()(failing(kind, []))
-    bind = task.signature().bind
-    payload = json.dumps(PAYLOADS[kind]).encode()
-    fixed = task._fixer.fix(payload, Past(), is_valid=True)
-    arguments = {"payment": json.loads(payload)}
-    for change in fixed.urgent.changes:
-        apply_change(arguments, change)
-    assert repr(bind(encode_fixed(Fixed(payload, arguments)))) == repr(bind(encode_fixed(fixed)))
 
 
 async def test_an_aliased_field_is_saved_without_secrets_and_constants(shop: Shop) -> None:

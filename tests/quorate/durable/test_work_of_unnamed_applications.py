@@ -32,7 +32,10 @@ OUTCOMES = {
 DIFFERENCES = {
     "0.2.0": {},
     "0.3.0": {"review": ["apologise", "completed"]},  # It has saved the result's class.
-    "0.4.0": {"load_flow": ["page", "completed"]},  # The run has the failure rule `implicit`.
+    "0.4.0": {
+        "load_flow": ["page", "completed"],  # The run has the failure rule `implicit`.
+        "scale_flow": ["failed"],  # The run does not pass `factor`, so the code does not fit it.
+    },
 }
 
 

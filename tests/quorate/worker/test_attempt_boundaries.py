@@ -23,7 +23,7 @@ from observed_nodes import (
     simulation,
 )
 
-from quorate import Context, JobFailed, Scheduler
+from quorate import Context, JobFailed, Scheduler, Worker
 from quorate.testing import eager, simulated
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -67,6 +67,17 @@ def reading_app(nodes: Any) -> Scheduler:
 
 async def read_twice(app: Scheduler) -> list[Any]:
     return [await (await app.submit(name)).result() for name in ["plain", "awaited"] * 2]
+
+
+async def test_a_worker_without_an_application_passes_on_no_variables(
+    observed: ObservedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = reading_app(observed.urls)
+    monkeypatch.setattr("quorate.extension_registry.added_tasks", lambda: [*app.tasks.values()])
+    PUSHED.set("import")
+    async with Worker(nodes=observed.urls):
+        assert await read_twice(app) == [["unset", "unset"]] * 4
+    await app.close()
 
 
 async def test_jobs_get_only_the_variables_of_hooks(
@@ -363,22 +374,6 @@ async def start_async(how: str, line: str) -> None:
     else:
         await (await asyncio.create_subprocess_shell(line)).wait()
 
-helpers = []
-
-@app.task()
-def share(line: str) -> None:
-    helpers.append(subprocess.Popen(line, shell=True))
-    try:
-        helpers[-1].wait(0.01)
-    except subprocess.TimeoutExpired:
-        for _ in range(1000):
-            time.sleep(0.05)
-
-@app.task()
-async def share_async(line: str) -> None:
-    helper = await asyncio.create_subprocess_shell(line)
-    helpers.append(asyncio.create_task(helper.wait()))
-    await asyncio.sleep(50)
 
 pools = {}
 
