@@ -25,7 +25,7 @@ from ..application.durable.task_scope import call_unowned
 from ..clients import payloads
 from ..errors import BeginAgain
 from ..executors import Tools, executor_in_process
-from ..wire.durable import MoveAnswer
+from ..wire.durable import REPLAY_DIVERGED, MoveAnswer
 from ..wire.parsing.encoded_attributes import mark_explicit_null
 from ..wire.shard_rules import SPANS_SHARDS
 from ..worker.report_queue import ReportQueue
@@ -164,6 +164,7 @@ class Run:
         self._run_call = partial(run_call, self)
         self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
         self._postponements = 0
+        self._stop_message = ""  # Why the latest postponed attempt has stopped its job.
         self._context: ContextStub | None = None
         self._store, self._mailbox = EagerStepStore(), mailbox
         self._early_events = [*events]
@@ -176,7 +177,8 @@ class Run:
     @property
     def is_parked(self) -> bool:
         """Whether the job's delay must not be skipped, because another attempt would make no
-        progress. The function is then suspended, or the job was postponed `POSTPONED_MAX` times."""
+        progress. The function is then suspended, has stopped twice for the same reason, or the job
+        was postponed `POSTPONED_MAX` times."""
         return self.is_away or self._postponements >= POSTPONED_MAX
 
     async def attempt(self, payload: bytes, variables: Variables, loop: EagerLoop) -> EagerOutcome:
@@ -243,6 +245,10 @@ class Run:
 
     def _postponed(self, attempt: FailedAttempt) -> FailedAttempt:
         self._postponements += 1  # some functions never end
+        stop_message = attempt.error_message if attempt.error_type == REPLAY_DIVERGED else ""
+        if stop_message and stop_message == self._stop_message:  # Only other code would help.
+            self._postponements = POSTPONED_MAX
+        self._stop_message = stop_message
         return attempt._replace(retry_after_ms=PARKED_MS) if self.is_parked else attempt
 
     def _next_context(self) -> ContextStub:

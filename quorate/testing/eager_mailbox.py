@@ -52,7 +52,7 @@ class NodeMailbox:
         )  # fmt: skip
         with self._lock:
             state = self._node.state
-            move = mailbox_operation(self._node.services, state.now_ms, self._job_id, request)
+            move = mailbox_operation(state.now_ms, self._job_id, request)
             assert isinstance(move, MailboxOperation)
             job = state.tables.jobs.get(self._job_id)
             code = 0 if job is None else delivery.apply_move(state, job, move, new_effects())

@@ -367,8 +367,11 @@ async def test_the_kit_reports_the_stop_of_a_plain_function(kind: str) -> None:
     for run in run_task, survives_interruptions:
         with pytest.raises(ReplayDiverged, match="'book'"):
             await run(order)
-    with eager(app), pytest.raises((QuorateError, AssertionError), match="'book'"):
-        await (await order.submit()).result()
+    with eager(app):
+        job = await order.submit()
+        assert (await job.job()).attempt == 2
+        with pytest.raises((QuorateError, AssertionError), match="'book'"):
+            await job.result()
     assert done == ["book"] * 3
 
 
