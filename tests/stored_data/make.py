@@ -86,8 +86,9 @@ def _install(commit: str, root: Path) -> None:
     """Puts a release and the programs into `root`, where they hide an installed checkout."""
     unpack(commit, root, "cluster", "quorate", "node.py", "pyproject.toml")
     version = tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
-    (root / "quorate.dist-info").mkdir()
-    (root / "quorate.dist-info/METADATA").write_text(f"Name: quorate\nVersion: {version}\n")
+    metadata = root / f"quorate-{version}.dist-info/METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Name: quorate\nVersion: {version}\n")
     shutil.copytree(HERE / "programs", root / "tests/stored_data/programs")
     (root / "tests/__init__.py").touch()
     (root / "encryption.key").write_text(ENCRYPTION_KEY)
