@@ -15,7 +15,9 @@ from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.bootstrap_admin_key import (
     FIRST_KEY_SETTING,
     RECOVERY_KEY_SETTING,
+    WORKER_KEY_SETTING,
     add_recovery_key,
+    add_worker_key,
     enable_access_control,
     read_first_key,
 )
@@ -60,6 +62,8 @@ class ApiServers:
             self._services.metrics.add_gauges(self._tls.gauges)
         first_key = _key_in(settings.access_key_file, FIRST_KEY_SETTING)
         recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY_KEY_SETTING)
+        worker_key = _key_in(settings.worker_key_file, WORKER_KEY_SETTING)
+        _require_own_id(worker_key, first_key, recovery_key)
         app = build_app(self._services)
         app[AUTH_MIDDLEWARE].unapplied.first_key = first_key
         app[AUTH_MIDDLEWARE].unapplied.recovery_key = recovery_key
@@ -82,7 +86,7 @@ class ApiServers:
             await self._acceptor.open(host, port, self._tls)
             self._refresh_certificate()
             self._key_setup_task = asyncio.create_task(
-                self._set_up_access_keys(first_key, recovery_key)
+                self._set_up_access_keys(first_key, recovery_key, worker_key)
             )
         except OSError as error:
             raise NodeStartError(
@@ -102,7 +106,9 @@ class ApiServers:
         )
         return AccessLog(file, Keyring.of(self._services))
 
-    async def _set_up_access_keys(self, first_key: Key | None, recovery_key: Key | None) -> None:
+    async def _set_up_access_keys(
+        self, first_key: Key | None, recovery_key: Key | None, worker_key: Key | None
+    ) -> None:
         if first_key is not None:
             await enable_access_control(self._services, first_key)
         if recovery_key is not None:
@@ -112,6 +118,8 @@ class ApiServers:
                 AUTH_MIDDLEWARE
             ].unapplied.recovery_key = None  # It can be revoked from now on.
         await log_no_auth_notice(self._services)
+        if worker_key is not None:
+            await add_worker_key(self._services, worker_key)
 
     async def stop(self, *, at_once: bool = False) -> None:
         """Finish requests in flight and close the port. The aiohttp server stops last, because the
@@ -152,6 +160,15 @@ class ApiServers:
 
 def _key_in(file: Path | None, setting: str) -> Key | None:
     return None if file is None else read_first_key(file, setting)
+
+
+def _require_own_id(worker_key: Key | None, *admin_keys: Key | None) -> None:
+    for admin_key in admin_keys:
+        if worker_key is not None and admin_key is not None and admin_key.id == worker_key.id:
+            raise NodeStartError(
+                f"the keys in {worker_key.name} and {admin_key.name} have the same id: make the "
+                "workers' key with `quorate cluster keygen FOLDER`"
+            )
 
 
 def port_hint(settings: Settings, modules: Collection[str] = sys.modules.keys()) -> str | None:

@@ -15,7 +15,7 @@ from cluster.settings.file_env_and_flags import CONFIG_VARIABLE, env_var_of, is_
 from quorate.cli.command_line import build_parser
 
 CONFIG = Path(__file__).parents[2] / "config"
-KEY_FILES = ("http_tls_ca", "access_key_file", "access_recovery_key_file")
+KEY_FILES = ("http_tls_ca", "access_key_file", "access_recovery_key_file", "worker_key_file")
 HTTP_TLS = ("http_tls_cert", "http_tls_key")
 TLS_KEYS = ("raft_tls_ca", "raft_tls_cert", "raft_tls_key")
 TLS_FLAGS = [part for key in TLS_KEYS for part in ("--" + key.replace("_", "-"), f"{key}.pem")]

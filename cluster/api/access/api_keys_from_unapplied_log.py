@@ -35,6 +35,7 @@ from cluster.api.errors import ProblemError
 from cluster.consensus import read_only_views as log_views
 from cluster.machine import cells, views
 from cluster.machine.access import api_keys
+from cluster.machine.access.key_activity import RevokedKeys
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.audit.trail import Signed
 from cluster.machine.base.reducer_registry import REDUCERS
@@ -52,7 +53,7 @@ COMMANDS = (
     DropTenant, cells.JoinCells, cells.CopyDirectory,
 )  # fmt: skip
 TABLES: tuple[Any, ...] = (
-    api_keys.Openings, api_keys.Keys, cells.Identities, cells.Cells, cells.Placements,
+    api_keys.Openings, api_keys.Keys, RevokedKeys, cells.Identities, cells.Cells, cells.Placements,
 )  # fmt: skip
 TAGS = frozenset(each.__struct_config__.tag for each in (*COMMANDS, Signed))
 INLINE_BYTES_MAX = 256 << 10  # A longer part of the log is searched in a thread.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.access.key_activity import remember_revoked
+from cluster.machine.access.key_activity import RevokedKeys, remember_revoked
 from cluster.machine.access.role_types import Role
 from cluster.machine.access.tenant_records import (
     TOO_MANY_TENANTS,
@@ -19,7 +19,7 @@ from cluster.machine.access.tenant_records import (
     has_room_for_tenant,
     tenants_max,
 )
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_16, LEVEL_18
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
@@ -72,13 +72,15 @@ class Key(Struct, array_like=True, frozen=True, gc=False):
 class Opening(Struct, array_like=True, frozen=True, gc=False):
     """The record that access control has been enabled since `since_ms`.
 
-    Until `grace_until_ms`, requests without a key have the rights of a worker. Nodes authenticate
-    each other with `node_secret`.
+    Up to level 17, workers without a key could take jobs until `grace_until_ms`. Nodes authenticate
+    each other with `node_secret`. `added_once` has the ids of the keys that `AddKey.is_once` must
+    not add again.
     """
 
     since_ms: Ms
     grace_until_ms: Ms
     node_secret: bytes
+    added_once: tuple[str, ...] = ()
 
 
 class OpenAccess(Struct, array_like=True, frozen=True, gc=False, tag=65):
@@ -90,8 +92,12 @@ class OpenAccess(Struct, array_like=True, frozen=True, gc=False, tag=65):
 
 
 class AddKey(Struct, array_like=True, frozen=True, gc=False, tag=66):
+    """Store a key. With `is_once`, the key's id is recorded for good, and a key that the cluster
+    has or has had is left as it is."""
+
     key: Key
     sessions_max: Annotated[int, Meta(ge=1, le=KEYS_MAX)] = SESSIONS_MAX
+    is_once: bool = False
 
 
 class RotateKey(Struct, array_like=True, frozen=True, gc=False, tag=67):
@@ -232,11 +238,35 @@ def open_access(state: State, command: OpenAccess, effects: Effects) -> Result:
     return DONE
 
 
+def has_had_key(state: State, key_id: str) -> bool:
+    """Return whether the cluster has a key with this id, or remembers that it had one."""
+    opening = state.tables.access.opening
+    return (
+        state.tables.keys.find(key_id) is not None
+        or state.tables[RevokedKeys].find(key_id, state.now_ms) is not None
+        or (opening is not None and key_id in opening.added_once)
+    )
+
+
 @reduces(AddKey)
 def add_key(state: State, command: AddKey, effects: Effects) -> Result:
-    keys = state.tables.keys
-    if state.tables.access.opening is None:
+    opening, key_id = state.tables.access.opening, command.key.id
+    if opening is None:
         return Rejected.UNKNOWN_KEY
+    if not command.is_once or state.level < LEVEL_18:
+        return _store_key(state, command)
+    if key_id in opening.added_once:
+        return Rejected.CONFLICT
+    if len(opening.added_once) >= KEYS_MAX:
+        return Rejected.FULL
+    result = DONE if has_had_key(state, key_id) else _store_key(state, command)
+    if not isinstance(result, Rejected):
+        state.tables.access.opening = replace(opening, added_once=(*opening.added_once, key_id))
+    return result
+
+
+def _store_key(state: State, command: AddKey) -> Result:
+    keys = state.tables.keys
     if keys.find(command.key.id) is not None:
         return Rejected.CONFLICT
     keys.forget_expired(state.now_ms)
@@ -321,7 +351,10 @@ RESOURCE_TYPE = ResourceType(
     level=LEVEL_6,
     counts_as="definitions",
     tables=(Openings, Keys),
-    later={LEVEL_16: ("AddKey.sessions_max",)},
+    later={
+        LEVEL_16: ("AddKey.sessions_max",),
+        LEVEL_18: ("AddKey.is_once", "Opening.added_once"),
+    },
     audited={
         OpenAccess: "ask for keys",
         AddKey: "create",
