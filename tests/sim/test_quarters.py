@@ -9,7 +9,7 @@ import pytest
 from chaos.sim.quarters import DAYS, run_quarter
 from cluster.actors.schedules.interval_planning import IntervalPlanner
 from cluster.actors.schedules.lateness import Lateness
-from cluster.machine.schedules import launching, lineage
+from cluster.machine.schedules import launching, lineage, sent_events, unmet_waits
 from cluster.machine.schedules.ledger import Ledger
 
 
@@ -38,7 +38,7 @@ BUGS: dict[str, tuple[list[tuple[Any, str, Any]], str]] = {
         "before the previous date",
     ),
     "nothing becomes stale": (
-        [(lineage, "_mark_stale", lambda *_: None)],
+        [(each, "mark_stale", lambda *_: None) for each in (lineage, sent_events, unmet_waits)],
         "green with wrong rows|before the previous date",
     ),
     "a later success hides a late date": (
