@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from shared_worker_app import app
 
-from quorate import Client, JobFailed, Worker
+from quorate import Client, JobFailed, Worker, outside_tenant
 from quorate.testing import local_node
 
 pytestmark = pytest.mark.real
@@ -42,7 +42,8 @@ async def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 async def run(client: Client, task: str, *payload: Any, **options: Any) -> Any:
-    return await (await client.submit(task, *payload, max_retries=0, **options)).result(60)
+    with outside_tenant():  # The test shares the worker's process, but is no job.
+        return await (await client.submit(task, *payload, max_retries=0, **options)).result(60)
 
 
 def journal(folder: Path) -> bytes:
