@@ -22,7 +22,7 @@ IMPORT_CALLS = ("import_module", "__import__")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 
 # The packages and modules that may name a feature level that no node serves.
-READERS_OF_OLD_DATA = ("cluster.machine", "cluster.recovery")
+READERS_OF_OLD_DATA = ("cluster.machine", "cluster.history.schema", "cluster.recovery")
 LEVEL_NAME = re.compile(r"\b(?:LEVEL_|[Ll]evels? )(\d+)\b|\blevel\w* ?[<>]=? ?(\d\d+)\b")
 
 
