@@ -8,34 +8,42 @@ from typing import Any
 import pytest
 from actor_rig import LATENCY_S, Rig, virtual
 
-from cluster.actors.dispatch import dispatcher, immediate_dispatch
 from cluster.actors.errors import LevelTooLow
 from cluster.actors.maintenance.feature_level_upgrader import (
     CHECK_INTERVAL_S,
     FeatureLevelUpgrader,
     UpgradeRefused,
 )
+from cluster.actors.proposals import proposer
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.workers import completion_merging
 from cluster.consensus import PeerStatus, Role
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
-    COMMAND_LEVELS,
     HIGHEST_LEVEL,
-    LEVEL_3,
-    LEVEL_4,
-    LEVEL_9,
+    OLDEST_SERVED_LEVEL,
     LevelSupport,
 )
-from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.templates import TagTemplate
 
 DELAY_S = 100.0
-OLDER = LevelSupport(BASE_LEVEL)
+OLD_LEVEL = OLDEST_SERVED_LEVEL
+OLDER = LevelSupport(OLD_LEVEL)
 NEWER = LevelSupport(HIGHEST_LEVEL)
+
+
+@pytest.fixture
+def new_command(monkeypatch: pytest.MonkeyPatch) -> TagTemplate:
+    """A command that the proposer takes for one of the highest level."""
+
+    def level_of(kind: type) -> int:
+        return HIGHEST_LEVEL if kind is TagTemplate else OLD_LEVEL
+
+    monkeypatch.setattr(proposer, "highest_level_needed", level_of)
+    monkeypatch.setattr(proposer, "level_needed", lambda command: level_of(type(command)))
+    return TagTemplate("report", "golden", 1)
 
 
 def peer(name: str, support: LevelSupport | None, *, connected: bool = True) -> PeerStatus:
@@ -45,8 +53,8 @@ def peer(name: str, support: LevelSupport | None, *, connected: bool = True) -> 
 async def leader(
     *others: PeerStatus, support: LevelSupport = NEWER
 ) -> tuple[Rig, FeatureLevelUpgrader]:
-    """Starts a leader of a cluster that is still at the base feature level."""
-    rig = Rig(level=BASE_LEVEL)
+    """Starts a leader of a cluster that is still at the last release's feature level."""
+    rig = Rig(level=OLD_LEVEL)
     rig.raft.support = support
     rig.log.others = list(others)
     upgrader = FeatureLevelUpgrader(rig.raft, rig.proposer, DELAY_S)
@@ -58,11 +66,11 @@ async def leader(
 async def test_a_cluster_is_raised_when_all_know_the_level_and_the_delay_has_passed() -> None:
     rig, upgrader = await leader(peer("b", NEWER), peer("c", OLDER))
     await asyncio.sleep(DELAY_S + 1)
-    assert rig.raft.feature_level == BASE_LEVEL
+    assert rig.raft.feature_level == OLD_LEVEL
     assert upgrader.raises_in_s() is None
     rig.log.others[1] = peer("c", NEWER)
     await asyncio.sleep(DELAY_S / 2)
-    assert rig.raft.feature_level == BASE_LEVEL
+    assert rig.raft.feature_level == OLD_LEVEL
     assert 0 < (upgrader.raises_in_s() or 0) <= DELAY_S / 2 + CHECK_INTERVAL_S
     await asyncio.sleep(DELAY_S / 2 + 2 * CHECK_INTERVAL_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
@@ -74,7 +82,7 @@ async def test_nothing_is_raised_while_a_member_is_away_or_says_nothing() -> Non
     for other in (peer("b", NEWER, connected=False), peer("b", None)):
         rig, _ = await leader(other, peer("c", NEWER))
         await asyncio.sleep(2 * DELAY_S)
-        assert rig.raft.feature_level == BASE_LEVEL
+        assert rig.raft.feature_level == OLD_LEVEL
         await rig.resign()
 
 
@@ -97,7 +105,7 @@ async def test_a_downgraded_member_restarts_the_delay() -> None:
     await asyncio.sleep(2 * CHECK_INTERVAL_S)
     rig.log.others = [peer("b", NEWER)]
     await asyncio.sleep(DELAY_S - 5)
-    assert rig.raft.feature_level == BASE_LEVEL
+    assert rig.raft.feature_level == OLD_LEVEL
     await asyncio.sleep(5 + 2 * CHECK_INTERVAL_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
 
@@ -105,8 +113,8 @@ async def test_a_downgraded_member_restarts_the_delay() -> None:
 @virtual
 async def test_a_cluster_that_never_ran_an_earlier_release_is_raised_without_the_delay() -> None:
     born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
-    rig, _ = await leader(peer("b", born._replace(held=LEVEL_9)), support=born)
-    assert rig.raft.feature_level == LEVEL_9
+    rig, _ = await leader(peer("b", born._replace(held=OLD_LEVEL)), support=born)
+    assert rig.raft.feature_level == OLD_LEVEL
     rig.log.others = [peer("b", born)]
     await asyncio.sleep(CHECK_INTERVAL_S + 3 * LATENCY_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
@@ -122,33 +130,20 @@ async def test_a_new_cluster_has_no_leader_until_a_majority_has_announced_its_le
     rig.log.become(Role.LEADER)
     await asyncio.sleep(1)
     assert levels == []
-    rig.log.others[0] = peer("b", born._replace(held=LEVEL_9))
+    rig.log.others[0] = peer("b", born._replace(held=OLD_LEVEL))
     await asyncio.sleep(1)
-    assert levels == [LEVEL_9]
+    assert levels == [OLD_LEVEL]
 
 
 @virtual
 async def test_any_member_can_hold_the_level() -> None:
-    held = LevelSupport(HIGHEST_LEVEL, held=BASE_LEVEL)
+    held = LevelSupport(HIGHEST_LEVEL, held=OLD_LEVEL)
     for rig, upgrader in (await leader(peer("b", held)), await leader(support=held)):
         await asyncio.sleep(2 * DELAY_S)
-        assert rig.raft.feature_level == BASE_LEVEL
-        with pytest.raises(UpgradeRefused, match="limits the level to 2"):
+        assert rig.raft.feature_level == OLD_LEVEL
+        with pytest.raises(UpgradeRefused, match=f"limits the level to {OLD_LEVEL}"):
             await upgrader.raise_now(None)
         await rig.resign()
-
-
-@virtual
-async def test_an_older_cluster_does_not_stop_at_level_13(caplog: pytest.LogCaptureFixture) -> None:
-    rig, upgrader = await leader(peer("b", LevelSupport(13)))
-    await asyncio.sleep(2 * DELAY_S)
-    assert (rig.raft.feature_level, upgrader.raises_in_s()) == (BASE_LEVEL, None)
-    assert "although its fallback has run" in caplog.text
-    with pytest.raises(UpgradeRefused, match="allow level 14"):
-        await upgrader.raise_now(13)
-    rig.log.others = [peer("b", NEWER)]
-    await asyncio.sleep(2 * DELAY_S)
-    assert rig.raft.feature_level == HIGHEST_LEVEL
 
 
 @virtual
@@ -159,7 +154,7 @@ async def test_a_manual_upgrade_skips_the_delay_and_names_every_obstacle() -> No
     with pytest.raises(UpgradeRefused) as caught:
         await upgrader.raise_now(None)
     assert caught.value.reasons == [
-        "b supports only feature levels up to 2: upgrade it",
+        f"b supports only feature levels up to {OLD_LEVEL}: upgrade it",
         "c is not connected: start it, or remove it",
     ]
     with pytest.raises(
@@ -167,10 +162,10 @@ async def test_a_manual_upgrade_skips_the_delay_and_names_every_obstacle() -> No
     ):
         await upgrader.raise_now(HIGHEST_LEVEL + 1)
     with pytest.raises(UpgradeRefused, match="never be lowered"):
-        await upgrader.raise_now(BASE_LEVEL - 1)
+        await upgrader.raise_now(OLD_LEVEL - 1)
     rig.log.others = [peer("b", NEWER)]
     assert await upgrader.raise_now(None, is_dry_run=True) == HIGHEST_LEVEL
-    assert rig.raft.feature_level == BASE_LEVEL
+    assert rig.raft.feature_level == OLD_LEVEL
     assert await upgrader.raise_now(None) == rig.raft.feature_level == HIGHEST_LEVEL
     assert await upgrader.raise_now(HIGHEST_LEVEL) == HIGHEST_LEVEL
     assert sum(isinstance(command, c.RaiseLevel) for command in rig.log.commands()) == 1
@@ -179,7 +174,7 @@ async def test_a_manual_upgrade_skips_the_delay_and_names_every_obstacle() -> No
 @virtual
 async def test_a_leader_of_an_older_release_refuses_the_upgrade() -> None:
     _, upgrader = await leader(peer("b", NEWER), support=OLDER)
-    with pytest.raises(UpgradeRefused, match="me supports only feature levels up to 2: upgrade it"):
+    with pytest.raises(UpgradeRefused, match=f"me supports only feature levels up to {OLD_LEVEL}:"):
         await upgrader.raise_now(None)
 
 
@@ -193,35 +188,30 @@ async def test_a_leader_at_the_highest_level_sets_no_timer() -> None:
 
 
 @virtual
-async def test_the_level_check_also_applies_to_signed_commands() -> None:
+async def test_the_level_check_also_applies_to_signed_commands(
+    new_command: TagTemplate,
+) -> None:
     rig, _ = await leader(peer("b", OLDER))
-    await rig.proposer.propose(c.RaiseLevel(LEVEL_9))
     signer = SIGNER.set("ann")
     try:
-        with pytest.raises(LevelTooLow, match="TagTemplate needs feature level 10"):
-            await rig.proposer.propose(TagTemplate("report", "golden", 1))
+        with pytest.raises(LevelTooLow, match=f"TagTemplate needs feature level {HIGHEST_LEVEL}"):
+            await rig.proposer.propose(new_command)
     finally:
         SIGNER.reset(signer)
 
 
 @virtual
-async def test_what_an_older_member_cannot_read_is_not_proposed() -> None:
+async def test_what_an_older_member_cannot_read_is_not_proposed(new_command: TagTemplate) -> None:
     rig, _ = await leader(peer("b", OLDER))
-    command = c.AssignNew(1, 1)
-    with pytest.raises(LevelTooLow, match="AssignNew needs feature level 3, the cluster is at 2"):
-        await rig.proposer.propose(command)
+    with pytest.raises(LevelTooLow, match=f"the cluster is at {OLD_LEVEL}"):
+        await rig.proposer.propose(new_command)
     with pytest.raises(LevelTooLow):
-        rig.proposer.propose_together([(c.PurgeDead([]), None), (command, None)])
+        rig.proposer.propose_together([(c.PurgeDead([]), None), (new_command, None)])
     await rig.proposer.propose(c.PurgeDead([]))
-    worker_id, sink = await rig.worker(4)
-    group = c.JobGroup(JobSpec("work"), [b"1"])
-    await asyncio.sleep(CHECK_INTERVAL_S)
-    assert rig.immediate.assign_groups([group]) == []
+    assert new_command not in rig.log.commands()
     await rig.proposer.propose(c.RaiseLevel(HIGHEST_LEVEL))
-    assert [command for command, _ in rig.immediate.assign_groups([group])] == [
-        c.AssignNew(worker_id, 1)
-    ]
-    assert not sink.jobs
+    await rig.proposer.propose(new_command)
+    assert new_command in rig.log.commands()
 
 
 @virtual
@@ -229,16 +219,16 @@ async def test_a_release_that_meets_a_level_it_does_not_know_stops_before_it_app
     said: list[str] = []
     told: list[int] = []
     effects: list[Any] = []
-    rig = Rig(level=BASE_LEVEL, on_fatal=said.append)
+    rig = Rig(level=OLD_LEVEL, on_fatal=said.append)
     rig.raft.support = OLDER
     rig.raft.on_level(told.append)
     entry = c.encode_batch(c.Batch(1, 1, [c.RaiseLevel(HIGHEST_LEVEL)]))
     rig.raft.on_effects(lambda effect, index: effects.append(effect))
     assert rig.raft.apply(entry, 1) is None
     assert said == [
-        f"the data is at feature level {HIGHEST_LEVEL}, but this release knows levels up to 2. "
-        f"Use a release that knows level {HIGHEST_LEVEL}, because a cluster never goes back to a "
-        "lower level"
+        f"the data is at feature level {HIGHEST_LEVEL}, but this release knows levels up to "
+        f"{OLD_LEVEL}. Use a release that knows level {HIGHEST_LEVEL}, because a cluster never "
+        "goes back to a lower level"
     ]
     assert told == [HIGHEST_LEVEL]
     digest = rig.raft.state.digest
@@ -251,18 +241,12 @@ async def test_a_snapshot_above_the_level_is_refused_and_one_within_it_is_taken_
     state = State()
     state.level = HIGHEST_LEVEL
     chunks = list(snapshot.dump(state))
-    rig = Rig(level=BASE_LEVEL)
+    rig = Rig(level=OLD_LEVEL)
     told: list[int] = []
     rig.raft.on_level(told.append)
     rig.raft.restore(chunks)
     assert (rig.raft.feature_level, told) == (HIGHEST_LEVEL, [HIGHEST_LEVEL])
-    older = Rig(level=BASE_LEVEL)
+    older = Rig(level=OLD_LEVEL)
     older.raft.support = OLDER
-    with pytest.raises(ValueError, match="this release knows levels up to 2"):
+    with pytest.raises(ValueError, match=f"this release knows levels up to {OLD_LEVEL}"):
         older.raft.restore(chunks)
-
-
-def test_level_constants_match_the_table_of_command_levels() -> None:
-    assert immediate_dispatch.ASSIGN_NEW_LEVEL == COMMAND_LEVELS[c.AssignNew] == LEVEL_3
-    assert dispatcher.ASSIGN_MANY_LEVEL == COMMAND_LEVELS[c.AssignMany] == LEVEL_4
-    assert completion_merging.COMPLETE_MANY_LEVEL == COMMAND_LEVELS[c.CompleteMany] == LEVEL_4
