@@ -92,7 +92,7 @@ class Run:
         flags = ("--queues", queues, "--log-level", "error")
         return await self.cluster.worker("worker", "bench.storage.tasks:app", 200, flags)
 
-    async def backup(self, query: str = "") -> int:
+    async def backup(self, query: str = "?history=false") -> int:
         """Download a backup, which takes a snapshot, and return its size."""
         url = f"{self.cluster.nodes[0].url}/v1/cluster/backup{query}"
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(TIMEOUT_S)) as session:

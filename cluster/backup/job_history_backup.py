@@ -61,8 +61,8 @@ async def flush_history(history: History, index: int) -> None:
     except TimeoutError as error:
         raise BackupError(
             f"the history cannot be written within {FLUSH_TIMEOUT_S:g} s, so the backup would lack "
-            "its last jobs: check whether its disk is full or slow, or take the backup without "
-            "history"
+            "its last jobs: check whether its disk is full or slow, or leave the history out "
+            "(--no-history, or the setting backup_history)"
         ) from error
 
 

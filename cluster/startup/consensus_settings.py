@@ -11,10 +11,11 @@ from typing import Any
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
+from cluster.consensus.snapshots.snapshotter import LOG_MEMORY_BYTES
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
-from cluster.vitals import memory
 from cluster.vitals.budgets import UNLIMITED, Budgets, volume_bytes
+from cluster.vitals.memory import MACHINE, MemoryLimit
 from quorate.wire.installed_package_version import package_version
 
 LOG_MEMORY_DIVISOR = (
@@ -87,28 +88,40 @@ def _region_meta(settings: Settings) -> dict[str, str]:
     return {REGION: settings.region, **({PREFERRED: "1"} if is_preferred else {})}
 
 
-def _log_bytes_max(settings: Settings) -> int:
+def _log_bytes_max(settings: Settings, bound: MemoryLimit) -> int:
     """Return how much log may accumulate between two snapshots on a node of this size."""
-    in_memory = memory.effective_limit(settings.memory_limit_mb).limit // LOG_MEMORY_DIVISOR
+    in_memory = bound.limit // LOG_MEMORY_DIVISOR
     on_disk = volume_bytes(settings.data) // LOG_VOLUME_DIVISOR
     return min(in_memory or sys.maxsize, on_disk or sys.maxsize)
 
 
-def budgets_of(settings: Settings) -> Budgets:
+def _log_memory_bytes(bound: MemoryLimit, journal_bytes: int) -> int:
+    """Return how much memory new log entries may take, or 0 for Raft's own bound. A machine's
+    memory is not the node's alone, so it can only lower that bound."""
+    share = bound.limit // LOG_GROWTH_DIVISOR
+    return 0 if bound.source == MACHINE and share > max(journal_bytes, LOG_MEMORY_BYTES) else share
+
+
+def history_bytes_max(settings: Settings) -> int:
+    return settings.history_max_mb << 20 or UNLIMITED
+
+
+def budgets_of(settings: Settings, bound: MemoryLimit) -> Budgets:
     return Budgets(
-        memory.effective_limit(settings.memory_limit_mb).limit,
+        bound.limit,
         settings.data,
-        min(settings.snapshot_journal_mb << 20, _log_bytes_max(settings)),
+        min(settings.snapshot_journal_mb << 20, _log_bytes_max(settings, bound)),
         history_yields=settings.history_when_full == "drop",
-        history_bytes_max=settings.history_max_mb << 20 or UNLIMITED,
+        history_bytes_max=history_bytes_max(settings),
         free_share=settings.history_leaves_free_percent / 100,
     )
 
 
 def consensus_config(
-    settings: Settings, support: LevelSupport, on_fatal: Callable[[str], None]
+    settings: Settings, support: LevelSupport, on_fatal: Callable[[str], None], bound: MemoryLimit
 ) -> ConsensusConfig:
-    log_max = _log_bytes_max(settings)
+    log_max = _log_bytes_max(settings, bound)
+    journal_bytes = min(settings.snapshot_journal_mb << 20, log_max)
     return ConsensusConfig(
         node_id=settings.advertise,
         listen=settings.listen,
@@ -133,9 +146,8 @@ def consensus_config(
         heartbeat_ms=settings.heartbeat_ms,
         election_min_ms=settings.election_min_ms,
         election_max_ms=settings.election_max_ms,
-        snapshot_journal_bytes=min(settings.snapshot_journal_mb << 20, log_max),
-        log_memory_bytes=memory.effective_limit(settings.memory_limit_mb).limit
-        // LOG_GROWTH_DIVISOR,
+        snapshot_journal_bytes=journal_bytes,
+        log_memory_bytes=_log_memory_bytes(bound, journal_bytes),
         replay_s=REPLAY_S,
         staggers_snapshots=True,
         trailing_bytes=min(ConsensusConfig.trailing_bytes, log_max // 2),

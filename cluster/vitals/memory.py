@@ -15,13 +15,15 @@ from pathlib import Path
 CGROUPS = Path("/sys/fs/cgroup")
 PROC = Path("/proc/self")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-NO_LIMIT_BYTES = 1 << 60  # cgroup v1 reports a huge number when there is no limit.
+MACHINE = "machine"  # the source of the default limit
+MACHINE_SHARE = 0.8  # The rest is for the kernel and other programs.
 
 
 @dataclass(frozen=True)
 class MemoryLimit:
-    """A memory limit in bytes (0 for none) and its source. `usage` names the file and the key that
-    report the use; if it is None, this process's resident memory counts."""
+    """A memory limit in bytes and its source. Only a simulated node has the limit 0, which means
+    none. `usage` names the file and the key that report the use; if it is None, this process's
+    resident memory counts."""
 
     limit: int = 0
     source: str = "none"
@@ -29,11 +31,23 @@ class MemoryLimit:
 
 
 def effective_limit(setting_mb: int, proc: Path = PROC, cgroups: Path = CGROUPS) -> MemoryLimit:
-    """Return the configured limit, or else the tightest limit of this process's cgroups."""
+    """Return the configured limit, or else the tightest limit of this process's cgroups, or else a
+    share of the machine's memory. A cgroup that allows more than the machine has is no limit."""
     if setting_mb:
-        return MemoryLimit(setting_mb << 20, "memory_limit_mb")
-    limits = [bound for bound in _cgroup_limits(proc, cgroups) if 0 < bound.limit < NO_LIMIT_BYTES]
-    return min(limits, key=lambda bound: bound.limit, default=MemoryLimit())
+        return configured_limit(setting_mb)
+    machine = machine_bytes()
+    limits = [bound for bound in _cgroup_limits(proc, cgroups) if 0 < bound.limit < machine]
+    default = MemoryLimit(int(machine * MACHINE_SHARE), MACHINE)
+    return min(limits, key=lambda bound: bound.limit, default=default)
+
+
+def configured_limit(setting_mb: int) -> MemoryLimit:
+    """Return the limit of the setting alone, which is the same on every machine."""
+    return MemoryLimit(setting_mb << 20, "memory_limit_mb")
+
+
+def machine_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * PAGE_BYTES
 
 
 def _cgroup_limits(proc: Path, cgroups: Path) -> Iterator[MemoryLimit]:

@@ -49,15 +49,15 @@ class Vitals:
         stall_warn_ms: int = 0,
         stall_exit_s: float = 0.0,
         on_stuck: Callable[[str], None] | None = None,
-        memory_limit_mb: int = 0,
+        read_limit: Callable[[], memory.MemoryLimit] = lambda: memory.effective_limit(0),
         budgets: Budgets | None = None,
     ) -> None:
         self.budgets = budgets or Budgets()
         self.recent = RecentLogHandler()
         self.queues: Callable[[], dict[str, int]] = dict  # Returns the sizes of internal queues.
         self.on_measured: Callable[[], object] | None = None  # Called in the watchdog's thread.
-        self._memory_limit_mb = memory_limit_mb
-        self._memory_limit = memory.effective_limit(memory_limit_mb)
+        self._read_limit = read_limit
+        self._memory_limit = read_limit()
         self.memory = ResourceUsage(
             "MiB of memory",
             1 << 20,
@@ -96,18 +96,16 @@ class Vitals:
             files.note(number + 1)
         return not files.is_exhausted
 
-    def _read_limit(self) -> None:
+    def _follow_limit(self) -> None:
         """Follow a change of the container's limit, such as an in-place resize of a pod."""
-        bound = memory.effective_limit(self._memory_limit_mb)
+        bound = self._read_limit()
         if bound.limit != self._memory_limit.limit:
-            log.info(
-                "the memory limit is now %s", f"{bound.limit >> 20:,} MiB" if bound.limit else "off"
-            )
+            log.info("the memory limit is now %s MiB", f"{bound.limit >> 20:,}")
             self.memory.limit = self.budgets.memory_limit = bound.limit
         self._memory_limit = bound
 
     def _check_all(self) -> None:
-        self._read_limit()
+        self._follow_limit()
         self._fork_bytes = memory.fork_bytes() if self.copy_allowance() else 0
         self.check()
         if not self._fork_bytes:
@@ -127,7 +125,7 @@ class Vitals:
 
     @property
     def is_limit_enforced(self) -> bool:
-        """Whether the memory limit is the kernel's, and not only a setting."""
+        """Whether the memory limit is the kernel's, and not only the node's own."""
         return self._memory_limit.usage is not None
 
     def free_memory(self) -> int:

@@ -71,8 +71,9 @@ def taking(parser: argparse.ArgumentParser) -> None:
         parser,
         "--history",
         scope="backup",
-        action="store_true",
-        help="include finished jobs in the backup",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="include finished jobs in the backup, which is the default",
     )
 
 

@@ -162,7 +162,7 @@ def option(
         kwargs["default"] = [*map(EnvListItem, value.split(","))] if is_list else value
     kwargs["help"] = f"{kwargs.get('help', '')} [{name}]"
     action = parser.add_argument(*filter(None, (short, flag)), **kwargs)
-    if kwargs.get("action") == "store_true":
+    if kwargs.get("action") in ("store_true", argparse.BooleanOptionalAction):
         action.type = partial(_switch, name)  # For such a flag, argparse converts only the default.
 
 

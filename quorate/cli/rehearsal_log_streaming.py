@@ -130,7 +130,7 @@ class RehearsalRound:
         complete."""
         first_backup, last_backup = self._folder / FIRST, self._folder / LAST
         if not first_backup.exists():
-            await node.backups.save(first_backup, consistency="stale")
+            await node.backups.save(first_backup, history=False, consistency="stale")
         if not self._received_index:
             self._received_index = (await asyncio.to_thread(verify_backup, first_backup))["index"]
             if 0 < self._first_index < self._received_index:
@@ -151,7 +151,7 @@ class RehearsalRound:
                 is_over = is_due or path.stat().st_size > LOG_BYTES_MAX
                 if is_over and backup_task is None and self._target_index is None:
                     backup_task = asyncio.ensure_future(
-                        node.backups.save(last_backup, consistency="stale")
+                        node.backups.save(last_backup, history=False, consistency="stale")
                     )
                 if backup_task is not None and backup_task.done():
                     self._target_index, backup_task = backup_task.result()["index"], None

@@ -211,7 +211,7 @@ async def _from_any_node(client: Client, fetch: Callable[[Client], Awaitable[Non
 
 async def _fetch_state(file: Path, client: Client) -> None:
     async def fetch(node: Client) -> None:
-        await node.backups.save(file)
+        await node.backups.save(file, history=False)
 
     await _from_any_node(client, fetch)
 

@@ -630,10 +630,10 @@ class SyncMembers:
 
 class SyncBackups:
     """Takes full backups from the first node that can provide one."""
-    def save(self, path: str | os.PathLike[str], *, history: bool=False, consistency: Consistency | None=None) -> dict[str, Any]:
+    def save(self, path: str | os.PathLike[str], *, history: bool=True, consistency: Consistency | None=None) -> dict[str, Any]:
         """Writes a verified backup to `path` and returns its manifest."""
         ...
-    def put(self, address: str, *, history: bool=False, consistency: Consistency | None=None) -> dict[str, Any]:
+    def put(self, address: str, *, history: bool=True, consistency: Consistency | None=None) -> dict[str, Any]:
         """Takes a backup as `save` does and uploads it: with one PUT to an http(s) URL, such as a presigned one, or through fsspec to a URL such as `s3://bucket/key`."""
         ...
     def save_log(self, path: str | os.PathLike[str], *, since: datetime | None=None) -> None:

@@ -15,6 +15,7 @@ from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
 from cluster.machine.feature_level_support import BASE_LEVEL, LevelSupport
 from cluster.node import Node
 from cluster.raft_state import RaftState
+from cluster.vitals.memory import MemoryLimit, configured_limit
 
 
 class SingleNodeConsensus:
@@ -77,6 +78,10 @@ class SingleNode(Node):
         self, config: ConsensusConfig, clock: Clock, own_http: str, support: LevelSupport
     ) -> RaftState:
         return RaftState(config, clock, own_http, self.log_type, support, self.start_level)
+
+    def _memory_limit(self) -> MemoryLimit:
+        """Ignores the machine's memory, on which a test's result must not depend."""
+        return configured_limit(self.settings.memory_limit_mb)
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
         actors = super()._leader_duties(ttl_ms)._actors

@@ -81,7 +81,7 @@ async def test_a_restored_cluster_has_the_backups_jobs_and_schedules(tmp_path: P
     ):
         ids = await fill(old, client)
         before = {name: await client.jobs.get(job_id) for name, job_id in ids.items()}
-        manifest = await client.backups.save(backup, history=True)
+        manifest = await client.backups.save(backup)
         assert manifest["jobs"] == 502
         late = await client.submit("quick", "after the backup", delay=LATER)
     checked = await offline("verify", str(backup))

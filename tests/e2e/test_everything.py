@@ -134,7 +134,7 @@ async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Pat
     keys.write_text(f"red={'ab' * 32}\ndefault={'cd' * 32}\n")
     flags = [*FLAGS, *certificates, *(flag.replace("--raft-", "--http-") for flag in certificates)]
     flags += ["--encryption-key-file", str(keys), "--snapshot-journal-mb", "1"]
-    flags += ["--backup-folder", str(data / "backups"), "--backup-history"]
+    flags += ["--backup-folder", str(data / "backups")]
     flags += ["--backup-every-seconds", "5", "--history-fetch-mb-per-second", "100"]
     async with (
         Secured(data, flags, trusted, places=places[:3]) as cluster,

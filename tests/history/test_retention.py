@@ -30,6 +30,7 @@ from cluster.settings import Settings, SettingsError
 from cluster.settings.retention_rules import parse_rule
 from cluster.startup.consensus_settings import budgets_of
 from cluster.vitals.budgets import MIB, Budgets, DiskUse
+from cluster.vitals.memory import MemoryLimit
 
 NOW_MS, MINUTE_MS = 1_000 * DAY_MS, 60_000
 
@@ -377,7 +378,7 @@ async def test_the_history_stays_within_its_size_limit(site: Site) -> None:
 
 @pytest.mark.parametrize(("others", "history"), [(0, 85), (60, 25), (90, 5)])
 def test_the_history_leaves_a_share_of_the_volume_free(others: int, history: int) -> None:
-    budgets, gib = budgets_of(Settings()), 1024 * MIB
+    budgets, gib = budgets_of(Settings(), MemoryLimit()), 1024 * MIB
     budgets.disk = DiskUse(volume=100 * gib, free=(100 - others) * gib, reserve=gib)
     assert budgets.history_bytes == budgets.kept_log_bytes == history * gib
 

@@ -12,7 +12,7 @@ import sqlite3
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from functools import cache, cached_property, lru_cache
 from pathlib import Path
@@ -161,13 +161,8 @@ IMPORTED_CLOCKS = ImportedClocks()
 
 def make_nodes_cheap(stack: ExitStack) -> None:
     """Applies the patches until `stack` closes."""
-    cgroup_limits = memory._cgroup_limits
-
-    def limits_of_test(proc: Path, cgroups: Path) -> Iterable[memory.MemoryLimit]:
-        """Hides this machine's memory limit, on which no hermetic test may depend."""
-        return () if proc == memory.PROC else cgroup_limits(proc, cgroups)
-
-    patch_attribute(stack, memory, "_cgroup_limits", limits_of_test)
+    # This hides the machine's memory and its cgroups, on which no hermetic test may depend.
+    patch_attribute(stack, memory, "machine_bytes", lambda: 0)
     patch_attribute(stack, patched_time, "_imported_clock_functions", IMPORTED_CLOCKS.find)
     patch_attribute(stack, hashlib, "scrypt", cached_scrypt)
     patch_attribute(stack, web_app, "UrlDispatcher", LazyRouter)

@@ -21,6 +21,11 @@ from tests.own_process import in_own_process
 GIB = 1 << 30
 
 
+@pytest.fixture(autouse=True)
+def machine_of_ten_gib(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "machine_bytes", lambda: 10 * GIB)
+
+
 def groups(tmp_path: Path, membership: str, files: dict[str, str]) -> tuple[Path, Path]:
     """A made-up /proc/self and /sys/fs/cgroup."""
     proc, cgroups = tmp_path / "proc", tmp_path / "cgroup"
@@ -74,14 +79,19 @@ def test_cgroups_v1_is_understood(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "files",
-    [{}, {"memory.max": "max\n"}, {"memory/memory.limit_in_bytes": "9223372036854771712\n"}],
-    ids=["no groups", "unlimited", "unlimited in the first version"],
+    [
+        {},
+        {"memory.max": "max\n"},
+        {"memory/memory.limit_in_bytes": "9223372036854771712\n"},
+        {"memory.max": f"{11 * GIB}\n"},
+    ],
+    ids=["no groups", "unlimited", "unlimited in the first version", "beyond the machine"],
 )
-def test_without_a_limit_there_is_none(
+def test_the_default_limit_is_most_of_the_machine(
     tmp_path: Path, files: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bound = effective_limit(0, *groups(tmp_path, "4:memory:/\n0::/\n", files))
-    assert bound.limit == 0
+    assert bound == MemoryLimit(8 * GIB, "machine")
     resident = rss_bytes()  # A second reading may differ.
     monkeypatch.setattr(memory, "rss_bytes", lambda: resident)
     assert used_bytes(bound) == resident > 1 << 20
@@ -91,7 +101,7 @@ def test_without_a_limit_there_is_none(
 def test_free_heap_memory_is_released_when_memory_is_short(
     resident: int, used: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    vitals, sizes = Vitals(memory_limit_mb=100), [resident]
+    vitals, sizes = Vitals(read_limit=lambda: memory.effective_limit(100)), [resident]
     monkeypatch.setattr(malloc_tuning, "release_free_pages", lambda: sizes.append(resident - 30))
     monkeypatch.setattr(memory, "used_bytes", lambda bound: sizes[-1] << 20)
     vitals.check()
@@ -105,7 +115,7 @@ def test_free_heap_memory_is_released_when_memory_is_short(
 def test_garbage_is_collected_once_when_memory_is_short_unless_a_fork_runs(
     resident: int, charged: int, fork: int, collections: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    vitals, sizes = Vitals(memory_limit_mb=100), [resident]
+    vitals, sizes = Vitals(read_limit=lambda: memory.effective_limit(100)), [resident]
     vitals.memory.charged = charged << 20
     monkeypatch.setattr(time, "monotonic", lambda: 1.0)
     monkeypatch.setattr(gc, "collect", lambda: sizes.append(resident - 5))
@@ -130,7 +140,7 @@ def test_the_heap_returns_its_free_pages() -> None:
 def test_forks_count_where_they_exceed_their_reserve(
     forks: int, is_exhausted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    vitals = Vitals(memory_limit_mb=100, budgets=Budgets(100 << 20))
+    vitals = Vitals(read_limit=lambda: memory.effective_limit(100), budgets=Budgets(100 << 20))
     vitals.memory.reserved = 20 << 20
     monkeypatch.setattr(memory, "used_bytes", lambda bound: 60 << 20)
     monkeypatch.setattr(memory, "fork_bytes", lambda: forks << 20)
@@ -142,7 +152,7 @@ def test_forks_count_where_they_exceed_their_reserve(
 def test_a_fork_never_makes_room_and_stops_work_that_can_wait(
     own: int, is_exhausted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    vitals = Vitals(memory_limit_mb=100, budgets=Budgets(100 << 20))
+    vitals = Vitals(read_limit=lambda: memory.effective_limit(100), budgets=Budgets(100 << 20))
     bound = memory.MemoryLimit(100 << 20, "cgroup", (Path("memory.stat"), "anon"))
     monkeypatch.setattr(memory, "effective_limit", lambda setting: bound)
     monkeypatch.setattr(gc, "collect", int)
@@ -230,7 +240,7 @@ def test_an_emptied_node_accepts_work_although_it_cannot_return_its_memory() -> 
 def test_garbage_is_collected_once_after_the_state_has_shrunk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    vitals, sizes = Vitals(memory_limit_mb=100), [95]
+    vitals, sizes = Vitals(read_limit=lambda: memory.effective_limit(100)), [95]
     monkeypatch.setattr(memory, "used_bytes", lambda bound: sizes[-1] << 20)
     monkeypatch.setattr(memory, "fork_bytes", int)
     monkeypatch.setattr(gc, "collect", lambda: sizes.append(sizes[-1] - 5))

@@ -103,7 +103,7 @@ class Load:
                 return
             name = f"{self._life}.{self.backups}.tar"
             words = ["-m", "quorate", "cluster", "backup", str(scene.backups / name), "--json"]
-            words += ["--nodes", ",".join(scene.asker.urls), *rng.choice(((), ("--history",)))]
+            words += ["--nodes", ",".join(scene.asker.urls), *rng.choice(((), ("--no-history",)))]
             code, said = await scene.fork_server.run(words, scene.logs / f"{name}.log")
             if code == 0:
                 told = next(line for line in said.splitlines() if line.startswith("{"))

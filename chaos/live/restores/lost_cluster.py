@@ -45,7 +45,7 @@ Begin = Callable[[Clients], Awaitable[None]]
 def cluster_in(folder: Path, rng: Random) -> LocalCluster:
     """Builds a cluster with random backup settings: shared or per-node folders, maybe a store."""
     flags = [*FLAGS, "--backup-keep", str(rng.randint(1, 4))]
-    flags += ["--backup-history"] if rng.random() < 0.5 else []
+    flags += [] if rng.random() < 0.5 else ["--no-backup-history"]
     if rng.random() < 0.5:
         flags += [
             "--backup-store",

@@ -1,4 +1,4 @@
-"""Limits the bytes of large responses that a node with a memory limit builds and sends at a time.
+"""Limits the bytes of large responses that a node builds and sends at a time.
 
 One event or deploy can make hundreds of workers ask for their steps or payloads at once. Each
 response is read back from disk, and stays in memory until its client has received it.

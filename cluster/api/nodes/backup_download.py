@@ -34,10 +34,10 @@ LOG_BYTES_PER_S = 64 << 20  # Under full load, this rate costs 2 % of two slow c
 
 
 class BackupQuery(Query, forbid_unknown_fields=True, frozen=True):
-    """`history` includes the finished jobs. With `consistency=stale`, a node without a quorum
-    returns the state that it has. `leader` means the same as `stale` here."""
+    """`history=false` leaves out the finished jobs. With `consistency=stale`, a node without a
+    quorum returns the state that it has. `leader` means the same as `stale` here."""
 
-    history: bool = False
+    history: bool = True
     consistency: Consistency = "linearizable"
 
 

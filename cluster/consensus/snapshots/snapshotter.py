@@ -40,7 +40,7 @@ logger = logging.getLogger("quorate.consensus.snapshotter")
 
 RETRY_AFTER_S = 10.0
 RETRY_AFTER_S_MAX = 300.0  # for a snapshot that is not due
-LOG_MEMORY_BYTES = 64 << 20  # on a node without a memory limit
+LOG_MEMORY_BYTES = 64 << 20  # unless the configuration has `log_memory_bytes`
 TRIM_ENTRIES = 10_000  # Freeing this many entries takes about 2 ms.
 LEADER_INTERVAL_FACTOR = (
     1.5  # the leader waits longer, so that followers snapshot first and not all at once

@@ -48,12 +48,13 @@ class Backups:
         self,
         path: str | os.PathLike[str],
         *,
-        history: bool = False,
+        history: bool = True,
         consistency: Consistency | None = None,
     ) -> dict[str, Any]:
         """Writes a verified backup to `path` and returns its manifest.
 
-        The file is written atomically, and only its owner can read it.
+        `history=False` leaves out the finished jobs. The file is written atomically,
+        and only its owner can read it.
 
         Raises:
             Unavailable: No node provided a backup, or the node broke off the download.
@@ -70,12 +71,13 @@ class Backups:
         return manifest
 
     async def put(
-        self, address: str, *, history: bool = False, consistency: Consistency | None = None
+        self, address: str, *, history: bool = True, consistency: Consistency | None = None
     ) -> dict[str, Any]:
         """Takes a backup as `save` does and uploads it: with one PUT to an http(s) URL, such as a
         presigned one, or through fsspec to a URL such as `s3://bucket/key`.
 
-        Returns the backup's log `index` and `history_complete`, which is None without `history`.
+        Returns the backup's log `index` and `history_complete`, which is None with
+        `history=False`.
         """
         await switch_to_loop()
         require_url_scheme(address)
@@ -203,8 +205,8 @@ def _download_error(node: str, error: Exception, *, has_history: bool) -> Unavai
         advice = (
             "A node does that if so many jobs finish during the backup that its history needs the "
             "disk space, and its log then says so. Take the backup when fewer jobs run, take it "
-            "without history, or enlarge the node's volume. If the node stopped or the connection "
-            "was lost instead, try again."
+            "with --no-history, or enlarge the node's volume. If the node stopped or the "
+            "connection was lost instead, try again."
         )
     else:
         advice = "The node may have stopped, or the connection was lost. See its log and try again."

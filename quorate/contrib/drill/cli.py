@@ -137,8 +137,9 @@ def _add_restore_options(parser: argparse.ArgumentParser, name: str) -> None:
         parser,
         "--history",
         scope="drill",
-        action="store_true",
-        help="also back up and compare finished jobs",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="also back up and compare finished jobs, which is the default",
     )
     if name == "dr":
         option(

@@ -29,7 +29,7 @@ class Options:
     minutes: float = 60.0
     rto_seconds: float | None = None
     rpo_seconds: float | None = None
-    history: bool = False
+    history: bool = True
     kept_log: Path | None = None
     kill_command: Sequence[str] = ()
     start_command: Sequence[str] = ()

@@ -18,6 +18,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from cluster.vitals.memory import MemoryLimit, configured_limit
 
 from .consensus import SimConsensus, Snapshot
 from .node_clock import NodeClock
@@ -218,6 +219,10 @@ class SimulatedNode(Node, Generic[S]):
         super().__init__(self.settings, self.wall)
         self.process.context.copy().run(self.storage.open)
         self.process.spawn(self.storage.start())
+
+    def _memory_limit(self) -> MemoryLimit:
+        """Ignores the machine's memory, on which a test's result must not depend."""
+        return configured_limit(self.settings.memory_limit_mb)
 
     def _build(self) -> None:
         super()._build()

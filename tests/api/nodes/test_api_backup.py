@@ -95,7 +95,7 @@ async def test_a_complete_history_is_reported_as_complete(
 ) -> None:
     path = tmp_path / "b.tar"
     async with Client(api.url) as client:
-        manifest = await client.backups.save(path, history=True)
+        manifest = await client.backups.save(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600, "payloads are in it"
     assert (manifest["index"], manifest["history_lacks"]) == (index, [])
     assert await asyncio.to_thread(offline, ["verify", str(path)]) == 0
@@ -111,9 +111,7 @@ async def test_backup_and_verify_report_gaps_in_the_history(
     last = await come_on(api, 3)
     lacks = f"lacks finished jobs of log entries {index + 1} to {last}"
     path = tmp_path / "b.tar"
-    out, _ = await told(
-        "cluster", "backup", str(path), "--history", "--nodes", api.url, capsys=capsys
-    )
+    out, _ = await told("cluster", "backup", str(path), "--nodes", api.url, capsys=capsys)
     assert lacks in out
     with open_backup_file(path) as bundle:
         assert bundle.manifest.history_lacks == ((index + 1, last),)
@@ -140,14 +138,16 @@ async def test_an_uploaded_backup_reports_gaps_and_hides_credentials(
     app.router.add_put("/b.tar", store)
     async with TestServer(app) as server, Client(api.url) as client:
         url = str(server.make_url("/b.tar"))
-        found = await client.backups.put(url, history=True)
-        assert found == {"index": index, "history_complete": True}
         found = await client.backups.put(url)
+        assert found == {"index": index, "history_complete": True}
+        found = await client.backups.put(url, history=False)
         assert found == {"index": index, "history_complete": None}
         await come_on(api, 1)
         out, _ = await told("backup", "take", url, "--history", "--nodes", api.url, capsys=capsys)
         assert out.strip().endswith("its history is incomplete")
-        out, _ = await told("backup", "take", url, "--nodes", api.url, capsys=capsys)
+        out, _ = await told(
+            "backup", "take", url, "--no-history", "--nodes", api.url, capsys=capsys
+        )
         assert "incomplete" not in out
         signed = url.replace("//", "//alice:PASSWORD@") + "?X-Amz-Signature=SIGNED"
         out, _ = await told("backup", "take", signed, "--nodes", api.url, capsys=capsys)
@@ -194,7 +194,7 @@ async def test_a_restored_history_lacks_what_the_backup_lacked(
         last = await come_on(api, entries)
         path, data[name] = tmp_path / f"{name}.tar", tmp_path / name
         async with Client(api.url) as client:
-            await client.backups.save(path, history=True)
+            await client.backups.save(path)
         command = ["restore", str(path), "--", *FLAGS, "--data", str(data[name])]
         assert await asyncio.to_thread(offline, command) == 0
     found = {}
@@ -221,7 +221,7 @@ async def test_a_backup_with_history_needs_no_room_for_a_copy(
     monkeypatch.setattr("tempfile.TemporaryFile", full)
     api.node.budgets.disk = DiskUse(volume=240 << 20, history=240 << 20)
     async with Client(api.url) as client:
-        await client.backups.save(tmp_path / "b.tar", history=True)
+        await client.backups.save(tmp_path / "b.tar")
     with open_backup_file(tmp_path / "b.tar") as backup, backup.open(HISTORY) as file:
         backup.check()
         assert [job.job_id for jobs in read_history(file) for job in jobs] == [1]
@@ -238,5 +238,5 @@ async def test_a_download_fails_if_the_history_needs_its_space(
     monkeypatch.setattr("cluster.api.nodes.backup_download.tar_size", abort)
     async with Client(api.url) as client:
         with pytest.raises(QuorateError):
-            await client.backups.save(tmp_path / "b.tar", history=True)
+            await client.backups.save(tmp_path / "b.tar")
     assert not (tmp_path / "b.tar").exists()

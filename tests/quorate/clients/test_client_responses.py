@@ -736,14 +736,14 @@ async def test_only_an_intact_backup_replaces_the_file(
         b"cut",
         problem(403, "forbidden"),
     )
-    assert (await both.backups.save(path, history=True, consistency="stale"))["index"] == 9
+    assert (await both.backups.save(path, history=False, consistency="stale"))["index"] == 9
     for reason in ("damaged", "incomplete", "incomplete", "forbidden"):
         with pytest.raises(errors.QuorateError, match=reason):
             await both.backups.save(path)
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [intact]
     assert [each.query for each in other.requests[:2]] == [
-        {"history": "true", "consistency": "stale"},
-        {"history": "false"},
+        {"history": "false", "consistency": "stale"},
+        {"history": "true"},
     ]
 
 
@@ -776,7 +776,7 @@ async def test_a_backup_is_uploaded_without_the_clusters_key(
     archive, address = backup(history_lacks=[1]), f"{other.url}/bucket?signature=secret"
     canned.on("POST cluster/backup", archive)
     other.on("PUT /bucket", b"", Reply(b"expired", 400))
-    assert await client.backups.put(address, history=True) == {
+    assert await client.backups.put(address) == {
         "index": 9,
         "history_complete": False,
     }
