@@ -8,6 +8,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType, field
 
 from .base import Answer, Page, Request, Time, choice
 from .contracts import FitCheck
+from .cross_field_rules import FieldRule, FieldRules, object_schema
 from .jobs import AttemptNumber, JobId
 from .parsing.job_fields import LABEL_CHARACTERS_MAX, Costs, Label
 
@@ -62,6 +63,14 @@ class WorkerRequest(Request, kw_only=True):
         list[HeldAttempt],
         Meta(description="With `lost_as`: its attempts. It keeps those whose jobs still wait."),
     ] = []
+
+    # The route refuses a request without `speaks`, because it can say what to send.
+    RULES = FieldRules(
+        FieldRule(
+            lambda request: None,
+            lambda kind: object_schema({"speaks": {"type": "array"}}, "speaks"),
+        )
+    )
 
 
 class PollRequest(Request):

@@ -239,9 +239,6 @@ class End:
     def meta(self, peer: str) -> dict[str, str]:
         return self._metas.get(peer, {})
 
-    def may_be_too_old(self, peer: str) -> bool:
-        return False
-
     def last_contact_ms(self, peer: str) -> float | None:
         heard = self._heard.get(peer)
         return None if heard is None else round((self._fabric.loop.time() - heard) * 1000, 1)

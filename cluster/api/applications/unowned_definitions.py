@@ -62,7 +62,7 @@ def unowned_definitions(
 
 
 def _definitions(
-    services: Services, owned: set[tuple[OwnedKind, str]], *, with_rules: bool
+    services: Services, owned: set[tuple[str, str]], *, with_rules: bool
 ) -> Iterator[Unowned]:
     state = services.raft.state
     for row in [*state.tables.schedules.values()]:
