@@ -400,6 +400,8 @@ class Consensus:
             )
             self._mesh.on_hello = guard.on_hello
             self._mesh.on_other_cluster = guard.on_other_cluster
+            self._mesh.is_restored = guard.is_restored
+            core.election.awaits_founders = lambda: bool(guard.awaited_founders())
             core.watch_peers(guard.peers_to_join)
             self._mesh.has_leader = lambda: self.leader_id is not None
 

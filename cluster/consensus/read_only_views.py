@@ -104,6 +104,13 @@ def join_problem(consensus: Consensus) -> str:
     return consensus._mesh.join_problem if isinstance(consensus._mesh, Mesh) else ""
 
 
+def awaited_founders(consensus: Consensus) -> list[str]:
+    """Return the peers for whose answers this empty node waits before it founds a cluster."""
+    if consensus._core is None or consensus._founding_guard is None:
+        return []
+    return consensus._founding_guard.awaited_founders()
+
+
 def founding_warnings(consensus: Consensus) -> list[NodeWarning]:
     """Return warnings about peers that are not part of this cluster."""
     if consensus._core is None or consensus._founding_guard is None:

@@ -69,25 +69,19 @@ async def test_a_node_with_a_certificate_of_another_authority_is_refused(
     good, bad = issue(ca, tmp_path / "good", *ids), issue(other, tmp_path / "bad", *ids)
     cluster = LocalCluster(tmp_path, flags=[*FLAGS, *good], places=places)
     outside = cluster.nodes[2]
-    outside.argv += bad  # The later flags override the earlier ones.
-    async with asyncio.timeout(90):
-        try:
-            await outside.start()
-            for node in cluster.nodes[:2]:
-                await node.start()
-            cluster.nodes = cluster.nodes[:2]
 
-            async def refused() -> bool:
-                return any("tls_other_authority" in node.log_text() for node in cluster.nodes)
+    async def refused() -> bool:
+        return any("tls_other_authority" in node.log_text() for node in cluster.nodes[:2])
 
-            async with cluster:
-                await cluster.until(refused, "the refusal to be logged")
-                # It may have been refused before it began to serve.
-                await cluster.until(partial(serves, cluster, outside), "the third node to serve")
-                status, _ = await cluster.request("GET", "/readyz", outside)
-                assert status == 503
-        finally:
-            await outside.kill()
+    async with asyncio.timeout(90), cluster:
+        await outside.kill()
+        outside.argv += bad  # The later flags override the earlier ones.
+        await outside.start()
+        await cluster.until(refused, "the refusal to be logged")
+        # It may have been refused before it began to serve.
+        await cluster.until(partial(serves, cluster, outside), "the third node to serve")
+        status, _ = await cluster.request("GET", "/readyz", outside)
+        assert status == 503
 
 
 async def test_a_bad_certificate_ends_the_start_with_one_line(tmp_path: Path) -> None:

@@ -169,5 +169,5 @@ async def test_a_timeout_of_ready_names_the_missing_members(tmp_path: Path) -> N
     async with embedded(application(), settings=settings, worker=False) as node:
         with pytest.raises(TimeoutError) as caught:
             await node.ready(0.05)
-    assert "1 of 3 voters are connected, and 2 are needed" in str(caught.value)
+    assert "this node is empty, and waits for" in str(caught.value)
     assert all(peer in str(caught.value) for peer in peers)

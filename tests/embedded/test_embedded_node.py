@@ -112,7 +112,7 @@ async def test_a_node_without_a_quorum_names_the_peers_it_waits_for(tmp_path: Pa
         with pytest.raises(TimeoutError) as caught:
             await node.ready(0.01)
     told = str(caught.value)
-    assert "1 of 3 voters are connected, and 2 are needed" in told
+    assert "this node is empty, and waits for" in told
     assert all(peer in told for peer in peers)
 
 

@@ -1,4 +1,4 @@
-"""Tests the feature level at which a new cluster starts, when not all of its founders are there."""
+"""Tests the feature level at which a new cluster starts."""
 
 from __future__ import annotations
 
@@ -47,6 +47,16 @@ class Founders:
             await self.nodes[number].start()
         return self.nodes[number]
 
+    async def start_and_lose_the_last(self, **limit: Any) -> None:
+        """Start all nodes, and stop the last one before the cluster's first batch."""
+        may_open = False
+        for number, more in enumerate(({}, {}, limit)):
+            node = await self.start(number, **more)
+            node.raft.epoch_opener.hold(lambda: may_open)
+        await until(lambda: all(node.raft.leader_id for node in self.nodes.values()))
+        await self.nodes[2].stop()
+        may_open = True
+
     async def refusal(self, number: int, **limit: Any) -> str:
         node = await self.start(number, **limit)
         await until(lambda: node.failure)
@@ -65,11 +75,11 @@ async def founders(tmp_path: Path) -> AsyncIterator[Founders]:
     await asyncio.gather(*(node.stop() for node in made.nodes.values()))
 
 
-async def test_a_majority_serves_at_its_level_from_the_first_request(founders: Founders) -> None:
+async def test_a_new_cluster_serves_at_its_level_from_the_first_request(founders: Founders) -> None:
     early = asyncio.gather(
         *(founders.client.submit(name, key="order-7") for name in ("charge", "ship"))
     )
-    nodes = [await founders.start(0), await founders.start(1)]
+    nodes = [await founders.start(number) for number in range(3)]
     for node in nodes:
         await until(lambda: any(not failing_checks(each.services) for each in nodes))
         assert failing_checks(node.services) or node.raft.feature_level == HIGHEST_LEVEL
@@ -78,7 +88,7 @@ async def test_a_majority_serves_at_its_level_from_the_first_request(founders: F
 
 
 async def test_a_follower_is_not_ready_before_the_cluster_has_its_level(founders: Founders) -> None:
-    nodes = [await founders.start(0), await founders.start(1)]
+    nodes = [await founders.start(number) for number in range(3)]
     for node in nodes:
         node.raft.epoch_opener.hold(lambda: False)
     await until(lambda: all(node.raft.caught_up for node in nodes))
@@ -88,14 +98,11 @@ async def test_a_follower_is_not_ready_before_the_cluster_has_its_level(founders
 @pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"release": EarlierNode}, {"feature_level_max": EARLIER}])
-async def test_a_present_founder_limits_the_level_even_while_it_is_away_later(
+async def test_a_founder_limits_the_level_even_while_it_is_away(
     founders: Founders, limit: dict[str, Any]
 ) -> None:
-    await founders.start(0)
-    limiting = await founders.start(2, **limit)
+    await founders.start_and_lose_the_last(**limit)
     assert await founders.level() == EARLIER
-    await limiting.stop()
-    await founders.start(1)
     await founders.start(0)  # Its state is empty until it has replayed its log as the leader.
     assert await founders.level() == EARLIER
 
@@ -112,8 +119,7 @@ async def test_a_present_founder_limits_the_level_even_while_it_is_away_later(
 async def test_a_late_founder_with_a_lower_level_stops_until_it_is_corrected(
     founders: Founders, limit: dict[str, Any], reason: str
 ) -> None:
-    await founders.start(0)
-    await founders.start(1)
+    await founders.start_and_lose_the_last()
     job = await founders.client.submit("charge")
     assert reason in await founders.refusal(2, **limit)
     if "release" not in limit:  # The earlier release refuses to start, as in `test_level_file`.
@@ -127,6 +133,7 @@ async def test_a_cap_below_the_level_does_not_stop_an_established_member(
     founders: Founders,
 ) -> None:
     await founders.start(0)
+    await founders.start(2)
     await (await founders.start(1)).ready()
     await founders.start(1, feature_level_max=EARLIER)
     assert await founders.level() == HIGHEST_LEVEL

@@ -61,21 +61,22 @@ async def test_an_embedded_node_moves_and_grows(machines: list[dict[str, Any]]) 
 
 
 async def test_two_clusters_show_in_status_and_readiness(machines: list[dict[str, Any]]) -> None:
-    await submit_alone(machines[0]["data"])
-    old, *new = nodes = [Node(Settings(**machine)) for machine in machines]
+    for machine in machines[:2]:
+        await submit_alone(machine["data"])
+    old = Node(Settings(**machines[0]))
+    new = Node(Settings(**machines[1], join=True))
+    nodes = [old, new]
     try:
-        await asyncio.gather(*(node.start() for node in new))
-        await until(lambda: not any(failing_checks(node.services) for node in new))
-        await old.start()
-        await until(lambda: all("one_cluster" in failing_checks(node.services) for node in new))
+        await asyncio.gather(*(node.start() for node in nodes))
+        await until(lambda: "one_cluster" in failing_checks(new.services))
         await until(lambda: not failing_checks(old.services))
         for node in nodes:
             async with Client(node.settings.http, follow_members=False) as client:
                 status = await client.cluster()
             assert status["ready"] == (node is old)
-            assert "two clusters by mistake" in " ".join(status["warnings"])
+            assert "another cluster" in " ".join(status["warnings"])
         # A new client asks the first address, which is in the second cluster.
-        async with Client([new[0].settings.http, old.settings.http], retry_seconds=2) as client:
+        async with Client([new.settings.http, old.settings.http], retry_seconds=2) as client:
             with pytest.raises(QuorateError, match="clusters"):
                 await client.submit("simulate")
     finally:

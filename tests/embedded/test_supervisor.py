@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from cluster.api.nodes.health import failing_checks
 from quorate import Context, Embedded, Scheduler, embedded
 from quorate.cli.access import certificates
 from quorate.node import NodeStartError, Settings
@@ -162,7 +163,9 @@ async def test_each_process_of_a_refused_replica_reports_it(
 
 
 @pytest.mark.slow
-async def test_the_nodes_of_a_second_cluster_report_it(tmp_path: Path) -> None:
+async def test_new_nodes_say_whom_they_wait_for_and_found_no_second_cluster(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     peers = (address(), address(), address())
     old = embedded(application(), settings=settings_in(tmp_path / "0", listen=peers[0]))
     async with old:
@@ -172,10 +175,13 @@ async def test_the_nodes_of_a_second_cluster_report_it(tmp_path: Path) -> None:
         for own in peers[1:]
     )
     async with second, third:
-        await second.ready()
+        await asyncio.sleep(10)
+        assert second.node is not None
+        assert f"waits for {peers[0]}," in caplog.text
+        assert f"waits for {peers[0]}," in failing_checks(second.node.services)
         async with old:
             await until(lambda: second.failure and third.failure)
-            assert "can run twice" in str(second.failure)
+            assert "--join" in str(second.failure)
             assert old.failure is None
 
 

@@ -10,7 +10,8 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from cluster.consensus import Role
+from cluster.consensus import PeerStatus, Role
+from cluster.consensus.read_only_views import awaited_founders
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.leaderwatch")
@@ -112,14 +113,23 @@ def describe_connected_voters(raft: RaftState) -> str:
             "this node is waiting to be added to the cluster: run quorate cluster add "
             f"{raft.node_id}"
         )
+    if awaited := awaited_founders(raft.consensus):
+        names = ", ".join(_with_refusal(peer) for peer in peers if peer.id in awaited)
+        return (
+            f"this node is empty, and waits for {names}, because a new cluster is founded only "
+            "when every peer has answered that it has never had a leader. Start every peer, with "
+            'the same peers and secret (docs/run/members.md, "Found a cluster")'
+        )
     connected = [peer.id for peer in peers if peer.connected and peer.id in voters]
     disconnected = [
-        f"{peer.id} ({peer.refusal})" if peer.refusal else peer.id
-        for peer in peers
-        if not peer.connected and peer.id in voters
+        _with_refusal(peer) for peer in peers if not peer.connected and peer.id in voters
     ]
     count = len(connected) + (raft.node_id in voters)
     summary = (
         f"{count} of {len(voters)} voters are connected, and {len(voters) // 2 + 1} are needed"
     )
     return f"{summary}; not connected: {', '.join(disconnected)}" if disconnected else summary
+
+
+def _with_refusal(peer: PeerStatus) -> str:
+    return f"{peer.id} ({peer.refusal})" if peer.refusal else peer.id

@@ -39,7 +39,6 @@ DIVERGED_FILE = (
 )
 FENCED_FILE = "fenced"  # Exists if a failover has left this node behind; holds a `FenceMark`.
 REPLACED_FILE = "replaced"  # Exists if this node's address belongs to another cluster; says why.
-MUST_JOIN_FILE = "must-join"  # Holds the address of a peer that belongs to another cluster.
 
 
 class FenceMark(msgspec.Struct):
@@ -161,26 +160,6 @@ class DataFolder:
         except (OSError, ValueError):
             reason = f"this node is fenced, because {path} exists: see docs/run/regions.md"
         raise ConsensusStartError(reason)
-
-    def peer_to_join(self) -> str:
-        """Return the peer whose cluster has kept this node from founding its own, or ""."""
-        path = self.root / MUST_JOIN_FILE
-        if not self._storage.exists(path):
-            return ""
-        return self._storage.read(path).decode(errors="replace")
-
-    def record_peer_to_join(self, peer: str) -> None:
-        path = self.root / MUST_JOIN_FILE
-        try:
-            write_atomically(self._storage, path, peer.encode())
-        except OSError as error:
-            logger.error(
-                "%s cannot be written: %s. Restart this node only with --join", path, error
-            )
-
-    def forget_peer_to_join(self) -> None:
-        self._storage.remove(self.root / MUST_JOIN_FILE)
-        self._storage.sync_folder(self.root)
 
     def check_content(self, recovered: RecoveredLog, snapshot: SnapshotFile | None) -> None:
         """Raise ConsensusStartError if the journal or identity file of a used folder is missing."""

@@ -1,11 +1,11 @@
 """Keeps new nodes from founding a second cluster beside the one that a peer belongs to.
 
-A new node asks its peers before it writes its identity, and watches them until it has had a leader.
-If a peer belongs to another cluster, the node stops. It records that peer in its data folder,
-because a supervisor may restart the node while the peer is down.
+An empty node neither campaigns nor votes for another empty node until each of its peers has
+answered that it has never had a leader. A silent peer may hold the only copy of a cluster's data.
+The answers are not stored, so a node that restarts before it has the first entry asks again.
 
-A majority of new nodes that cannot reach the peer does found a cluster. Both clusters may then hold
-acknowledged jobs, so neither stops. Both warn, and the cluster that lacks a founder is not ready.
+If a peer belongs to another cluster, the node stops. It asks once before it writes its identity, so
+that its folder usually stays empty and can be used to join.
 
 A node without peers has nobody to ask. Its cluster is not ready while a cluster with a leader dials
 the node as a member, or if the node is later told to join a peer that serves another cluster.
@@ -18,7 +18,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cluster.consensus.log.data_folder_lock_and_checks import MUST_JOIN_FILE, DataFolder
+from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
 from cluster.consensus.network.message_format import Hello
 from cluster.consensus.public_types import ConsensusConfig, ConsensusStartError
 from cluster.consensus.pysyncobj_patches import now
@@ -36,10 +36,7 @@ STRANGER = "founding.stranger."  # The id of this warning ends with the peer.
 
 def peers_to_ask(config: ConsensusConfig, folder: DataFolder) -> tuple[str, ...]:
     """Return the peers whose answers `check_founding` needs. A member asks nobody."""
-    if folder.has_identity():
-        peer = folder.peer_to_join()
-        return (peer,) if peer else ()
-    return () if config.join else config.peers
+    return () if config.join or folder.has_identity() else config.peers
 
 
 def check_founding(
@@ -48,18 +45,10 @@ def check_founding(
     cluster_id: bytes,
     answers: Mapping[str, Hello | None],
 ) -> None:
-    """Raise ConsensusStartError if a peer belongs to another cluster, or did so when it last
-    answered."""
-    recorded_peer = folder.peer_to_join()
+    """Raise ConsensusStartError if a peer belongs to another cluster."""
     for peer, hello in answers.items():
-        if hello is None:
-            if peer == recorded_peer:
-                raise ConsensusStartError(_how_to_join(config, folder, peer))
-        elif hello.cluster_id != cluster_id and _has_had_leader(hello):
-            folder.record_peer_to_join(peer)
+        if hello is not None and hello.cluster_id != cluster_id and _has_had_leader(hello):
             raise ConsensusStartError(_how_to_join(config, folder, peer))
-    if recorded_peer:
-        folder.forget_peer_to_join()
 
 
 def _has_had_leader(hello: Hello) -> bool:
@@ -71,13 +60,12 @@ def _how_to_join(config: ConsensusConfig, folder: DataFolder, peer: str) -> str:
     return (
         f"the peer {peer} already belongs to another cluster, so this node does not found a second "
         f"one. To join that cluster, {first_step}start this node with `--join --peers {peer}` "
-        f"(or QUORATE_JOIN=true), and run `quorate cluster add {config.node_id}`. If that cluster "
-        f"no longer exists, delete {folder.root / MUST_JOIN_FILE}"
+        f"(or QUORATE_JOIN=true), and run `quorate cluster add {config.node_id}`"
     )
 
 
 class FoundingGuard:
-    """Tracks the peers of a running node that belong to another cluster."""
+    """Tracks which peers of a running node are empty, and which belong to another cluster."""
 
     def __init__(self, core: RaftCore, identity: FolderIdentity, folder: DataFolder) -> None:
         self._core = core
@@ -85,10 +73,29 @@ class FoundingGuard:
         self._identity = identity
         # After a restore or a split, it is normal that some peers are still in the old cluster.
         self._began_empty = identity.founded_with_secret or identity.is_derived_from(None)
-        self._last_hellos: dict[str, tuple[float, Hello]] = {}
+        self.is_restored = bool(identity.members) and not self._began_empty
+        self._empty_peers: set[str] = set()
+        self._in_other_cluster_at: dict[str, float] = {}
         # When nodes of other clusters last dialled this address as that of their member.
         self._claimed_at: dict[str, float] = {}
         self._claimed_with_leader_at: dict[str, float] = {}
+
+    def awaited_founders(self) -> list[str]:
+        """Return the peers whose answers this node needs before it helps to found a cluster."""
+        if not self._is_founding():
+            return []
+        return [peer for peer in self._core.member_tracker.others if peer not in self._empty_peers]
+
+    def _is_founding(self) -> bool:
+        core = self._core
+        has_had_leader = bool(core.member_tracker.log_incarnation)
+        return self._began_empty and not has_had_leader and core.journal.is_blank
+
+    def _record_answer(self, peer: str, hello: Hello) -> None:
+        if _has_had_leader(hello) or hello.is_restored:
+            self._empty_peers.discard(peer)
+        elif peer in self._core.member_tracker.others:
+            self._empty_peers.add(peer)
 
     def complete_hello(self, hello: Hello, peer: str) -> Hello:
         """Return the `Hello` with which this node dials `peer`."""
@@ -96,9 +103,11 @@ class FoundingGuard:
         return replace(hello, member_folder=member.folder if member else "")
 
     def on_hello(self, hello: Hello) -> None:
-        """Record it if the sender belongs to another cluster that has a member at this address."""
+        """Record whether the sender is empty, and whether it belongs to another cluster that has a
+        member at this address."""
+        self._record_answer(hello.node_id, hello)
         if hello.cluster_id == self._identity.cluster:
-            self._last_hellos.pop(hello.node_id, None)
+            self._in_other_cluster_at.pop(hello.node_id, None)
         if not self._began_empty or hello.member_folder in ("", self._identity.folder_id):
             return
         incarnation = self._core.member_tracker.incarnation
@@ -119,10 +128,8 @@ class FoundingGuard:
         tracker = core.member_tracker
         if not _has_had_leader(hello) or peer not in (*tracker.others, *core.config.peers):
             return
-        self._last_hellos[peer] = (now(), hello)
-        is_founding = self._began_empty and not tracker.log_incarnation and core.journal.is_blank
-        if is_founding and peer in tracker.others and not core.halted:
-            self._folder.record_peer_to_join(peer)
+        self._in_other_cluster_at[peer] = now()
+        if self._is_founding() and peer in tracker.others and not core.halted:
             reason = _how_to_join(core.config, self._folder, peer)
             asyncio.get_running_loop().call_soon(core.fail, reason)
 
@@ -133,14 +140,8 @@ class FoundingGuard:
         if claim := self._describe_claim(self._claimed_with_leader_at):
             return claim
         for peer in self.peers_to_join():
-            if peer in self._last_hellos or self._core.doubts.is_other_cluster(peer):
+            if peer in self._in_other_cluster_at or self._core.doubts.is_other_cluster(peer):
                 return f"the peer {peer} serves another cluster. {self._describe_ignored_join()}"
-        for peer, hello in self._in_other_clusters().items():
-            if hello.has_leader and peer in self._absent_founders():
-                return (
-                    f"this cluster was founded without its peer {peer}, which serves another "
-                    f"cluster, so jobs and schedules can run twice: {HOW_TO_MERGE}"
-                )
         return ""
 
     def warnings(self) -> list[NodeWarning]:
@@ -162,7 +163,7 @@ class FoundingGuard:
             NodeWarning(
                 f"founding.absent.{peer}",
                 f"the member {peer} has never joined this cluster: start it with the same peers "
-                f"and secret. If it already has data, {HOW_TO_MERGE}",
+                "and secret",
             )
             for peer in self._absent_founders()
             if peer not in strangers
@@ -213,12 +214,12 @@ class FoundingGuard:
             )
         ]
 
-    def _in_other_clusters(self) -> dict[str, Hello]:
-        return {
-            peer: hello
-            for peer, (heard_at, hello) in self._last_hellos.items()
+    def _in_other_clusters(self) -> list[str]:
+        return [
+            peer
+            for peer, heard_at in self._in_other_cluster_at.items()
             if now() - heard_at < REJECTION_VALID_S and not self._core.network.epoch(peer)
-        }
+        ]
 
     def _absent_founders(self) -> list[str]:
         """Return the initial members that have never acknowledged an entry. A member that is added

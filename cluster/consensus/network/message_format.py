@@ -51,6 +51,7 @@ class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
     is_left_out: bool = False  # A failover has left the dialled address out.
     has_leader: bool = False  # For `members/founding_guard.py`.
     member_folder: str = ""  # The data folder id of the sender's member at the dialled address.
+    is_restored: bool = False  # The sender's data folder was filled by a restore or a split.
 
 
 class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):

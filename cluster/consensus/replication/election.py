@@ -9,6 +9,7 @@ forever (etcd #8243, #8501).
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.log.full_disk_handling import DiskSpace
@@ -38,6 +39,7 @@ class Election(RaftComponent):
         self.last_contact_at = -math.inf
         self._contact_before_loss = -math.inf
         self.campaigns_from = -math.inf  # see `EmptiedNodeFencing`
+        self.awaits_founders: Callable[[], bool] = lambda: False  # see `FoundingGuard`
         self._stall_resets = 0
         self._pre_vote_round = 0
         self._pre_votes: set[str] = set()
@@ -96,7 +98,8 @@ class Election(RaftComponent):
             generation_of(engine.term) <= self._member_tracker.current.generation
         )
         is_voter = is_voter and not self._is_at_former_sole_voters_address()
-        if not is_voter or not self._space.may_campaign() or now() < self.campaigns_from:
+        is_too_early = now() < self.campaigns_from or self.awaits_founders()
+        if not is_voter or not self._space.may_campaign() or is_too_early:
             self._transfer_requested = self._won_pre_vote = False
             engine.rearm()  # Non-voters and nodes with a full disk do not campaign.
             return
@@ -170,6 +173,7 @@ class Election(RaftComponent):
         granted = (
             message.term > term
             and not self.is_sticky()
+            and not self._would_found_too_early(message)
             and not self._member_tracker.is_other_incarnation(message.incarnation)
             and log_is_up_to_date(*self._candidate_log_end(peer, message), *self._own_log_end)
         )
@@ -178,6 +182,11 @@ class Election(RaftComponent):
             self._pre_vote_granted_at = now()
             self._delay_campaign(abandon=bool(loses_tiebreak))
         self._send_queue.send_when_durable(peer, PreVoteReply(term, message.round, granted))
+
+    def _would_found_too_early(self, message: PreVote | RequestVote) -> bool:
+        """Return whether the candidate would found a cluster while this node still awaits a peer.
+        The answers that the candidate has may be older than that peer's data."""
+        return not message.incarnation and self.awaits_founders()
 
     @property
     def _own_log_end(self) -> tuple[int, int]:
@@ -250,6 +259,8 @@ class Election(RaftComponent):
             return
         if self._member_tracker.is_other_incarnation(message.incarnation):
             self._counters.dropped["vote_of_other_life"] += 1
+            return
+        if self._would_found_too_early(message):
             return
         if message.term == engine.term and engine.role() is Role.CANDIDATE:
             # The votes are split already; do not wait a whole timeout to try again.

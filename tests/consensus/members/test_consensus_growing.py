@@ -73,58 +73,30 @@ async def test_new_nodes_beside_a_running_cluster_are_told_to_join(cluster: Clus
     await join_both(cluster)
 
 
-async def test_a_refusal_holds_while_the_old_node_is_down(cluster: Cluster) -> None:
-    old = await cluster.restart(OLD)
-    await refusal(cluster, SECOND)
-    await old.consensus.stop()
-    assert "--join" in await refusal(cluster, SECOND)
-
-
 async def test_a_refusal_ends_when_the_old_node_is_emptied(cluster: Cluster) -> None:
     old = await cluster.restart(OLD)
     await refusal(cluster, SECOND)
     await old.consensus.stop()
     shutil.rmtree(old.config.data_dir)
-    old = await cluster.restart(OLD)
-    await cluster.restart(SECOND)
+    for position in (OLD, SECOND, THIRD):
+        await cluster.restart(position)
     await cluster.leader()
-    await old.consensus.stop()
-    await cluster.restart(SECOND)
 
 
-async def test_a_node_that_waits_for_a_majority_stops_when_the_old_node_appears(
-    cluster: Cluster,
-) -> None:
-    early = await cluster.restart(SECOND)
-    await cluster.restart(OLD)
-    await until(lambda: early.fatal)
-    assert "--join" in early.fatal[0]
-    assert f"move {early.config.data_dir} away" in await refusal(cluster, SECOND, join=True)
-    shutil.rmtree(early.config.data_dir)
-    await join_both(cluster)
-
-
-async def test_a_cluster_that_was_founded_without_the_old_node_says_so(cluster: Cluster) -> None:
+async def test_new_nodes_wait_for_the_old_node_and_stop_when_it_appears(cluster: Cluster) -> None:
     new = [await cluster.restart(position) for position in (SECOND, THIRD)]
-    await cluster.commit(b"acknowledged")
-    leader = await cluster.leader()
-    assert "never joined" in founding_warnings(leader.consensus)[0].text
-    assert not second_cluster_reason(leader.consensus)
-
-    old = await cluster.restart(OLD)
-    await until(lambda: all(old.id in second_cluster_reason(node.consensus) for node in new))
-    await until(
-        lambda: (
-            "another cluster" in " ".join(each.text for each in founding_warnings(old.consensus))
-        )
-    )
-    await until(lambda: old.machine.entries == ENTRIES)
-    assert not second_cluster_reason(old.consensus)
-    assert not any(node.fatal for node in cluster.nodes)
-
-    leader = await cluster.leader(but=old)
-    await leader.consensus.remove_member(old.id, 30_000)
-    assert not second_cluster_reason(leader.consensus)
+    await asyncio.sleep(10)
+    assert [node.consensus.term for node in new] == [0, 0]
+    await cluster.restart(OLD)
+    await until(lambda: all(node.fatal for node in new))
+    assert "--join" in new[0].fatal[0]
+    again = await cluster.restart(SECOND, join=True)
+    await until(lambda: again.fatal)
+    assert f"move {again.config.data_dir} away" in again.fatal[0]
+    for node in cluster.nodes[SECOND:]:
+        await node.consensus.stop()
+        shutil.rmtree(node.config.data_dir)
+    await join_both(cluster)
 
 
 async def test_a_peer_with_a_wrong_list_does_not_keep_a_majority_from_founding(

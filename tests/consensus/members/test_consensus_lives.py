@@ -111,9 +111,11 @@ async def test_a_node_left_over_from_a_cluster_that_began_anew_is_refused(tmp_pa
         await stop(cluster, 0, 1, 2)
         for position in (1, 2):
             shutil.rmtree(cluster.nodes[position].config.data_dir)
+        old_disk = cluster.nodes[0].config.data_dir
+        await cluster.restart(0, data_dir=tmp_path / "new disk")
         second = await start(cluster, 1, 2)
-        await commit(second, b"second")
-        (left_over,) = await start(cluster, 0)
+        await commit(cluster.nodes, b"second")
+        left_over = await cluster.restart(0, data_dir=old_disk)
         await until(lambda: left_over.fatal)
         assert LEFT_OVER in left_over.fatal.pop()
         await commit(second, b"unharmed")
