@@ -61,8 +61,9 @@ async def test_an_embedded_node_moves_and_grows(machines: list[dict[str, Any]]) 
 
 
 async def test_two_clusters_show_in_status_and_readiness(machines: list[dict[str, Any]]) -> None:
-    for machine in machines[:2]:
-        await submit_alone(machine["data"])
+    await submit_alone(machines[0]["data"])
+    async with Node(Settings(**machines[1] | {"peers": ()})) as alone:
+        await alone.ready()
     old = Node(Settings(**machines[0]))
     new = Node(Settings(**machines[1], join=True))
     nodes = [old, new]

@@ -121,16 +121,14 @@ async def test_a_cluster_that_never_ran_an_earlier_release_is_raised_without_the
 
 
 @virtual
-async def test_a_new_cluster_has_no_leader_until_a_majority_has_announced_its_levels() -> None:
+async def test_a_founder_that_has_answered_limits_the_first_level_while_it_is_away() -> None:
     born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
-    rig, absent = Rig(level=BASE_LEVEL), [peer(name, born, connected=False) for name in "bc"]
-    rig.raft.support, rig.log.others = born, absent
+    rig = Rig(level=BASE_LEVEL)
+    away = peer("c", born._replace(held=OLD_LEVEL), connected=False)
+    rig.raft.support, rig.log.others = born, [peer("b", born), away]
     levels = list[int]()
     rig.raft.on_leadership(lambda leads: levels.append(rig.raft.feature_level))
     rig.log.become(Role.LEADER)
-    await asyncio.sleep(1)
-    assert levels == []
-    rig.log.others[0] = peer("b", born._replace(held=OLD_LEVEL))
     await asyncio.sleep(1)
     assert levels == [OLD_LEVEL]
 
