@@ -46,6 +46,7 @@ _DECLARED = {
         worker .
         backup verify list restore
         cells confirm
+        cluster keygen
         incident run
         outbox create sql relay list retry
         schedules preview

@@ -27,7 +27,7 @@ from ..output import (
     print_rows,
     wants_json,
 )
-from . import scrub, standby_region
+from . import keygen, scrub, standby_region
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -94,6 +94,7 @@ def add(verbs: Subparsers) -> None:
             help="remove the node even if finished jobs that only it has are lost",
         )
     add_client_command(verbs, "reload", run_reload, "have every node read its configuration again")
+    keygen.add(verbs)
     scrub.add(verbs)
     standby_region.add(verbs)
     _add_upgrade(verbs)
