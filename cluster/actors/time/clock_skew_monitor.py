@@ -16,6 +16,7 @@ from typing import Any, Literal
 import msgspec
 
 from cluster.actors.actor import Actor
+from cluster.actors.health.own_reach import OwnReach
 from cluster.actors.maintenance.divergence_check import DivergenceCheck
 from cluster.clock import ClockEvent, ClockReading, ClockTrust, ClockVotes, GuardedClock
 from cluster.consensus import PeerStatus
@@ -100,6 +101,9 @@ class PeerClocks:
 
     def note_probe_sent(self, peer_id: str, elapsed_ms: int) -> None:
         self._probe_sent_ms[peer_id] = elapsed_ms
+
+    def make_due(self, peer_id: str) -> None:
+        self._probe_sent_ms.pop(peer_id, None)
 
     def record_sample(
         self, peer_id: str, answer: ClockAnswer, sent_ms: int, received_ms: int
@@ -187,7 +191,8 @@ class PeerClockError(Exception):
 
 
 class PeerUnreachableError(PeerClockError):
-    """No connection to another node's API could be made, or its certificate was refused."""
+    """No connection to another node's API could be made, its certificate was refused, or its proxy
+    could not reach it."""
 
 
 class ClockSkewMonitor(Actor):
@@ -215,6 +220,7 @@ class ClockSkewMonitor(Actor):
         self._differing: dict[str, str] = {}
         self.api_errors: dict[str, str] = {}  # as in `HealthReport`
         self.divergence_check = DivergenceCheck(raft)
+        self.own_reach = OwnReach(raft, clock)
         self.peers = PeerClocks(clock.guard.bound_ms, host)
         self.releases = releases
         self.version = version
@@ -226,6 +232,12 @@ class ClockSkewMonitor(Actor):
 
     async def on_start(self) -> None:
         self._began_ms = self._clock.elapsed_ms()
+        if (health := member_health_of(self._raft.consensus)) is not None:
+            health.on_probe_request = self._sample_now
+        self.wake()
+
+    def _sample_now(self, peer_id: str) -> None:
+        self.peers.make_due(peer_id)
         self.wake()
 
     async def receive(self, message: Any) -> None:

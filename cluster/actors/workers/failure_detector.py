@@ -2,7 +2,7 @@
 
 Heartbeats stay in memory, and only their consequences are proposed. A new leader gives every
 registered worker one full TTL to reconnect, and more while other workers keep returning, so a
-failover kills no running job.
+failover kills no running job. A leader that nobody can reach blames no worker (see `OwnReach`).
 """
 
 from __future__ import annotations
@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import cache
 from itertools import islice
 from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.health.own_reach import OwnReach
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.connection_types import AttemptError
@@ -58,6 +60,7 @@ class FailureDetector(Actor):
         clock: Clock,
         ttl_ms: int,
         return_ms: int = 0,
+        own_reach: OwnReach | None = None,
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -70,6 +73,7 @@ class FailureDetector(Actor):
         self._clock = clock
         self._ttl_ms = ttl_ms
         self._return_ms = return_ms
+        self._own_reach = own_reach
         self._round_ms = 0
         self._started_ms = 0
         self._liveness_timers = LivenessTimers(0)
@@ -225,19 +229,35 @@ class FailureDetector(Actor):
         await self._adopt_workers()
         now_ms = self._clock.monotonic_ms()
         lost = []
+        hears_workers = cache(lambda: self._hears_workers(now_ms))
         for session in self._liveness_timers.due(now_ms):
             if not self._is_current(session):
                 continue
-            if self._why_lost(session, now_ms):
+            if not self._why_lost(session, now_ms):
+                self._schedule_check(session)
+            elif self._is_excused(session, hears_workers):
+                self._liveness_timers.schedule(session, now_ms)  # for the next round
+            else:
                 lost.append(session)
                 # Check again in case the removal is not committed.
                 self._liveness_timers.schedule(session, now_ms + STALL_MS)
-            else:
-                self._schedule_check(session)
         if len(lost) > NAMED_MAX:
             log.warning("%d workers were lost at the same time", len(lost))
         for first in range(0, len(lost), LOSSES_PER_BATCH):
             await self._remove_lost(lost[first : first + LOSSES_PER_BATCH], len(lost) <= NAMED_MAX)
+
+    def _is_excused(self, session: Session, hears_workers: Callable[[], bool]) -> bool:
+        """Return whether the worker may be silent because it cannot reach this leader."""
+        if self._own_reach is None or session.has_exited:
+            return False
+        since_ms = session.disconnected_at_ms if session.sink is None else session.seen_ms
+        return self._own_reach.excuses(since_ms, self._ttl_ms, hears_workers)
+
+    def _hears_workers(self, now_ms: int) -> bool:
+        sessions = self._registry.sessions.values()
+        return any(
+            each.sink is not None and now_ms - each.seen_ms < self._ttl_ms for each in sessions
+        )
 
     def _is_current(self, session: Session) -> bool:
         return self._registry.sessions.get(session.worker_id) is session

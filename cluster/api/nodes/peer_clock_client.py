@@ -10,6 +10,7 @@ import msgspec
 from yarl import URL
 
 from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError, PeerUnreachableError
+from cluster.api.errors import PROBLEM_TYPE
 from cluster.api.http.connection_errors import describe_connection_error
 from quorate.wire import decoders
 
@@ -18,6 +19,7 @@ ANSWER_BYTES_MAX = 4_096
 # An open connection outlives a certificate and most firewall rules, so it is reused only briefly.
 SESSION_SECONDS = 4.0
 CONNECT_SECONDS = 0.8  # less than the caller's timeout
+GATEWAY_STATUSES = (502, 503, 504)
 
 _decode = decoders.decoder(ClockAnswer).decode
 
@@ -39,6 +41,8 @@ class PeerClockClient:
             self._silent.discard(base_url)
         try:
             async with session.get(base_url + READING_PATH, allow_redirects=False) as response:
+                if _is_from_proxy(response):
+                    raise PeerUnreachableError(f"its proxy answers with status {response.status}")
                 if response.status != 200 or (response.content_length or 0) > ANSWER_BYTES_MAX:
                     raise PeerClockError(
                         "the other node answered the request for its clock with status "
@@ -50,6 +54,9 @@ class PeerClockClient:
             raise
         except aiohttp.ClientConnectorError as error:
             raise PeerUnreachableError(describe_connection_error(error)) from error
+        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError) as error:
+            # A TCP proxy that cannot reach its node accepts the connection and closes it.
+            raise PeerUnreachableError("the connection was closed without an answer") from error
         except (aiohttp.ClientError, OSError) as error:
             raise PeerClockError(str(error)) from error
         try:
@@ -77,6 +84,11 @@ class PeerClockClient:
         if self._session is not None:
             await self._session.close()
             self._session = None
+
+
+def _is_from_proxy(response: aiohttp.ClientResponse) -> bool:
+    """Returns whether a proxy says that it cannot reach the node, whose own errors are problems."""
+    return response.status in GATEWAY_STATUSES and response.content_type != PROBLEM_TYPE
 
 
 async def _require_open_port(url: URL) -> None:

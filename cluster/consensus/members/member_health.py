@@ -15,6 +15,8 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.network.message_format import HealthReport
 from cluster.consensus.pysyncobj_patches import now
@@ -47,7 +49,9 @@ class MemberHealth(RaftComponent):
     def __init__(self, dependencies: RaftDependencies, match_index: Callable[[str], int]) -> None:
         super().__init__(dependencies)
         self.run_checks: Callable[[], HealthReport] | None = None
+        self.on_probe_request: Callable[[str], None] = lambda peer: None
         self.own = HEALTHY
+        self._probe_requests = 0
         self._match_index = match_index
         self._checked_at = -CHECK_INTERVAL_S
         self._transferred_at = -TRANSFER_INTERVAL_S
@@ -60,15 +64,32 @@ class MemberHealth(RaftComponent):
         if self.run_checks is None or now() - self._checked_at < CHECK_INTERVAL_S:
             return False
         self._checked_at = now()
-        self.own = self.run_checks()
+        self._publish(self.run_checks())
+        return True
+
+    def request_probe(self) -> None:
+        """Ask the peers to try this node's API now."""
+        self._probe_requests += 1
+        self._publish(self.own)
+
+    def has_probing_voter(self) -> bool:
+        """Return whether a connected voter follows `request_probe`."""
+        reports = map(self.report_of, self._member_tracker.voters)
+        return any(each is not None and each.probe_requests is not None for each in reports)
+
+    def _publish(self, report: HealthReport) -> None:
+        self.own = replace(report, probe_requests=self._probe_requests)
         for peer in self._member_tracker.others:
             news = self._network.epoch(peer), self.own
             if self._sent.get(peer) != news and self._network.send(peer, self.own):
                 self._sent[peer] = news
-        return True
 
     def on_report(self, peer: str, message: HealthReport) -> None:
+        previous = self.report_of(peer) or HEALTHY
         self._received[peer] = self._network.epoch(peer), message
+        is_request = (message.probe_requests or 0) > (previous.probe_requests or 0)
+        if is_request and self._member_tracker.is_voter:
+            self.on_probe_request(peer)
 
     def report_of(self, peer: str) -> HealthReport | None:
         """Return None for a peer that is not connected, or has not reported yet."""
