@@ -18,7 +18,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from bench import machine, report
-from bench.harness import FULL, QUICK, Result, Scale, requiring_keys
+from bench.harness import FULL, QUICK, Result, Scale
+from chaos.live.api_keys import requiring_keys
 
 ROWS = {
     "P1": "p1_submit",

@@ -428,8 +428,8 @@ ROWS: Rows = {
     **dict.fromkeys(("POST /v1/cluster/reload", "POST /v1/cluster/reload/node"), PLAIN),
     "GET /v1/access": PLAIN,
     # This must be refused, because the remaining requests have no key.
-    "POST /v1/access/init": _bodies(Body("no grace", {"name": "x" * 128, "grace_seconds": -1})),
-    "POST /v1/access/close": _bodies(Body("a field that is none", {"now": True})),
+    "POST /v1/access/init": _bodies(Body("a field that is none", {"name": "x" * 128, "now": True})),
+
     "GET /v1/audit": _gets("limit=500"),
     "GET /v1/tenants": PLAIN,
     **dict.fromkeys(("GET /v1/tenants/{name}", "GET /v1/templates/{name}/history",

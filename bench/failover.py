@@ -23,7 +23,7 @@ import msgspec
 
 from bench.harness import Result, job_json, quantile
 from chaos.live.judge.totals import silence_ms
-from chaos.live.processes import LocalCluster, NodeChild
+from chaos.live.processes import LocalCluster, NodeChild, shown_key
 from quorate import Client, JobRequest, QuorateError
 
 PROBES = 6
@@ -218,7 +218,7 @@ async def under_load(
     connector = aiohttp.TCPConnector(limit=0)
     async with (
         Client(cluster.urls) as client,
-        aiohttp.ClientSession(connector=connector) as session,
+        aiohttp.ClientSession(connector=connector, headers=shown_key()) as session,
     ):
         await cluster.worker("w1", "bench.tasks:app", slots=200)
         load = Load(client, batches_per_s)

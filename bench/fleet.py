@@ -23,10 +23,11 @@ from time import monotonic
 import aiohttp
 import uvloop
 
-from bench.harness import QUIET, Result, production_flags, replicas_equal, requiring_keys
+from bench.harness import QUIET, Result, production_flags, replicas_equal
 from bench.protocol_worker import LONG_TASK, SHORT_TASK, Connection, Ledger, ProtocolWorker
 from bench.secured_cluster import SecuredCluster
 from bench.usage import rss_bytes, usage_of
+from chaos.live.api_keys import requiring_keys
 from chaos.live.processes import LocalCluster
 from cluster.vitals.file_descriptors import raise_limit
 from quorate.wire.applications import VERSION_LABEL

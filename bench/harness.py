@@ -6,15 +6,12 @@ import asyncio
 import contextlib
 import os
 import random
-import secrets
 import sys
-import tempfile
 import tomllib
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import aiohttp
 
@@ -132,17 +129,6 @@ async def replicas_equal(cluster: LocalCluster) -> bool:
     except Broken:
         return False
     return len(set(states.values())) == 1
-
-
-@contextlib.contextmanager
-def requiring_keys() -> Iterator[None]:
-    """Turn on API keys, by putting an admin key into the environment of all processes."""
-    with tempfile.TemporaryDirectory(prefix="quorate-bench-key-") as folder:
-        key = f"qrt_0_{secrets.token_hex(32)}"
-        file = Path(folder, "admin.key")
-        file.write_text(key)
-        with mock.patch.dict(os.environ, QUORATE_KEY=key, QUORATE_ACCESS_KEY_FILE=str(file)):
-            yield
 
 
 @contextlib.asynccontextmanager

@@ -29,9 +29,9 @@ from typing import NamedTuple
 
 from bench import shard_tasks
 from bench.cells import BUSY_SHARE, NODES_PER_CELL, TARGET_RATE
-from bench.harness import requiring_keys
 from bench.spread import STEADY
 from bench.usage import usage_of
+from chaos.live.api_keys import requiring_keys
 from chaos.live.processes import START_S, WORKER, Child, LocalCluster
 from quorate import Client, QuorateError
 from quorate.utils.child_processes import stop_children

@@ -20,10 +20,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, cast
 
-from bench.harness import QUIET, job_json, replicas_equal, requiring_keys
+from bench.harness import QUIET, job_json, replicas_equal
 from bench.raw_requests import submission
 from bench.spread_tasks import TASKS_MAX
 from bench.usage import usage_of
+from chaos.live.api_keys import requiring_keys
 from chaos.live.processes import LocalCluster, NodeChild, shown_key
 
 # Long election timeouts, so that a leader that waits for its core is not replaced.

@@ -14,6 +14,7 @@ from random import Random
 
 from bench.failover import SHOW_LOGS, Outage, Rig, result, under_load
 from bench.harness import Result, Scale, replicas_equal
+from chaos.live.api_keys import requiring_keys
 from chaos.live.network.segment import Segment, is_possible
 from chaos.live.processes import LocalCluster, NodeChild
 
@@ -53,7 +54,7 @@ async def _paused(count: int, folder: Path) -> Result:
 
 async def _cut_off(count: int, folder: Path) -> Result:
     rng = Random(3)
-    with Segment(3) as segment:
+    with Segment(3) as segment, requiring_keys():
 
         def cut(leader: NodeChild) -> None:
             segment.cut_off(cluster.nodes.index(leader))

@@ -16,6 +16,7 @@ from random import Random
 from bench.failover import SHOW_LOGS, Rig, under_load
 from bench.harness import Result, Scale, replicas_equal
 from bench.rows.f2_silence import SECRET
+from chaos.live.api_keys import requiring_keys
 from chaos.live.network.segment import Segment, is_possible
 from chaos.live.processes import LocalCluster, NodeChild
 
@@ -62,7 +63,7 @@ async def _partitions(scale: Scale, folder: Path) -> list[Result]:
     rng, seconds = Random(5), scale.partition_s
     times = 3 if seconds >= 60 else 1
     rows = []
-    with Segment(3) as segment:
+    with Segment(3) as segment, requiring_keys():
 
         async def cut_off(node: NodeChild) -> None:
             segment.cut_off(cluster.nodes.index(node))

@@ -10,7 +10,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from bench.harness import QUIET, Result, Scale, replicas_equal, requiring_keys
+from bench.harness import QUIET, Result, Scale, replicas_equal
+from chaos.live.api_keys import requiring_keys
 from chaos.live.processes import LocalCluster
 from quorate import Client, QueueFull, Scheduler
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import Self
 
+from chaos.live.api_keys import requiring_keys
 from chaos.live.clients.request import Asker, asker_of
 from chaos.live.faults import Field
 from chaos.live.network.proxies import Wires
@@ -57,6 +58,7 @@ async def arena(
             segment = stack.enter_context(Segment(part.nodes))
             places = segment.places
             env |= SECRET  # these addresses are not loopback, so nodes need a secret
+            stack.enter_context(requiring_keys())
         cluster = LocalCluster(
             disk or folder, part.nodes, flags, env, places=places, program=program, logs=folder
         )

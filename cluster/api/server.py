@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from aiohttp import web
@@ -21,7 +21,7 @@ from cluster.api.access.bootstrap_admin_key import (
     enable_access_control,
     read_first_key,
 )
-from cluster.api.access.no_auth_warning import log_no_auth_notice
+from cluster.api.access.missing_keys import refuse_lone_node, report_missing_keys
 from cluster.api.access.principals import Keyring
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.access_log.entries import AccessLog
@@ -43,8 +43,9 @@ WEB_SERVERS = ("uvicorn", "gunicorn", "hypercorn", "daphne", "granian")
 class ApiServers:
     """Runs one node's API servers. An instance can be started only once."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, on_fatal: Callable[[str], None]) -> None:
         self._services = services
+        self._on_fatal = on_fatal
         self._settings: Settings = services.settings
         self._runner: web.AppRunner | None = None
         self._acceptor: Acceptor | None = None
@@ -67,6 +68,7 @@ class ApiServers:
         app = build_app(self._services)
         app[AUTH_MIDDLEWARE].unapplied.first_key = first_key
         app[AUTH_MIDDLEWARE].unapplied.recovery_key = recovery_key
+        await refuse_lone_node(self._services, app[AUTH_MIDDLEWARE].unapplied)
         if settings.access_log_file is not None:
             self._access_log = self._open_access_log(settings.access_log_file)
             app.on_response_prepare.append(self._access_log.on_response)
@@ -111,13 +113,13 @@ class ApiServers:
     ) -> None:
         if first_key is not None:
             await enable_access_control(self._services, first_key)
+        await report_missing_keys(self._services, self._on_fatal)
         if recovery_key is not None:
             await add_recovery_key(self._services, recovery_key)
             assert self._runner is not None
             self._runner.app[
                 AUTH_MIDDLEWARE
             ].unapplied.recovery_key = None  # It can be revoked from now on.
-        await log_no_auth_notice(self._services)
         if worker_key is not None:
             await add_worker_key(self._services, worker_key)
 

@@ -66,12 +66,13 @@ def _normalized(address: str) -> list[tuple[str, int]]:
     return [(str(getattr(ip, "ipv4_mapped", None) or ip), port)]
 
 
-def check_outgoing(alerts_to: str, dashboard_url: str, traces_to: str) -> None:
+def check_outgoing(alerts_to: str | None, dashboard_url: str, traces_to: str) -> None:
     """Validate the settings for alerts, dashboard links and traces. Raises SettingsError."""
     from quorate.wire.outgoing.allowed_ip_rules import AddressRules
 
     try:
-        AddressRules.parse(alerts_to)
+        if alerts_to is not None:
+            AddressRules.parse(alerts_to)
     except ValueError as error:
         raise SettingsError(f"the setting alerts_to is invalid: {error}") from None
     if dashboard_url and not re.fullmatch(r"https?://[^/?#\s]+", dashboard_url):

@@ -1,5 +1,5 @@
-"""Checks before a node starts: its ports are free, and its data folder, TLS files and backup store
-are usable."""
+"""Checks before a node starts: its ports are free, it can get API keys, and its data folder, TLS
+files and backup store are usable."""
 
 from __future__ import annotations
 
@@ -13,7 +13,12 @@ from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, Dat
 from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.members.address_change import check_address, read_members
 from cluster.consensus.members.data_folder_identity import decode_identity
-from cluster.settings import parse_address
+from cluster.settings import Settings, parse_address
+from cluster.settings.required_secrets import (
+    missing_files_message,
+    needs_stored_keys,
+    no_keys_message,
+)
 
 # These name Quorate, because an embedded node's errors appear among another program's messages.
 PURPOSES = {"listen": "Quorate's other nodes", "http": "Quorate's API"}
@@ -104,6 +109,14 @@ def owner_of(data: Path) -> str | None:
         raise NodeStartError(str(error)) from error
     except OSError as error:
         raise NodeStartError(f"data folder {data} cannot be read: {error.strerror}") from error
+
+
+def require_source_of_keys(settings: Settings) -> None:
+    """Raise NodeStartError if a key file is missing, or if a new node could never get API keys."""
+    if message := missing_files_message(settings):
+        raise NodeStartError(message)
+    if needs_stored_keys(settings) and owner_of(settings.data) is None:
+        raise NodeStartError(no_keys_message(settings))
 
 
 def require_store(address: str) -> None:

@@ -91,7 +91,7 @@ _DECLARED = {
         scaling .
         stats .
         undo .
-        access close tenants
+        access tenants
         alerts list incidents set delete
         audit list deleted verify
         calendars list show create add remove import delete

@@ -67,11 +67,8 @@ class SyncAccess:
     def status(self) -> AccessView:
         """Returns whether the cluster requires keys, and what this client's key may do."""
         ...
-    def init(self, *, name: str | None=None, grace: Duration | None=None) -> NewKey:
+    def init(self, *, name: str | None=None) -> NewKey:
         """Enables access control and returns the first admin key. This works only once."""
-        ...
-    def close(self) -> AccessView:
-        """Ends the grace period of `init`, so that every request needs a key."""
         ...
     def keys(self) -> Sequence[KeyView]:
         """Returns all keys, oldest first."""

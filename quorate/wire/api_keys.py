@@ -26,11 +26,9 @@ Seconds = Annotated[float, Meta(ge=0, le=LONG_SECONDS)]
 
 
 class InitRequest(Request):
-    """Enables access control. For `grace_seconds`, requests without a key may still submit and run
-    jobs. The default is an hour if workers are registered, and 0 otherwise."""
+    """Enables access control. `name` names the owner of the first key."""
 
     name: PrintableLabel = "first admin"
-    grace_seconds: Seconds | None = None
 
 
 class KeyRequest(Request):
@@ -60,12 +58,10 @@ class LoginRequest(Request):
 
 
 class AccessView(Answer):
-    """The state of access control. If `enabled` is false, anybody may do anything. Until
-    `grace_until`, requests without a key have a worker's rights. `sign_on` lists the single sign-on
-    providers. The other fields describe this request's key."""
+    """The state of access control. If `enabled` is false, anybody may do anything. `sign_on`
+    lists the single sign-on providers. The other fields describe this request's key."""
 
     enabled: bool
-    grace_until: Time | None = None
     key_id: str | None = None
     name: str | None = None
     role: str | None = None
@@ -105,10 +101,9 @@ class FurtherKey(KeyView, kw_only=True):
 
 
 class NewKey(FurtherKey, kw_only=True):
-    """A new API key. After enabling access control, `workers` lists connected workers without
-    one."""
+    """A new API key. After enabling access control, `workers` lists the workers that now
+    finish their jobs and exit, because they have no key."""
 
     COMPONENT: ClassVar[str] = "OpenedAnswer"
 
-    grace_until: Time | None = None
     workers: tuple[str, ...] = ()

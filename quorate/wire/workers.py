@@ -144,10 +144,6 @@ class WorkerView(Answer):
     overrunning_jobs: Annotated[
         list[str], Meta(description="Jobs that have timed out but cannot be stopped.")
     ] = []
-    without_key: Annotated[
-        bool,
-        Meta(description="The worker has no API key, and loses access after the grace period."),
-    ] = False
     cpu_cores: CpuCores | None = None
     memory_bytes: MemoryBytes | None = None
 

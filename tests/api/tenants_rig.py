@@ -17,7 +17,7 @@ class Tenants:
         self.keys: dict[str, Headers] = {}
 
     async def open(self) -> None:
-        first = await self.api("POST", "/v1/access/init", {"grace_seconds": 0})
+        first = await self.api("POST", "/v1/access/init", {})
         self.keys["cluster"] = {"Authorization": f"Bearer {first.json['key']}"}
         for tenant in ("red", "blue"):
             self.keys[tenant] = await self.key("cluster", role="admin", tenant=tenant)

@@ -61,7 +61,7 @@ async def test_redeclaring_a_template_does_not_undo_a_rollback(api: Api) -> None
 
 async def test_a_plan_shows_payloads_only_to_who_may_see_them(api: Api) -> None:
     await api("PUT", "/v1/templates/t", job(payload={"card": "1234"}, queue="a"))
-    key = (await api("POST", "/v1/access/init", {"grace_seconds": 0})).json["key"]
+    key = (await api("POST", "/v1/access/init", {})).json["key"]
     made = {"name": "o", "role": "operator"}
     admin = {"Authorization": f"Bearer {key}"}
     operator = (await api("POST", "/v1/keys", made, **admin)).json["key"]
@@ -74,7 +74,7 @@ async def test_a_plan_shows_payloads_only_to_who_may_see_them(api: Api) -> None:
 
 
 async def test_workers_may_declare_templates_but_not_activate_versions(api: Api) -> None:
-    key = (await api("POST", "/v1/access/init", {"grace_seconds": 0})).json["key"]
+    key = (await api("POST", "/v1/access/init", {})).json["key"]
     admin = {"Authorization": f"Bearer {key}"}
     made = await api("POST", "/v1/keys", {"name": "w", "role": "worker"}, **admin)
     worker = {"Authorization": f"Bearer {made.json['key']}"}

@@ -60,7 +60,7 @@ async def test_a_purge_is_undone_before_the_replay_that_it_followed(api: Api) ->
 async def test_who_could_do_it_may_undo_it(tmp_path) -> None:
     async with serving(tmp_path) as api:
         dead, keys = await api.bury(), {}
-        opened = await api("POST", "/v1/access/init", {"grace_seconds": 0})
+        opened = await api("POST", "/v1/access/init", {})
         admin = {"Authorization": f"Bearer {opened.json['key']}"}
         for role in ("submitter", "operator"):
             made = await api("POST", "/v1/keys", {"name": role, "role": role}, **admin)
@@ -79,7 +79,7 @@ async def test_an_undo_is_one_entry_of_the_audit_trail(tmp_path) -> None:
         jobs = [await api.submit(delay_seconds=600) for _ in range(5)]
         for job_id in jobs:
             await api("POST", "/v1/jobs", {"name": "t", "depends_on": [job_id]})
-        opened = await api("POST", "/v1/access/init", {"grace_seconds": 0})
+        opened = await api("POST", "/v1/access/init", {})
         admin = {"Authorization": f"Bearer {opened.json['key']}"}
         undo = (await api("POST", "/v1/jobs/cancel", {"ids": jobs}, **admin)).json["undo"]
         assert (await api("POST", f"/v1/undo/{undo}", **admin)).json["undone"] == 10

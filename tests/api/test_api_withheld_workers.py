@@ -117,7 +117,7 @@ async def test_why_names_the_resting_worker_that_a_retry_avoids(shop: Shop) -> N
 
 
 async def test_a_tenant_sees_only_its_own_rests_and_no_shared_workers_name(shop: Shop) -> None:
-    shop.key = (await shop.client.access.init(grace=0)).key
+    shop.key = (await shop.client.access.init()).key
     async with AsyncExitStack() as stack:
         admin = await stack.enter_async_context(Client(shop.url, key=shop.key))
         keys = [await admin.access.create(name, "admin", tenant=name) for name in ("red", "blue")]

@@ -15,8 +15,9 @@ import pytest
 
 from bench import report
 from bench.__main__ import NAMES, ROWS
-from bench.harness import Scale, requiring_keys
+from bench.harness import Scale
 from bench.rows import k_api_key
+from chaos.live.api_keys import requiring_keys
 from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.wire.tenants import Quotas

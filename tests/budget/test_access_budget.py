@@ -43,7 +43,7 @@ async def measured(
         assert (await client.answer())[0] == 200
         client = await served.connect()
     if has_key:
-        client.send(post(b'{"grace_seconds":0}', path="/v1/access/init"))
+        client.send(post(b"{}", path="/v1/access/init"))
         head = [f"Authorization: Bearer {(await client.answer())[2]['key']}"]
         client = await served.connect()
 

@@ -197,7 +197,7 @@ async def running_site(folder: Path) -> AsyncIterator[Site]:
         site.node = await site.start(site.settings("first"))
         await site.node.ready()
         await until(lambda: site.node.raft.feature_level == Node.highest_level)
-        first = await Caller(site, "").must("POST", "/v1/access/init", {"grace_seconds": 0})
+        first = await Caller(site, "").must("POST", "/v1/access/init", {})
         site.admin = Caller(site, first["key"])
         await site.admin.must("PUT", "/v1/tenants/default", {"submissions_per_minute": None})
         yield site

@@ -146,7 +146,7 @@ async def keys_of(node: Node) -> list[dict[str, str]]:
         made = await node.send(Request("POST", path, body, maker))
         return {"Authorization": f"Bearer {made.json['key']}"}
 
-    cluster = await key("/v1/access/init", b'{"grace_seconds": 0}', {})
+    cluster = await key("/v1/access/init", b"{}", {})
     red = await key("/v1/keys", b'{"name": "k", "role": "admin", "tenant": "red"}', cluster)
     viewer = await key("/v1/keys", b'{"name": "k", "role": "viewer", "tenant": "red"}', cluster)
     assert (

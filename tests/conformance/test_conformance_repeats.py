@@ -27,7 +27,7 @@ EXEMPT: dict[str, str] = {
     **NOT_SENT,
     **dict.fromkeys(
         (
-            "POST /v1/access/close", "POST /v1/cluster/upgrade", "POST /v1/cluster/members",
+            "POST /v1/cluster/upgrade", "POST /v1/cluster/members",
             "POST /v1/cluster/overload", "POST /v1/cluster/clock/accept",
             "POST /v1/cluster/clock/correct", "POST /v1/cluster/switchover",
             "POST /v1/cluster/failover", "POST /v1/cluster/lease", "POST /v1/cluster/import",

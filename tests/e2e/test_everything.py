@@ -142,7 +142,7 @@ async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Pat
     ):
         async with Client(url, follow_members=False) as anybody:
             await anybody.upgrade()
-            key = (await anybody.access.init(grace=0)).key
+            key = (await anybody.access.init()).key
         cluster.use(key)
         store = f"file://{tmp_path}/outputs"
         app = tasks(Scheduler(url, name="shop", key=key, large_outputs=store))

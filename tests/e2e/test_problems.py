@@ -129,7 +129,7 @@ async def test_a_saturated_node(cluster: LocalCluster, client: Client, leads: bo
     node = next(each for each in cluster.nodes if (each is leader) == leads)
     jobs = [{"name": "echo", "delay_seconds": 3600}] * 500
     await insist(cluster, "POST", "/v1/jobs/batch", leader, json=jobs)
-    key = (await client.access.init(grace=0)).key
+    key = (await client.access.init()).key
     headers = {"Authorization": f"Bearer {key}"}
     url = f"{node.url}/v1/jobs?limit=100&status=pending&consistency=stale"
     async with Client(cluster.urls, key=key) as admin, ClientSession(headers=headers) as session:
@@ -147,7 +147,7 @@ async def test_a_saturated_node(cluster: LocalCluster, client: Client, leads: bo
 
 
 async def test_a_quota_that_refuses(cluster: LocalCluster, client: Client) -> None:
-    async with Client(cluster.urls, key=(await client.access.init(grace=0)).key) as admin:
+    async with Client(cluster.urls, key=(await client.access.init()).key) as admin:
         key = (await admin.access.create("web", "admin", tenant="red")).key
         await admin.access.set_quotas("red", Quotas(submissions_per_minute=1))
         job = {"name": "echo", "delay_seconds": 3600}

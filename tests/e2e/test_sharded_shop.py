@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness import requiring_keys
+from chaos.live.api_keys import requiring_keys
 from chaos.live.processes import WORKER, Child
 from quorate import ByKey, Client
 from quorate.utils.child_processes import stop_children

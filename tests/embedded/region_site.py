@@ -58,7 +58,7 @@ class Site:
 
     async def require_keys(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Switch access control on, and use the admin's key from now on."""
-        monkeypatch.setenv("QUORATE_KEY", (await self.client.access.init(grace=0)).key)
+        monkeypatch.setenv("QUORATE_KEY", (await self.client.access.init()).key)
         await self.client.close()
         self.client = Client([node.settings.http for node in self.nodes], retry_seconds=60)
 

@@ -75,7 +75,7 @@ async def statuses(node: Node) -> set[int]:
 
 
 async def init(site: Site) -> str:
-    key = (await site.client.access.init(grace=0)).key
+    key = (await site.client.access.init()).key
     await site.client.close()
     site.client = Client(site.nodes[0].settings.http, key=key, retry_seconds=60)
     return key

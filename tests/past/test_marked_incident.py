@@ -62,7 +62,7 @@ async def live(url: str, encrypted: list[str]) -> None:
     """Jobs that fail, log and ask, too. `encrypted`: tenants whose payloads are."""
     async with Client(url) as anybody:
         await anybody.upgrade()
-        key = (await anybody.access.init(name=WORD, grace=0)).key
+        key = (await anybody.access.init(name=WORD)).key
     app = Scheduler(url, name="shop", key=key)
 
     @app.task(queue="work", max_retries=0)

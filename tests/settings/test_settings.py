@@ -164,7 +164,7 @@ def test_peers_may_name_this_node_and_repeat_themselves() -> None:
         (["--http", "127.0.0.1:7001"], ["listen and http", "different ports"]),
         (
             ["--http", "0.0.0.0:8000"],
-            ["http = '0.0.0.0:8000'", "needs --cluster-secret", "loopback"],
+            ["http = '0.0.0.0:8000'", "needs --cluster-secret", "--access-key-file", "keygen"],
         ),
         (["--listen", "10.0.0.1:7001"], ["listen = ", "needs --cluster-secret", "loopback"]),
         (["--listen", "n1:7001"], ["needs --cluster-secret", "--raft-tls-cert"]),
@@ -291,9 +291,17 @@ def test_a_text_is_shown_without_secrets() -> None:
 def test_with_a_secret_any_address_may_be_used() -> None:
     settings = load("--http", "0.0.0.0:8000", "--listen", "[::]:7001", "--cluster-secret", SECRET)
     assert settings.http == "0.0.0.0:8000"
-    (line,) = settings.warnings()
-    assert line.startswith("http = '0.0.0.0:8000': anyone who reaches this port")
-    assert not msgspec.structs.replace(settings, access_key_file=Path("key")).warnings()
+    assert settings.is_reachable and not settings.warnings()
+
+
+@pytest.mark.parametrize("key", ["listen", "advertise", "http", "advertise-http"])
+@pytest.mark.parametrize("flag", ["--cluster-secret", "--accepted-cluster-secret"])
+def test_a_short_secret_is_refused_on_a_network(key: str, flag: str) -> None:
+    secrets = {"--cluster-secret": "s" * 16, flag: "s" * 15}
+    flags = [f"{name}={value}" for name, value in secrets.items()]
+    assert not load(*flags).warnings()
+    with pytest.raises(SettingsError, match="at least 16 characters"):
+        load(*flags, f"--{key}=10.0.0.1:9000")
 
 
 def test_with_tls_any_address_may_be_used() -> None:
@@ -309,7 +317,6 @@ def test_with_tls_any_address_may_be_used() -> None:
         (["--peers", "127.0.0.1:7002"], "2 nodes survive no more failures than 1"),
         (["--no-fsync"], "fsync is off"),
         (["--no-fast-paths"], "fast_paths is off"),
-        (["--cluster-secret", "short"], "guessed"),
         (["--peers", "10.0.0.2:7001,10.0.0.3:7001"], "is loopback, so 10.0.0.2:7001 cannot reach"),
     ],
 )

@@ -17,6 +17,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from chaos.live.processes import shown_key
 from cluster.api.http.forwarding import disable_retry
 
 # Error codes of requests that were refused before anything reached the log.
@@ -115,5 +116,7 @@ class Asker:
 async def asker_of(urls: Iterable[str]) -> AsyncIterator[Asker]:
     """Yields an Asker without a connection limit and without automatic retries."""
     connector = aiohttp.TCPConnector(limit=0)
-    async with aiohttp.ClientSession(connector=connector, middlewares=(disable_retry,)) as session:
+    async with aiohttp.ClientSession(
+        connector=connector, headers=shown_key(), middlewares=(disable_retry,)
+    ) as session:
         yield Asker(session, [*urls])

@@ -18,6 +18,7 @@ from typing import Any
 
 import aiohttp
 
+from chaos.live.processes import shown_key
 from chaos.live.programs.tasks import WORK_S
 from quorate.contrib.drill.worker_attempt_log import log_attempt_event
 
@@ -75,7 +76,7 @@ async def main() -> None:
     parser.add_argument("--slots", type=int, default=4)
     parser.add_argument("--name", default="late")
     arguments = parser.parse_args()
-    async with aiohttp.ClientSession() as session:
+    async with aiohttp.ClientSession(headers=shown_key()) as session:
         latecomer = Latecomer(session, arguments.nodes.split(","), arguments)
         work = asyncio.create_task(latecomer.run())
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, work.cancel)

@@ -260,7 +260,7 @@ class World:
             await self.network.listen(place.advertise_http, place.http, self.region[node])
             await node.start()
         async with Client(self.nodes[0].url, retry_seconds=PATIENCE_S) as first:
-            self._admin_key = (await first.access.init(grace=0)).key
+            self._admin_key = (await first.access.init()).key
         self.admin = await self._client(self._admin_key)
         await self.admin.access.encrypt(TENANT)
         await self.admin.access.set_quotas(TENANT, Quotas(submissions_per_minute=None))

@@ -206,7 +206,7 @@ class World:
         """Start a new cluster, and return its first admin key."""
         await self.start_nodes(cell, size)
         first = await self.client("", cell)
-        key = (await first.access.init(grace=0)).key
+        key = (await first.access.init()).key
         await first.close()
         return key
 

@@ -30,7 +30,7 @@ def build_sender(
     data_keys: DataKeys,
     mail_seconds: float = MAIL_SECONDS,
 ) -> NotificationSender:
-    rules = AddressRules.parse(settings.alerts_to)
+    rules = None if settings.alerts_to is None else AddressRules.parse(settings.alerts_to)
     return NotificationSender(raft, clock, Encryption.of(settings), data_keys, rules, mail_seconds)
 
 

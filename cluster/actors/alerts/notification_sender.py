@@ -15,12 +15,12 @@ from cluster.actors.alerts.notification_formats import (
 )
 from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
-from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT, DataKeyMissing, DataKeys
 from cluster.clock import Clock
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.alerts.channels import Channel
 from cluster.raft_state import RaftState
-from quorate.wire.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
+from quorate.wire.outgoing import AddressNotAllowed, AddressRules, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.substitute_secrets_in_urls import (
     SmtpServer,
@@ -67,19 +67,22 @@ class NotificationSender:
         clock: Clock,
         encryption: Encryption,
         data_keys: DataKeys,
-        rules: AddressRules,
+        rules: AddressRules | None,
         mail_seconds: float = MAIL_SECONDS,
     ) -> None:
+        """Without `rules`, a tenant's channels reach only public addresses."""
         self._raft = raft
         self._clock = clock
         self._encryption = encryption
         self._data_keys = data_keys
-        self._rules = rules
+        self._rules = rules or AddressRules("any")
+        self._tenant_rules = rules or AddressRules("public")
         self._mail_seconds = mail_seconds
-        self._outgoing = Outgoing(rules)
+        self._outgoing = {each: Outgoing(each) for each in {self._rules, self._tenant_rules}}
 
     async def close(self) -> None:
-        await self._outgoing.close()
+        for outgoing in self._outgoing.values():
+            await outgoing.close()
 
     async def test(self, channel: Channel, notification: IncidentMessage) -> str:
         """Send a test message. On PagerDuty, also resolve the incident that the test opens."""
@@ -111,10 +114,12 @@ class NotificationSender:
         resolved_channel = Channel(channel.name, channel.kind, url, secret)
         request = build_channel_request(resolved_channel, notification, self._clock.now_ms())
         try:
-            response = await self._outgoing.send(
+            response = await self._outgoing[self._rules_for(channel)].send(
                 "POST", request.url, data=request.body, headers=request.headers,
                 seconds=HTTP_TIMEOUT_S, bytes_max=RESPONSE_BYTES_MAX,
             )  # fmt: skip
+        except AddressNotAllowed as error:
+            raise NotDeliveredError(f"{error} (see the node setting alerts_to)") from None
         except NotAllowed as error:
             raise NotDeliveredError(str(error)) from None
         except NotAnswered as error:
@@ -149,7 +154,7 @@ class NotificationSender:
             notification.id,
         )
         delivery = Delivery(
-            server, channel.sender, channel.receivers, mail, self._rules, delivered_to
+            server, channel.sender, channel.receivers, mail, self._rules_for(channel), delivered_to
         )
         try:
             async with asyncio.timeout(self._mail_seconds):
@@ -162,6 +167,10 @@ class NotificationSender:
         finally:
             delivery.give_up()
         return "the mail server accepted the message"
+
+    def _rules_for(self, channel: Channel) -> AddressRules:
+        is_tenants = self._data_keys.owner_of(channel.name) != NO_TENANT
+        return self._tenant_rules if is_tenants else self._rules
 
     def _decrypted(self, channel: Channel) -> Channel:
         try:

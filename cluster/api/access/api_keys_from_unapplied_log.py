@@ -49,7 +49,7 @@ from quorate.wire import decoders
 
 # Every command that turns access control on or changes a key, and the tables that a keyring reads.
 COMMANDS = (
-    api_keys.OpenAccess, api_keys.AddKey, api_keys.RotateKey, api_keys.RevokeKey, api_keys.EndGrace,
+    api_keys.OpenAccess, api_keys.AddKey, api_keys.RotateKey, api_keys.RevokeKey,
     DropTenant, cells.JoinCells, cells.CopyDirectory,
 )  # fmt: skip
 TABLES: tuple[Any, ...] = (

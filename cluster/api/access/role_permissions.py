@@ -41,6 +41,8 @@ class RequiredPermission(NamedTuple):
     reports: bool = False
     # The route is open, and its response reveals whose key was sent.
     identifies_caller: bool = False
+    # The route is refused by every node on its way that requires keys.
+    needs_keys_off: bool = False
     # The action's name in the audit log, for actions that are not commands of the state machine.
     audit_action: str = ""
     # After a success, this node cannot write to the audit log. The first entry then stands for it.

@@ -44,13 +44,6 @@ def unknown_worker(worker_id: int) -> ProblemError:
     )
 
 
-def is_without_key(services: Services, worker_id: int) -> bool:
-    """Returns whether API keys are required and this worker has none. Such a worker runs only until
-    the grace period ends."""
-    requires_keys = views.access_activation(services.raft.state) is not None
-    return requires_keys and services.registry.lacks_key(worker_id)
-
-
 def render_worker(services: Services, view: WorkerView) -> wire.WorkerView:
     """Returns the API representation of a worker. Only the leader knows its liveness."""
     text_id, spec = f"w{view.id}", view.spec
@@ -81,7 +74,6 @@ def render_worker(services: Services, view: WorkerView) -> wire.WorkerView:
         protocol=spec.protocol,
         blocked_seconds=blocked_seconds,
         overrunning_jobs=[str(job_id) for job_id in services.registry.overrunning_jobs(view.id)],
-        without_key=is_without_key(services, view.id),
         cpu_cores=cpu_cores,
         memory_bytes=memory_bytes,
     )

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import os
+import stat
 import sys
 from argparse import Namespace
 from collections.abc import Callable
@@ -70,17 +73,8 @@ def add(verbs: Subparsers) -> None:
         verbs, "init", run_init, "require API keys from now on, and print the first key"
     )
     init.add_argument("--name", help="the name of the API key's owner")
-    init.add_argument(
-        "--grace",
-        type=seconds,
-        help="how long requests without an API key may still submit and run jobs (default: 1h if "
-        "workers are registered, else 0)",
-    )
     add_client_command(
         verbs, "status", run_status, "show whether keys are required, and which key you are using"
-    )
-    add_client_command(
-        verbs, "close", run_close, "end the grace period, so that every request needs a key"
     )
     add_client_command(verbs, "list", run_list, "list the keys")
     create = add_subcommand(verbs, "create", run_create, "create a key and print it")
@@ -174,19 +168,13 @@ def _positive_int(text: str) -> int:
 
 def run_init(args: Namespace) -> int:
     """Runs `quorate access init`."""
-    new_key = with_client(args, lambda client: client.access.init(name=args.name, grace=args.grace))
+    new_key = with_client(args, lambda client: client.access.init(name=args.name))
     print_key(args, new_key)
-    if new_key.grace_until is not None:
-        _note(
-            f"until {new_key.grace_until:%Y-%m-%d %H:%M} UTC requests without a key may "
-            "still submit and run jobs: give workers and clients keys by then, or end "
-            "this grace period earlier with `quorate access close`"
-        )
     if new_key.workers:
         ellipsis = " ..." * (len(new_key.workers) > WORKERS_SHOWN)
         _note(
-            f"connected without a key: {', '.join(new_key.workers[:WORKERS_SHOWN])}{ellipsis}; "
-            "`quorate workers list` shows which workers still have none"
+            "these workers finish their jobs and exit, so restart them with a key: "
+            f"{', '.join(new_key.workers[:WORKERS_SHOWN])}{ellipsis}"
         )
     _note(
         "use the key as QUORATE_KEY or with --key-file; `quorate access create` creates more keys"
@@ -197,12 +185,6 @@ def run_init(args: Namespace) -> int:
 async def run_status(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access status`."""
     return item_printer(await client.access.status())
-
-
-async def run_close(client: Client, args: Namespace) -> Printer:
-    """Runs `quorate access close`."""
-    view = await client.access.close()
-    return text_printer("the grace period has ended: every request now needs a key", view)
 
 
 async def run_list(client: Client, args: Namespace) -> Printer:
@@ -272,8 +254,9 @@ def run_encrypt(args: Namespace) -> int:
             len(unencrypted_queues) > QUEUES_SHOWN
         )
         complain(
-            f"still unencrypted: {names}; to encrypt a queue with a dot in its name, run "
-            "`quorate access encrypt` with the part before the dot"
+            f"still unencrypted: {names}; to encrypt a queue with a dot in its name, make the "
+            "part before the dot a tenant with `quorate access quotas NAME --jobs none`, and run "
+            "`quorate access encrypt NAME`"
         )
     return 0
 
@@ -307,12 +290,22 @@ async def run_revoke(client: Client, args: Namespace) -> Printer:
 def print_key(args: Namespace, made: NewKey) -> int:
     """Prints a new key. Unless --json or QUORATE_JSON asks for JSON, only the key goes to stdout,
     so that it can be redirected to a file."""
+    make_output_private()
     if json_choice(args):
         print_item(args, to_dicts(made))
         return 0
     print(made.key, flush=True)
     _note(f"key {made.id} of role {made.role} for {made.name}; it is shown only now")
     return 0
+
+
+def make_output_private() -> None:
+    """Gives the file to which stdout is redirected the mode 0600, before a key is written to it.
+    The key is shown only once, so it is printed even if the mode cannot be changed."""
+    with contextlib.suppress(OSError):  # Another user owns the file, or stdout has no descriptor.
+        descriptor = sys.stdout.fileno()
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.fchmod(descriptor, 0o600)
 
 
 def _note(text: str) -> None:

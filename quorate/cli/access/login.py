@@ -80,7 +80,7 @@ def add(verbs: Subparsers) -> None:
 
 def run_login(args: argparse.Namespace) -> int:
     """Runs `quorate access login`."""
-    from .keys_and_tenants import print_key
+    from .keys_and_tenants import make_output_private, print_key
 
     if args.token:
         token = os.environ.get(TOKEN_VARIABLE, "").strip() or sys.stdin.read().strip()
@@ -95,6 +95,7 @@ def run_login(args: argparse.Namespace) -> int:
             else "this cluster has no sign-on provider: an admin can add one with `quorate access "
             "sign-on`"
         )
+    make_output_private()
     print(_sign_on_in_browser(node, name), flush=True)
     return 0
 

@@ -93,8 +93,6 @@ def _problems(worker: dict[str, Any]) -> str:
     if jobs := worker.get("overrunning_jobs"):
         more = f" and {len(jobs) - 3} more" if len(jobs) > 3 else ""
         notes.append(f"overrunning: job {', '.join(jobs[:3])}{more}")
-    if worker.get("without_key"):
-        notes.append("has no API key")
     return "; ".join(notes)
 
 

@@ -47,6 +47,10 @@ class NotAllowed(Exception):
     """The request is invalid or its destination is forbidden. A retry cannot succeed."""
 
 
+class AddressNotAllowed(NotAllowed):
+    """The destination has no address that the `AddressRules` allow."""
+
+
 class Answer(NamedTuple):
     """An HTTP response. `is_cut` is true if the body was truncated to the size limit."""
 
@@ -168,7 +172,7 @@ class Outgoing:
             _REFUSED.reset(token)
 
     def _not_allowed(self, request: aiohttp.ClientRequest) -> NotAllowed:
-        return NotAllowed(
+        return AddressNotAllowed(
             f"the request goes to {request.url.host}, which does not resolve to an allowed "
             f"address; the allowed addresses are: {self._rules}"
         )
@@ -265,4 +269,12 @@ def _is_loopback(host: str) -> bool:
     return address is not None and ip_address(address).is_loopback
 
 
-__all__ = ["AddressRules", "Answer", "NotAllowed", "NotAnswered", "NotReadable", "Outgoing"]
+__all__ = [
+    "AddressNotAllowed",
+    "AddressRules",
+    "Answer",
+    "NotAllowed",
+    "NotAnswered",
+    "NotReadable",
+    "Outgoing",
+]

@@ -207,6 +207,26 @@ async def test_a_channel_outside_the_allowed_addresses_gets_nothing(tmp_path: Pa
         assert people.got.empty()
 
 
+async def test_a_tenants_channel_reaches_no_private_address_by_default(tmp_path: Path) -> None:
+    async with receiver() as (people, place), cluster(tmp_path) as anybody:
+        url, first = anybody.transport.nodes[0], await anybody.access.init()
+        async with Client(url, key=first.key) as admin:
+            key = (await admin.access.create("ops", "admin", tenant="red")).key
+            async with Client(url, key=key) as red:
+                await red.channels.set("hook", "webhook", url=f"{place}hook")
+                server = place.replace("http:", "smtp:").rstrip("/")
+                mail = {"sender": "a@example.com", "receivers": ["b@example.com"]}
+                await red.channels.set("mail", "email", url=server, **mail)
+                for name in ("hook", "mail"):
+                    view = await red.channels.test(name)
+                    assert not view.delivered
+                    assert "public" in view.detail and "alerts_to" in view.detail
+            assert not (await admin.channels.test("red.hook")).delivered
+            assert people.got.empty()
+            await admin.channels.set("ops.hook", "webhook", url=f"{place}hook")
+            assert (await admin.channels.test("ops.hook")).delivered
+
+
 REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"watch": "failures", "limit": 1}, "give exactly one of schedule, task, queue"),
     (
@@ -254,9 +274,9 @@ async def fail(client: Client, name: str) -> None:
 async def test_a_tenant_has_alerts_and_channels_of_its_own(tmp_path: Path) -> None:
     async with (
         receiver() as (people, place),
-        cluster(tmp_path, encryption_key="ab" * 32) as anybody,
+        cluster(tmp_path, encryption_key="ab" * 32, alerts_to="127.0.0.1") as anybody,
     ):
-        url, first = anybody.transport.nodes[0], await anybody.access.init(grace=0)
+        url, first = anybody.transport.nodes[0], await anybody.access.init()
         async with Client(url, key=first.key) as admin:
             keys = [
                 (await admin.access.create("ops", role, tenant=tenant, payloads=True)).key

@@ -28,7 +28,7 @@ def bearer(key: str) -> dict[str, str]:
 
 async def opened(api: Api, **wanted: Any) -> dict[str, str]:
     """Enables access control and returns the request headers of the first admin."""
-    answer = await api("POST", "/v1/access/init", {"grace_seconds": 0, **wanted})
+    answer = await api("POST", "/v1/access/init", wanted)
     assert answer.status == 201, answer
     return bearer(answer.json["key"])
 
@@ -41,7 +41,7 @@ async def made(api: Api, admin: dict[str, str], role: str, **wanted: Any) -> dic
 
 async def test_no_key_is_required_until_access_control_is_enabled(api: Api) -> None:
     assert await api.get("/v1/access") == {
-        "enabled": False, "grace_until": None, "key_id": None, "name": None, "role": None,
+        "enabled": False, "key_id": None, "name": None, "role": None,
         "tenant": None, "queues": [], "payloads": True, "expires_at": None,
         "sign_on": [],
     }  # fmt: skip
@@ -76,25 +76,12 @@ async def test_the_log_holds_no_secret(api: Api) -> None:
         assert entries and not any(secret in entry for entry in entries)
 
 
-async def test_where_workers_are_connected_they_have_an_hour_to_get_keys(api: Api) -> None:
+async def test_keys_apply_at_once_although_a_worker_is_connected(api: Api) -> None:
     await api.worker()
-    answer = await api("POST", "/v1/access/init")
-    admin = bearer(answer.json["key"])
-    assert answer.json["grace_until"] is not None
-    assert (await api("POST", "/v1/jobs", {"name": "t"})).status == 201
-    assert (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).status == 201
-    assert (await api("POST", "/v1/queues/default/pause")).code == "forbidden"
-    assert (await api.get("/v1/access"))["payloads"] is True
-    api.node.wall.advance(HOUR_MS)
+    await opened(api)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).status == 401
-    assert (await api.get("/v1/access", **admin))["grace_until"] is None
+    assert (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).status == 401
     assert (await api.get("/v1/access"))["payloads"] is False
-
-
-async def test_an_admin_ends_the_grace(api: Api) -> None:
-    admin = await opened(api, grace_seconds=600)
-    assert (await api("GET", "/v1/jobs")).status == 200
-    assert (await api("POST", "/v1/access/close", **admin)).json["grace_until"] is None
     assert (await api("GET", "/v1/jobs")).status == 401
 
 
@@ -348,7 +335,7 @@ async def test_fast_connections_check_keys_too(served: Served) -> None:
     lane = await served.connect()
     lane.send(post(JOB, "Authorization: Bearer qrt_0_0"))
     assert (await lane.answer())[0] == 201  # access control is still off
-    lane.send(post(b'{"grace_seconds":0}', path="/v1/access/init"))
+    lane.send(post(b"{}", path="/v1/access/init"))
     key = (await lane.answer())[2]["key"]
     right, wrong = f"Authorization: Bearer {key}", f"Authorization: Bearer {key[:-1]}z"
     before = served.acceptor.submitted_total

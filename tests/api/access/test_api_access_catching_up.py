@@ -15,7 +15,7 @@ from cluster.api.http.forwarding import ForwardingMiddleware
 from cluster.api.nodes import raft_log_stream_route
 from cluster.consensus import read_only_views
 from cluster.machine import cells, views
-from cluster.machine.access.api_keys import AddKey, EndGrace, Key, OpenAccess
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import encode_entry
 
@@ -93,13 +93,13 @@ def keyring_after(api: Api, *entries: bytes) -> Keyring:
 async def test_unapplied_entries_count_only_if_the_state_machine_would_accept_them(
     api: Api,
 ) -> None:
-    opened = OpenAccess(ADMIN, NODE_SECRET, grace_until_ms=NOW_MS + 1)
+    opened = OpenAccess(ADMIN, NODE_SECRET)
     assert not keyring_after(api, b"\xc1", encode_entry(1, NOW_MS, [opened], 0)).is_on
     assert not keyring_after(api, encode_entry(2, NOW_MS, [7, [65], AddKey(ADMIN)], 0)).is_on
     init = encode_entry(2, NOW_MS, [opened], 0)
-    assert keyring_after(api, init).guest().role == "worker"
-    closed = encode_entry(2, NOW_MS, [Signed("admin", msgspec.msgpack.encode(EndGrace()))], 0)
-    assert not keyring_after(api, init, closed).guest().rights
+    assert not keyring_after(api, init).guest().rights
+    signed = encode_entry(2, NOW_MS, [Signed("admin", msgspec.msgpack.encode(opened))], 0)
+    assert keyring_after(api, signed).is_on
     assert not Keyring.of(api.node.services).is_on
 
 

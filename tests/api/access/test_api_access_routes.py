@@ -46,7 +46,7 @@ async def closed(
         await api.submit(payload=HIDDEN)
         await api.bury(payload=HIDDEN)
         await api("PUT", "/v1/schedules/s", {"name": "t", "every_seconds": 60, "payload": HIDDEN})
-        opened = await api("POST", "/v1/access/init", {"grace_seconds": 0})
+        opened = await api("POST", "/v1/access/init", {})
         keys = {"admin": opened.json["key"]}
         for role in ("viewer", "submitter", "worker", "operator"):
             made = await api(

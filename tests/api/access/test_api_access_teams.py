@@ -13,7 +13,7 @@ Headers = dict[str, str]
 @pytest.fixture
 async def teams(api: Api) -> tuple[Headers, Headers, Headers]:
     """Returns the request headers of an admin, team red and team blue."""
-    first = await api("POST", "/v1/access/init", {"grace_seconds": 0})
+    first = await api("POST", "/v1/access/init", {})
     found = [first.json["key"]]
     for team in ("red", "blue"):
         body = {"name": team, "role": "operator", "queues": [f"{team}.*"], "payloads": True}

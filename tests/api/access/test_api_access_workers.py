@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import msgspec
@@ -119,10 +120,9 @@ async def test_a_running_job_outlives_the_key_of_a_polling_worker(api: Api) -> N
 
 async def test_a_worker_that_polls_without_a_key_finishes_what_it_has(api: Api) -> None:
     worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).json["worker_id"]
-    admin = await opened(api)
-    jobs = [(await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"] for _ in range(2)]
+    jobs = [(await api("POST", "/v1/jobs", {"name": "t"})).json["id"] for _ in range(2)]
     assert len((await api("POST", f"/v1/workers/{worker}/poll")).json["jobs"]) == 1
-    await api("POST", "/v1/access/close", **admin)
+    admin = await opened(api)
     runs = {"running": [{"job_id": jobs[0], "attempt": 1}]}
     for _ in range(2):
         api.node.wall.advance(4_000)
@@ -145,19 +145,7 @@ async def test_workers_without_a_key_are_named_and_slowed_down(
     worker = await connected(api)
     first = (await api("POST", "/v1/access/init")).json
     assert first["workers"] == [f"{polls} old", "w2 w"]
-    admin = {"Authorization": f"Bearer {first['key']}"}
-    keyed = await connected(api, (await key_of(api, admin))[1])
-
-    async def without_key() -> list[str]:
-        listed = (await api.get("/v1/workers", **admin))["items"]
-        return [each["worker_id"] for each in listed if each["without_key"]]
-
-    assert await without_key() == [polls, "w2"]
-    assert (await api("POST", f"/v1/workers/{polls}/heartbeat", **admin)).status == 200
-    assert await without_key() == ["w2"]
-    for each in (worker, keyed):
-        await each.socket.close()
-    await api("POST", "/v1/access/close", **admin)
+    await worker.socket.close()
     pauses: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -170,18 +158,28 @@ async def test_workers_without_a_key_are_named_and_slowed_down(
     assert pauses == [0.25, 0.5]
 
 
-async def test_connected_workers_keep_working_when_access_control_is_enabled(
+async def test_a_waiting_poll_gets_no_job_once_keys_are_on(api: Api) -> None:
+    worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).json["worker_id"]
+    poll = asyncio.ensure_future(api("POST", f"/v1/workers/{worker}/poll?wait=20"))
+    await asyncio.sleep(0.1)
+    admin = await opened(api)
+    job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
+    assert (await poll).status == 409
+    assert await status_of(api, job, admin) == "pending"
+
+
+async def test_a_connected_worker_only_finishes_its_jobs_once_keys_are_on(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
     worker = await connected(api)
-    admin = await opened(api)
-    job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
+    job = (await api("POST", "/v1/jobs", {"name": "t"})).json["id"]
     assert await worker.hear("jobs")
-    again = await connected(api)  # new workers may connect during the grace period
-    await again.socket.close()
-    await api("POST", "/v1/access/close", **admin)
+    admin = await opened(api)
+    later = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
+    kind, why = await worker.hear("drain", "jobs")
+    assert kind == "drain" and "it has no key" in why
     await worker.say("done", 1, [[int(job), 1]], 0)
-    assert "it has no key" in (await worker.hear("drain"))[1]
+    assert await status_of(api, later, admin) == "pending"
     assert "worker w1 finishes its jobs and leaves: it has no key" in caplog.text
     await until(lambda: api.node.raft.state.totals.completed)
     with pytest.raises(WSServerHandshakeError, match="401"):

@@ -15,7 +15,7 @@ from quorate.clients.resources.audit_verification import find_audit_problems
 
 
 async def opened(api: Api) -> dict[str, str]:
-    answer = await api("POST", "/v1/access/init", {"name": "ann", "grace_seconds": 600})
+    answer = await api("POST", "/v1/access/init", {"name": "ann"})
     return {"Authorization": f"Bearer {answer.json['key']}"}
 
 

@@ -41,6 +41,7 @@ async def test_encrypting_the_default_tenant_lists_the_queues_left_plain(api: Ap
     """Judging by its name, the queue `mail.high` belongs to a tenant `mail`."""
     for queue in ("mail", "mail.high", "red.mail", "blue.mail"):
         await api.submit(queue=queue)
+    await api("PUT", "/v1/tenants/red", {})
     assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["left_plain"] == []
     told = await api("PUT", "/v1/tenants/default/encryption", {})
     assert told.json["left_plain"] == ["blue.mail", "mail.high"]

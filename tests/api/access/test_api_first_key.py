@@ -47,7 +47,7 @@ async def test_a_recovery_key_file_adds_an_admin_key(tmp_path: Path) -> None:
     file.write_text(KEY)
     shown = {"Authorization": f"Bearer {KEY}"}
     async with serving(tmp_path) as api:
-        await api("POST", "/v1/access/init", {"grace_seconds": 0})
+        await api("POST", "/v1/access/init", {})
         assert (await api("GET", "/v1/keys", **shown)).status == 401
         async with asyncio.timeout(60):
             await add_recovery_key(api.node.services, read_first_key(file, RECOVERY_KEY_SETTING))

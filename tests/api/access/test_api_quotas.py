@@ -197,7 +197,7 @@ async def test_only_the_keys_of_tenants_have_a_default_quota(
         lane.send(post(body, *head, path=path).replace(b"POST", method.encode(), 1))
         return await lane.answer()
 
-    key = (await ask(b'{"grace_seconds":0}', "/v1/access/init"))[2]["key"]
+    key = (await ask(b"{}", "/v1/access/init"))[2]["key"]
     of_red = b'{"name":"web","role":"submitter","tenant":"red"}'
     red_key = (await ask(of_red, "/v1/keys", key))[2]["key"]
     lane = await served.connect()

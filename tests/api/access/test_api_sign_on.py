@@ -123,7 +123,7 @@ async def issuer() -> AsyncIterator[Issuer]:
 @pytest.fixture
 async def closed(api: Api, issuer: Issuer) -> dict[str, str]:
     """Enables access control, registers the issuer, and returns the admin's request headers."""
-    first = await api("POST", "/v1/access/init", {"grace_seconds": 0})
+    first = await api("POST", "/v1/access/init", {})
     admin = {"Authorization": f"Bearer {first.json['key']}"}
     asked = {"issuer": issuer.url, "client_id": "quorate", "grants": GRANTS, "session_seconds": 600}
     made = await api("PUT", "/v1/sign-on/ci", asked, **admin)
@@ -317,7 +317,7 @@ async def test_a_browser_signs_on_with_a_real_provider(tmp_path: Path) -> None:
 
 
 async def _sign_on(api: Api, issuer: str) -> None:
-    first = await api("POST", "/v1/access/init", {"grace_seconds": 0})
+    first = await api("POST", "/v1/access/init", {})
     admin = {"Authorization": f"Bearer {first.json['key']}"}
     stored = await api("PUT", "/v1/secrets/idp", {"value": "the secret of the client"}, **admin)
     assert stored.status == 200, stored
@@ -366,3 +366,13 @@ async def _browse(browser: aiohttp.ClientSession, url: str, name: str) -> URL | 
             else:
                 return answer.status
     raise AssertionError("the way has no end")
+
+
+async def test_a_first_session_adopts_no_existing_queue(
+    api: Api, closed: dict[str, str], issuer: Issuer
+) -> None:
+    await api("POST", "/v1/jobs", {"name": "t", "queue": "acme.mail"}, **closed)
+    body = {"token": issuer.token(sub="repo:acme/shop")}
+    assert (await api("POST", "/v1/access/login", body)).code == "conflict"
+    await api("PUT", "/v1/tenants/acme", {}, **closed)
+    assert (await api("POST", "/v1/access/login", body)).json["tenant"] == "acme"

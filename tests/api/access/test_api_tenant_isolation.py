@@ -143,7 +143,7 @@ async def test_names_of_other_tenants_behave_like_unknown_names(
     api: Api, requests: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 1_000_000)
-    admin = bearer(await api("POST", "/v1/access/init", {"grace_seconds": 0}))
+    admin = bearer(await api("POST", "/v1/access/init", {}))
     keys, owned = {}, {}
     for tenant in VICTIMS:
         body = {"name": "lead", "role": "admin", "tenant": tenant}

@@ -95,7 +95,7 @@ async def test_an_admin_of_a_tenant_makes_keys_for_it_and_sees_no_others(tenants
     blue = (await tenants.get("blue", "/v1/access"))["key_id"]
     for method, path in (("DELETE", ""), ("POST", "/rotate")):
         assert (await tenants("red", method, f"/v1/keys/{blue}{path}")).code == "unknown_key"
-    for path in ("/v1/cluster/backup", "/v1/access/close", "/v1/cluster/upgrade"):
+    for path in ("/v1/cluster/backup", "/v1/cluster/upgrade"):
         assert (await tenants("red", "POST", path)).code == "forbidden"
     assert (await tenants("red", "GET", "/v1/cluster/log")).code == "forbidden"
 
@@ -335,7 +335,7 @@ async def test_fast_connections_submit_to_the_queues_of_the_keys_tenant(served: 
         lane.send(post(body, *([f"Authorization: Bearer {key}"] if key else []), path=path))
         return (await lane.answer())[2]
 
-    admin = (await ask(b'{"grace_seconds":0}', "/v1/access/init"))["key"]
+    admin = (await ask(b"{}", "/v1/access/init"))["key"]
     made = await ask(b'{"name":"r","role":"submitter","tenant":"red"}', "/v1/keys", admin)
     assert (await ask(b'{"name":"t"}', "/v1/jobs", made["key"]))["queue"] == "default"
     assert set(served.node.raft.state.tables.queues) == {"red.default"}

@@ -87,7 +87,7 @@ async def test_applications_are_hidden_unless_there_is_one_that_the_key_may_read
         await at.settles()
         assert await entry.count() == 0
         await app.sync_schedules()
-        async with Client(url, key=(await app.client.access.init(grace=0)).key) as admin:
+        async with Client(url, key=(await app.client.access.init()).key) as admin:
             viewer = await admin.access.create("ann", "viewer")
             scoped = await admin.access.create("bob", "operator", queues=["default"])
         await at.open("#queues", key=viewer.key)

@@ -56,7 +56,7 @@ async def test_a_schedule_is_created_with_a_preview_and_edited_by_an_operator() 
     parameters: Any = {"day": {"type": "date"}, "shop": {"type": "string"}}
     values = {"day": "{{ quorate.run_date }}", "shop": "north"}
     async with local_node() as url, Client(url) as anybody, browsing(url) as at:
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
         async with Client(url, key=first.key) as admin:
             await admin.templates.set("etl", workflow=workflow, parameters=parameters)
             await at.open("#schedules", key=first.key)

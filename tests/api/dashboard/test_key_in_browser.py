@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), *IN_SHARE
 async def test_the_page_asks_for_a_key_at_first_and_after_revocation() -> None:
     async with local_node() as url, Client(url) as anybody, browsing(url) as at:
         await anybody.upgrade()
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
         async with Client(url, key=first.key) as admin:
             red = await admin.access.create("lead", "admin", tenant="red")
             async with Client(url, key=red.key) as lead:
@@ -50,7 +50,7 @@ async def test_a_deep_link_survives_single_sign_on() -> None:
     """The test mocks the issuer, and redirects the browser back with a key."""
     async with local_node() as url, Client(url) as anybody, browsing(url) as at:
         await anybody.upgrade()
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
 
         async def known(route: Any) -> None:
             await route.fulfill(json={"sign_on": ["corp"]})

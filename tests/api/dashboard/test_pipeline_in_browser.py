@@ -104,7 +104,7 @@ async def test_a_tenant_cancels_a_backfill_on_a_phone_and_its_viewer_watches(
              {"id": "output", "name": "t", "after": ["constructor"]}]  # fmt: skip
     definition = {**schedule(tmp_path), "workflow": {"name": "<u>flow</u>", "steps": steps}}
     async with local_node() as url, Client(url) as anybody, browsing(url, **phone) as at:
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
         async with Client(url, key=first.key) as admin:
             lead = await admin.access.create("lead", "submitter", tenant="red")
             viewer = await admin.access.create("ann", "viewer", tenant="red")

@@ -81,7 +81,7 @@ class Doors:
 
     async def ask_for_keys(self) -> None:
         client = await self.leader.connect()
-        client.send(post(b'{"grace_seconds":0}', path="/v1/access/init"))
+        client.send(post(b"{}", path="/v1/access/init"))
         self.admin = f"Authorization: Bearer {(await client.answer())[2]['key']}"
 
 

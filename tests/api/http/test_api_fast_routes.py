@@ -69,7 +69,7 @@ async def test_only_a_confirmed_leader_answers(served: Served, routes: FastRoute
 
 
 async def test_keys_and_tenants_apply(served: Served, routes: FastRoutes) -> None:
-    admin = bearer((await ask(served, "/v1/access/init", {"grace_seconds": 0}))[2])
+    admin = bearer((await ask(served, "/v1/access/init", {}))[2])
 
     async def key(name: str, role: str = "submitter", **scope: Any) -> str:
         request = {"name": name, "role": role, **scope}
@@ -89,7 +89,7 @@ async def test_keys_and_tenants_apply(served: Served, routes: FastRoutes) -> Non
 async def test_a_key_for_a_namespace_stays_inside_it(
     served: Served, routes: FastRoutes, tenant: str | None, headers: tuple[str, ...]
 ) -> None:
-    admin = bearer((await ask(served, "/v1/access/init", {"grace_seconds": 0}))[2])
+    admin = bearer((await ask(served, "/v1/access/init", {}))[2])
     request = {"name": "k", "role": "worker", "tenant": tenant, "queues": ["shop:*", "cel*", "a:b"]}
     key = bearer((await ask(served, "/v1/keys", request, admin))[2])
     for name in ("shop:a", "shop", "other:a", "celery-task-meta-1", "a:b"):

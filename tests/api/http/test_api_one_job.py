@@ -47,7 +47,7 @@ async def submit(client: RawClient, job: bytes, *more: str) -> tuple[int, Any]:
 
 
 async def open_access(served: Served) -> str:
-    first = await ask(served, "POST", "/v1/access/init", {"grace_seconds": 0})
+    first = await ask(served, "POST", "/v1/access/init", {})
     return f"Authorization: Bearer {first['key']}"
 
 

@@ -151,7 +151,7 @@ async def test_positional_payloads_from_http_are_found_by_their_names() -> None:
 @pytest.mark.slow
 async def test_a_key_searches_only_the_payloads_that_it_may_read() -> None:
     async with local_node() as url, Client(url) as anybody:
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
         async with Client(url, key=first.key) as admin:
             await admin.submit("ship", {"order": 42})
             red = await admin.access.create("red", "submitter", tenant="red")

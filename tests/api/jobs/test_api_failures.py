@@ -186,7 +186,7 @@ def test_a_merged_payload_keeps_its_argument_marker():
 async def test_a_key_for_some_queues_counts_only_them(api):
     for queue in ("mail", "mail", "attic"):
         await api.submit(queue=queue)
-    admin = (await api("POST", "/v1/access/init", {"grace_seconds": 0})).json["key"]
+    admin = (await api("POST", "/v1/access/init", {})).json["key"]
     asked = {"name": "mailer", "role": "viewer", "queues": ["mail"]}
     made = await api("POST", "/v1/keys", asked, Authorization=f"Bearer {admin}")
     bearer = {"Authorization": f"Bearer {made.json['key']}"}

@@ -101,7 +101,7 @@ async def keys_of_callers(api):
         url = api.url
 
     site = ScriptedSite(api.node.settings.data, api.client.session, None)
-    first = await must(api, "POST", "/v1/access/init", {"grace_seconds": 0})
+    first = await must(api, "POST", "/v1/access/init", {})
     site.admin = Caller(site, first["key"])
     await site.admin.must("PUT", "/v1/tenants/default", {"submissions_per_minute": None})
     callers = [await site.tenant("red", way) for way in WAYS if way != "two keys"]

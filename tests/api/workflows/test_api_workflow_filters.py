@@ -64,7 +64,7 @@ async def test_a_list_is_filtered_by_template(api: Api) -> None:
 async def test_the_client_filters_by_time_and_a_viewer_cannot_search_arguments() -> None:
     async with local_node() as url, Client(url) as anybody:
         await anybody.upgrade()
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
         async with Client(url, key=first.key) as admin:
             run = await admin.workflows.submit("f", [{"id": "a", "name": "t", "payload": "acme"}])
             started = datetime.fromisoformat(str(run.created_at))

@@ -28,7 +28,7 @@ async def test_a_trail_is_exported_to_a_file_and_verified_by_a_cluster_admin(
 
         async with Client(url) as anybody:
             await anybody.upgrade()
-            admin_key = (await anybody.access.init(grace=0)).key
+            admin_key = (await anybody.access.init()).key
         async with Client(url, key=admin_key) as admin:
             red_key = (await admin.access.create("lead", "admin", tenant="red")).key
             (tmp_path / "admin").write_text(admin_key)

@@ -203,7 +203,7 @@ async def test_a_key_that_sees_no_payloads_exports_nothing(
 ) -> None:
     async with local_node() as url, Client(url) as client:
         await client.templates.set("t", job={"name": "t", "payload": "x"})
-        key = (await client.access.init(grace="0s")).key
+        key = (await client.access.init()).key
         async with Client(url, key=key) as admin:
             operator = (await admin.access.create("o", "operator")).key
         monkeypatch.setenv("QUORATE_KEY", operator)

@@ -680,7 +680,6 @@ DEFINITIONS = [
 ]
 
 OPERATIONS = [
-    Case("access.close", (), "POST access/close"),
     Case("access.login", (), "POST access/login", {"token": "t"}, is_resent=False),
     Case("access.revoke", ("4",), "DELETE keys/4"),
     Case("access.set_sign_on", ("s", SignOn(**ISSUER, grants=())), "PUT sign-on/s", fields=ISSUER),

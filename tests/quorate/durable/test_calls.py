@@ -174,7 +174,7 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         async with Client(url) as anybody:
             await anybody.upgrade()
-            first = await anybody.access.init(grace=0)
+            first = await anybody.access.init()
         app = Scheduler(url, name="shop", key=first.key)
         await app.client.access.encrypt("red")
         red = Client(url, key=(await app.client.access.create("a", "admin", tenant="red")).key)

@@ -180,7 +180,7 @@ async def test_a_function_of_an_encrypted_tenant_cleans_up() -> None:
     done, is_waiting = list[str](), asyncio.Event()
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         async with Client(url) as anybody:
-            first = await anybody.access.init(grace=0)
+            first = await anybody.access.init()
         app = Scheduler(url, name="shop", key=first.key)
         await app.client.access.encrypt("red")
         red = Client(url, key=(await app.client.access.create("a", "admin", tenant="red")).key)

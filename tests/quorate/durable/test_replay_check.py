@@ -97,7 +97,7 @@ async def keys(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, str]]
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         monkeypatch.setenv("QUORATE_NODES", url)
         async with Client(url) as anybody:
-            keys = {"root": (await anybody.access.init(grace=0)).key}
+            keys = {"root": (await anybody.access.init()).key}
         async with Client(url, key=keys["root"]) as root:
             await root.access.encrypt("red")
             for tenant in ("red", "blue"):

@@ -157,7 +157,7 @@ async def test_the_results_of_a_deleted_tenant_are_gone(
     others, listen = {*scratch_files.DESCRIPTORS}, f"127.0.0.1:{free_port()}"
     async with local_node(tmp_path, listen=listen, **KEY) as url:
         async with Client(url) as anybody:
-            key = (await anybody.access.init(grace=0)).key
+            key = (await anybody.access.init()).key
         talks = Talks(url, [], key)
         finished = await talks.asleep()
         await talks.finish(finished)

@@ -72,7 +72,7 @@ async def test_the_next_round_gets_each_event_once(rounds: list[str], expected: 
 async def test_an_encrypted_tenant_gets_the_event_and_the_log_of_the_next_round() -> None:
     async with local_node(encryption_key=f"red={'ab' * 32}") as url:
         async with Client(url) as anybody:
-            first = await anybody.access.init(grace=0)
+            first = await anybody.access.init()
         app = Scheduler(url, name="shop", key=first.key)
         await app.client.access.encrypt("red")
         clock(app)

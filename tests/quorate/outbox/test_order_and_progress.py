@@ -324,7 +324,7 @@ async def keys_of_a_tenant(shop: Any, *queues: list[str], **quotas: int) -> list
     """Turns access control on. The shop gets the tenant's admin key, and each list of queues gets a
     key of its own."""
     ask = shop.app.client.transport.json
-    first = await ask("POST", "/v1/access/init", {"grace_seconds": 0})
+    first = await ask("POST", "/v1/access/init", {})
     async with Client(shop.app.nodes, key=first["key"]) as admin:
         ask = admin.transport.json
         own = await ask("POST", "/v1/keys", {"name": "k", "role": "admin", "tenant": "red"})

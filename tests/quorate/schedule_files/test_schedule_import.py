@@ -295,7 +295,7 @@ async def test_a_refused_change_is_not_reported_as_done(
     url: str, node: Client, run: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await node.upgrade()
-    admin = (await node.access.init(grace=0)).key
+    admin = (await node.access.init()).key
     async with Client(url, key=admin) as owner:
         keys = [(await owner.access.create(role, role)).key for role in ("submitter", "viewer")]
     (tmp_path / "crontab").write_text("0 1 * * * w\n")

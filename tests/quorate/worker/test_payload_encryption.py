@@ -32,7 +32,7 @@ async def set_up(url: str, *, encrypted: bool = True) -> tuple[Client, str, str]
     """Returns a client of the first admin, that admin's key, and an admin key of tenant red."""
     async with Client(url) as anybody:
         await anybody.upgrade()
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
     admin = Client(url, key=first.key)
     if encrypted:
         await admin.access.encrypt("red")

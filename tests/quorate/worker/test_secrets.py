@@ -125,7 +125,7 @@ async def test_without_an_encryption_key_a_reference_is_a_text() -> None:
 async def test_tenants_have_secrets_of_their_own() -> None:
     async with local_node(encryption_key=KEY) as url, Client(url) as anybody:
         await anybody.upgrade()
-        first = await anybody.access.init(grace=0)
+        first = await anybody.access.init()
         async with Client(url, key=first.key) as admin:
             lead = await admin.access.create("lead", "admin", tenant="red")
             work = await admin.access.create("work", "worker")

@@ -280,7 +280,7 @@ async def test_a_job_is_handed_back_after_the_grace_period(
 
 async def test_the_worker_presents_its_key(worker: Subject, observed: ObservedNode) -> None:
     api = observed.api
-    first = (await api("POST", "/v1/access/init", {"grace_seconds": 0})).json["key"]
+    first = (await api("POST", "/v1/access/init", {})).json["key"]
     admin = {"Authorization": f"Bearer {first}"}
     made = await api("POST", "/v1/keys", {"name": "w", "role": "worker"}, **admin)
     await worker.start(key=made.json["key"])

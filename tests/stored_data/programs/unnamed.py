@@ -220,7 +220,7 @@ def _declare_unfit_functions(app: Scheduler, ledger: Ledger, is_earlier_deploy: 
 
 async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, Any]:
     async with Client() as without_key:
-        key = os.environ["QUORATE_KEY"] = (await without_key.access.init(grace=0)).key
+        key = os.environ["QUORATE_KEY"] = (await without_key.access.init()).key
     client = await stack.enter_async_context(Client())
     await client.access.create("red-lead", "admin", tenant="red")
     jobs = {}

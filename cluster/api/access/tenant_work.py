@@ -1,0 +1,58 @@
+"""Finds the work under a tenant's prefix. Whoever gets a key of that tenant can read that work."""
+
+from __future__ import annotations
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import prefix_for_tenant
+from cluster.api.errors import ProblemError
+from cluster.machine import views
+from cluster.machine.access.tenant_records import NO_TENANT
+from cluster.machine.access.views import is_tenant
+from cluster.machine.workflows import views as workflow_views
+
+
+async def reject_adoption(services: Services, tenant: str) -> None:
+    """Raises ProblemError if the tenant does not exist yet, and would get work that is not its own.
+    Call it in each route that creates a tenant as a side effect."""
+    state, prefix = services.raft.state, prefix_for_tenant(tenant)
+    if tenant in ("", NO_TENANT) or is_tenant(state, tenant):
+        return
+    if (
+        any(queue.name.startswith(prefix) for queue in views.queues(state))
+        or await schedule_ids(services, tenant)
+        or await count_unfinished_workflows(services, tenant)
+    ):
+        raise ProblemError(
+            "conflict",
+            f"queues or schedules named {prefix}* exist, and a new tenant {tenant} could read "
+            "their jobs: choose another name, or let an admin give them to the tenant first with "
+            f"`quorate access quotas {tenant} --jobs none`",
+        )
+
+
+async def count_unfinished_workflows(services: Services, tenant: str) -> int:
+    """Counts the tenant's unfinished workflows. A workflow that waits for an event may have no
+    job."""
+    prefix, count = prefix_for_tenant(tenant), 0
+    slicer = TimeSlicer(services.clock)
+    for view in workflow_views.workflows(services.raft.state, 0, "", ""):
+        await slicer.step()
+        if view is not None and not view.ended_ms:
+            count += any(queue.startswith(prefix) for queue in view.queues)
+    return count
+
+
+async def schedule_ids(services: Services, tenant: str) -> list[str]:
+    """Returns the tenant's schedules, and other schedules that start jobs in its queues. A later
+    tenant with the same name could read both."""
+    prefix, tables = prefix_for_tenant(tenant), services.raft.state.tables
+    found, slicer = [], TimeSlicer(services.clock)
+    for row in [*tables.schedules.values()]:
+        workflow = tables.schedule_workflows.find(row.id)
+        steps = () if workflow is None else workflow.steps
+        names = row.id, row.spec.queue, *(step.spec.queue for step in steps)
+        if any(name.startswith(prefix) for name in names):
+            found.append(row.id)
+        await slicer.step()
+    return sorted(found)
