@@ -3,8 +3,8 @@
     python examples/sidecar.py          # then: curl -X POST localhost:8090/orders/42
 
 No broker, no second service: the node keeps its jobs in ./data and listens on free ports of this
-machine; QUORATE_HTTP names one, where more workers may join. Three copies of the service with
-QUORATE_LISTEN and QUORATE_PEERS set form a cluster.
+machine; QUORATE_HTTP names one, where more workers may join. Three copies of the service form a
+cluster with the variables in docs/run/embedding.md.
 """
 
 from __future__ import annotations

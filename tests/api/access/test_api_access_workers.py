@@ -160,11 +160,11 @@ async def test_workers_without_a_key_are_named_and_slowed_down(
 
 async def test_a_waiting_poll_gets_no_job_once_keys_are_on(api: Api) -> None:
     worker = (await api("POST", "/v1/workers", {"speaks": [], "tasks": ["t"]})).json["worker_id"]
-    poll = asyncio.ensure_future(api("POST", f"/v1/workers/{worker}/poll?wait=20"))
+    poll = asyncio.ensure_future(api("POST", f"/v1/workers/{worker}/poll", {"wait": 20}))
     await asyncio.sleep(0.1)
     admin = await opened(api)
     job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
-    assert (await poll).status == 409
+    assert (await poll).json["jobs"] == []
     assert await status_of(api, job, admin) == "pending"
 
 
