@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import WSMsgType, WSServerHandshakeError
+from aiohttp import ServerDisconnectedError, WSMsgType, WSServerHandshakeError
 from api_fakes import Api, until
 
 from cluster.api.access import auth_middleware
@@ -164,7 +164,8 @@ async def test_a_waiting_poll_gets_no_job_once_keys_are_on(api: Api) -> None:
     await asyncio.sleep(0.1)
     admin = await opened(api)
     job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
-    assert (await poll).json["jobs"] == []
+    with pytest.raises(ServerDisconnectedError):
+        await poll
     assert await status_of(api, job, admin) == "pending"
 
 
