@@ -44,10 +44,16 @@ def add_erase(verbs: Subparsers, resource: str) -> None:
     parser.add_argument(
         "--dry-run", action="store_true", help="show what would be erased, and change nothing"
     )
-    parser.add_argument(
+    descendants = parser.add_mutually_exclusive_group()
+    descendants.add_argument(
         "--descendants",
         action="store_true",
         help="also erase the jobs and workflows that this work has submitted",
+    )
+    descendants.add_argument(
+        "--keep-descendants",
+        action="store_true",
+        help="keep the work that this work has submitted, and count the erasure as complete",
     )
     add_yes_option(parser)
 
@@ -68,6 +74,7 @@ def run_erase(resource: str, args: Namespace) -> int:
             tenant=args.tenant,
             dry_run=dry_run,
             descendants=args.descendants,
+            keep_descendants=args.keep_descendants,
         )
 
     if not args.dry_run and is_interactive(args):
@@ -91,6 +98,10 @@ def _counts(answer: EraseAnswer) -> str:
     return " and ".join(f"{count:,} {noun}{'s' * (count != 1)}" for noun, count in counts.items())
 
 
+def _first_ids(ids: list[str]) -> str:
+    return " ".join(ids[:NAMED_MAX]) + " ..." * (len(ids) > NAMED_MAX)
+
+
 def _summary(answer: EraseAnswer) -> str:
     if answer.dry_run:
         lines = [f"Dry run: this would erase {_counts(answer)}. Nothing was changed."]
@@ -100,13 +111,11 @@ def _summary(answer: EraseAnswer) -> str:
         lines = [f"Erased {_counts(answer)} (erasure {answer.erasure})."]
     for label, ids in (("Jobs", answer.jobs), ("Workflows", answer.workflows)):
         if ids:
-            lines.append(f"{label}: {' '.join(ids[:NAMED_MAX])}{' ...' * (len(ids) > NAMED_MAX)}")
+            lines.append(f"{label}: {_first_ids(ids)}")
     if answer.files:
         lines.append(f"Large files for workers to delete: {len(answer.files):,}")
-    for each in answer.related[:NAMED_MAX]:
-        lines.append(f"Related {each.kind} {each.id} stays: {each.detail}")
-    if len(answer.related) > NAMED_MAX:
-        lines.append(f"--json lists all {len(answer.related):,} related items.")
+    if kept := [each.id for each in answer.related]:
+        lines.append(f"Kept descendants: {_first_ids(kept)}")
     if answer.erasure is not None or answer.request is not None:
         lines.append(SCRUB_NOTE)
     return "\n".join(lines)

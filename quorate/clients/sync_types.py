@@ -708,8 +708,8 @@ class SyncProblems:
 
 class SyncJobs:
     """Reads, cancels, retries and changes jobs."""
-    def erase(self, ids: Iterable[str] | None=None, *, metadata: Mapping[str, str] | None=None, tenant: str | None=None, dry_run: bool=False, descendants: bool=False) -> EraseAnswer:
-        """Erases ended work with all its values and children, by ids or by metadata. This needs the role admin and cannot be undone. Check `complete` in the result: work that is unfinished, needed or shared stays, and is listed in `left`. With an API key that has no tenant, `tenant` names the tenant in which `metadata` is searched. The work that the selected jobs have submitted is listed in `related`, or erased if you pass `descendants=True`."""
+    def erase(self, ids: Iterable[str] | None=None, *, metadata: Mapping[str, str] | None=None, tenant: str | None=None, dry_run: bool=False, descendants: bool=False, keep_descendants: bool=False) -> EraseAnswer:
+        """Erases ended work with all its values and children, by ids or by metadata. This needs the role admin and cannot be undone. Check `complete` in the result: work that is unfinished, needed or shared stays, and is listed in `left`. With an API key that has no tenant, `tenant` names the tenant in which `metadata` is searched. The work that the selected jobs have submitted is `left` too, unless you erase it with `descendants=True` or keep it with `keep_descendants=True`, which lists it in `related`."""
         ...
     def get(self, job_id: str, *, wait: float | None=None, consistency: Consistency | None=None) -> JobView:
         """Returns a job. With `wait`, first waits up to that many seconds for it to finish."""
@@ -774,8 +774,8 @@ class SyncLargeOutputStore:
 
 class SyncWorkflows:
     """Submits, reads and controls workflows."""
-    def erase(self, ids: Iterable[str] | None=None, *, metadata: Mapping[str, str] | None=None, tenant: str | None=None, dry_run: bool=False, descendants: bool=False) -> EraseAnswer:
-        """Erases ended work with all its values and children, by ids or by metadata. This needs the role admin and cannot be undone. Check `complete` in the result: work that is unfinished, needed or shared stays, and is listed in `left`. With an API key that has no tenant, `tenant` names the tenant in which `metadata` is searched. The work that the selected jobs have submitted is listed in `related`, or erased if you pass `descendants=True`."""
+    def erase(self, ids: Iterable[str] | None=None, *, metadata: Mapping[str, str] | None=None, tenant: str | None=None, dry_run: bool=False, descendants: bool=False, keep_descendants: bool=False) -> EraseAnswer:
+        """Erases ended work with all its values and children, by ids or by metadata. This needs the role admin and cannot be undone. Check `complete` in the result: work that is unfinished, needed or shared stays, and is listed in `left`. With an API key that has no tenant, `tenant` names the tenant in which `metadata` is searched. The work that the selected jobs have submitted is `left` too, unless you erase it with `descendants=True` or keep it with `keep_descendants=True`, which lists it in `related`."""
         ...
     def submit(self, name: str, steps: Iterable[Mapping[str, Any]], *, key: str | None=None, key_ttl: Duration | None=None, priority: int | str | None=None, keys: Mapping[str, str] | None=None, timeout: Duration | None=None, failure_rule: FailureRule | None=None) -> WorkflowView:
         """Submits a workflow whose `steps` are in the format of the HTTP API."""

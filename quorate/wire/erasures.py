@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from .api_keys import TenantName
 from .base import Answer, Request, Time, choice
-from .cross_field_rules import FieldRules, exactly_one
+from .cross_field_rules import FieldRules, exactly_one, not_both
 from .jobs import JobId
 from .parsing.job_fields import WantedMetadata
 
@@ -27,14 +27,16 @@ class EraseFilter(Request):
 
 class EraseRequest(Request):
     """Selects work by `ids` or by `filter`. With `dry_run`, nothing is changed. With `descendants`,
-    the work that the selected jobs have submitted is erased too."""
+    the work that the selected jobs have submitted is erased too, and with `keep_descendants` it is
+    meant to stay. Without either, that work makes the erasure incomplete."""
 
-    RULES = FieldRules(exactly_one("ids", "filter"))
+    RULES = FieldRules(exactly_one("ids", "filter"), not_both("keep_descendants", "descendants"))
 
     ids: Annotated[list[JobId], Meta(min_length=1, max_length=IDS_MAX)] | None = None
     filter: EraseFilter | None = None
     dry_run: bool = False
     descendants: bool = False
+    keep_descendants: bool = False
 
 
 class NotErased(Answer):
@@ -64,7 +66,7 @@ class EraseAnswer(Answer):
     """The ids of the erased work. `complete` is false if anything is `left`. `files` are the large
     files that workers will delete. `erasure` is the number of the erasure, or null if nothing was
     erased. `request` is the number under which `cluster scrub` counts this request. `related` lists
-    descendants and matching schedules, which stay and do not affect `complete`."""
+    the descendants that stay because of `keep_descendants`."""
 
     complete: bool = False
     jobs: list[str] = []

@@ -12,6 +12,7 @@ from cluster.api.erasures import routes, selection
 from cluster.machine import invariants
 from cluster.machine.command_results import Rejected
 from cluster.machine.erasures.resource_type import EraseWork
+from quorate.wire.parsing.encoded_attributes import workflow_tag
 
 ERASE = "/v1/jobs/erase"
 ALICE = {"filter": {"metadata": {"user": "alice"}}}
@@ -198,6 +199,21 @@ async def test_only_keys_from_the_parents_tenant_mark_children(tenants: Tenants)
         }
     left = reasons(await tenants("cluster", "POST", ERASE, {"ids": [parent]})).keys()
     assert made["red"] < left and made["blue"].isdisjoint(left)
+
+
+async def test_an_imitated_workflow_tag_does_not_lead_into_another_tenant(tenants: Tenants) -> None:
+    evicted_id = int((await tenants("red", "POST", "/v1/jobs", of("carol"))).json["id"])
+    tags = [workflow_tag(evicted_id), workflow_tag(evicted_id, "a")]
+    ids = []
+    for who, job in (("red", of("alice")), ("red", {"name": "t"}), ("blue", {"name": "t"})):
+        ids.append((await tenants(who, "POST", "/v1/jobs", job | {"tags": tags})).json["id"])
+        await tenants(who, "POST", "/v1/jobs/cancel", {"ids": ids[-1:]})
+    await tenants("red", "POST", "/v1/jobs/cancel", {"ids": [evicted_id]})
+    answer = await tenants(
+        "cluster", "POST", ERASE, {"filter": ALICE["filter"] | {"tenant": "red"}}
+    )
+    assert answer.json["jobs"] == ids[:2]
+    assert (await tenants("blue", "GET", f"/v1/jobs/{ids[2]}")).status == 200
 
 
 async def test_a_filter_erases_in_a_tenant_only_if_it_names_the_tenant(tenants: Tenants) -> None:

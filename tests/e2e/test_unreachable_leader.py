@@ -9,7 +9,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster, free_ports, loopback_places
 from quorate import Client
-from tests.e2e.conftest import FLAGS, TASKS
+from tests.e2e.conftest import SHORT_TTL, TASKS
 from tests.e2e.tcp_proxy import FailingProxy
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -32,7 +32,7 @@ async def test_an_unreachable_leader_hands_over_and_no_job_repeats(
     env, gate = {"E2E_FOLDER": str(tmp_path)}, tmp_path / "gate"
     executions = tmp_path / "executions"
     executions.touch()
-    cluster = LocalCluster(tmp_path, flags=FLAGS, env=env, places=places)
+    cluster = LocalCluster(tmp_path, flags=SHORT_TTL, env=env, places=places)
 
     async def leader_id() -> str:
         return str((await cluster.get("/v1/cluster"))["leader_id"])

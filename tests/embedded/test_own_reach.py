@@ -23,8 +23,9 @@ pytestmark = pytest.mark.slow
 class Proxied:
     """Nodes behind proxies, and an application whose jobs run until `gate` is set."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, caplog: pytest.LogCaptureFixture) -> None:
         self.site = site
+        self._caplog = caplog
         self.proxies: dict[Node, FailingProxy] = {}
         self.gate = asyncio.Event()
         self.starts: list[str] = []
@@ -62,12 +63,13 @@ class Proxied:
             await until(lambda: len(self.starts) == 2)
             yield [job.id for job in jobs]
 
-    async def assert_nothing_repeats(self, job_ids: list[str]) -> None:
+    async def assert_nothing_repeats(self, job_ids: list[str], lost: int = 0) -> None:
         self.gate.set()
         await asyncio.sleep(15)
         jobs = [await self.site.client.jobs.get(job_id) for job_id in job_ids]
         assert [(job.status, job.attempt) for job in jobs] == [("completed", 1)] * 2
         assert len(self.starts) == 2
+        assert self._caplog.text.count(" is lost: ") == lost
 
 
 def address() -> str:
@@ -75,8 +77,8 @@ def address() -> str:
 
 
 @pytest.fixture
-async def proxied(site: Site) -> AsyncIterator[Proxied]:
-    made = Proxied(site)
+async def proxied(site: Site, caplog: pytest.LogCaptureFixture) -> AsyncIterator[Proxied]:
+    made = Proxied(site, caplog)
     yield made
     for proxy in made.proxies.values():
         proxy.fail("dies")
@@ -139,7 +141,7 @@ async def test_a_leader_that_only_workers_reach_still_loses_dead_ones(proxied: P
             node.clocks._read_peer_clock = Mock(side_effect=PeerUnreachableError("refused"))
         await asyncio.sleep(45)
         assert len(leader.raft.state.tables.workers) == 1
-        await proxied.assert_nothing_repeats(job_ids)
+        await proxied.assert_nothing_repeats(job_ids, lost=1)
 
 
 async def register_silent_worker(client: Client) -> None:

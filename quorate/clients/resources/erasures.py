@@ -23,15 +23,19 @@ class Erasable(Resource[V]):
         tenant: str | None = None,
         dry_run: bool = False,
         descendants: bool = False,
+        keep_descendants: bool = False,
     ) -> EraseAnswer:
         """Erases ended work with all its values and children, by ids or by metadata. This needs the
         role admin and cannot be undone. Check `complete` in the result: work that is unfinished,
         needed or shared stays, and is listed in `left`. With an API key that has no tenant,
         `tenant` names the tenant in which `metadata` is searched. The work that the selected jobs
-        have submitted is listed in `related`, or erased if you pass `descendants=True`."""
+        have submitted is `left` too, unless you erase it with `descendants=True` or keep it with
+        `keep_descendants=True`, which lists it in `related`."""
         body: dict[str, object] = {"dry_run": dry_run}
         if descendants:
             body["descendants"] = True
+        if keep_descendants:
+            body["keep_descendants"] = True
         if ids is not None:
             body["ids"] = [ids] if isinstance(ids, str) else [*ids]
         if metadata is not None:

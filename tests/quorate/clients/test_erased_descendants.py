@@ -21,13 +21,13 @@ from cluster.machine.jobs.description_and_metadata import decode_notes
 from quorate import Batch, Context, NonRetryable
 from quorate.cli.triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 from quorate.errors import NotFound, ValidationError
-from quorate.wire.erasures import EraseAnswer
+from quorate.wire.erasures import NotErased
 from quorate.wire.parent_jobs import PARENT_HEADER, RUNS_MAX
 from quorate.wire.parsing.trace_ids import trace_seed_of
 
 
-def related(answer: EraseAnswer) -> list[tuple[str, str]]:
-    return [(each.kind, each.reason) for each in answer.related]
+def kinds_and_reasons(listed: list[NotErased]) -> list[tuple[str, str]]:
+    return [(each.kind, each.reason) for each in listed]
 
 
 async def start_family(cluster: ObservedCluster) -> dict[str, str]:
@@ -66,10 +66,13 @@ async def test_descendants_are_listed_and_erased_on_request(
     before = await everything(cluster)
     selection: dict[str, Any] = {"ids": [ids["alice"]]} if by_id else {"metadata": ALICE}
     first = await jobs.erase(**selection, dry_run=not parent_goes_first)
-    assert (first.complete, first.jobs) == (True, [ids["alice"]])
+    assert (first.complete, first.jobs, first.related) == (False, [ids["alice"]], [])
     descendants = [("job", "descendant")] * 3 + [("workflow", "descendant")]
     shared = [("job", "shared")] * (1 + by_id)  # By id, the child of Carol's job is listed too.
-    assert sorted(related(first)) == sorted([*descendants, *shared])
+    assert sorted(kinds_and_reasons(first.left)) == sorted([*descendants, *shared])
+    assert (await jobs.erase(**selection, dry_run=True)).left == first.left
+    kept = await jobs.erase(**selection, keep_descendants=True, dry_run=not parent_goes_first)
+    assert (kept.complete, kept.related) == (True, first.left)
     assert "grandchild of alice" in await everything(cluster)
     answer = await jobs.erase(**selection, descendants=True)
     assert [each.reason for each in answer.left] == ["shared"] * len(shared)
@@ -77,6 +80,28 @@ async def test_descendants_are_listed_and_erased_on_request(
     assert "alice" not in after
     for other in ("bobby", "carol"):
         assert after.count(other) == before.count(other) > 0
+
+
+@pytest.mark.parametrize("decision", ["descendants", "keep_descendants"])
+@simulation()
+async def test_the_descendants_of_a_workflow_need_a_decision(
+    cluster: ObservedCluster, decision: str
+) -> None:
+    @cluster.app.task(name="order")
+    async def order() -> None:
+        await cluster.app.submit("echo", "mail for alice")
+
+    await start_with_echo(cluster)
+    steps = [{"id": "a", "name": "order", "metadata": ALICE}]
+    await post(cluster, "workflows", {"name": "w", "steps": steps})
+    await asyncio.sleep(5)
+    erase = cluster.app.client.workflows.erase
+    answer = await erase(metadata=ALICE, dry_run=True)
+    assert kinds_and_reasons(answer.left) == [("job", "descendant")]
+    with pytest.raises(ValidationError, match="not both"):
+        await erase(metadata=ALICE, descendants=True, keep_descendants=True)
+    assert (await erase(metadata=ALICE, **{decision: True})).complete
+    assert ("mail for alice" in await everything(cluster)) == (decision == "keep_descendants")
 
 
 @pytest.mark.parametrize("by_id", [False, True])
@@ -195,7 +220,7 @@ async def test_the_jobs_of_a_function_pass_its_ancestry_on(
     await asyncio.sleep(10)
     jobs = app.client.jobs
     others = [each.id for each in (await jobs.list()).items if each.name != "echo"]
-    assert (await jobs.erase(others)).complete
+    assert (await jobs.erase(others, keep_descendants=True)).complete
     assert "fail for alice" in await everything(cluster)
     answer = await jobs.erase(metadata=ALICE, descendants=True)
     is_shared = key is not None
@@ -218,7 +243,7 @@ async def test_the_descendants_of_an_unmarked_step_are_found_without_the_step(
     request["steps"][1]["name"] = "notify"
     flow = await post(cluster, "workflows", request)
     await asyncio.sleep(5)
-    assert (await app.client.jobs.erase(metadata=ALICE)).complete
+    assert (await app.client.jobs.erase(metadata=ALICE, keep_descendants=True)).complete
     by_id = await app.client.workflows.erase([flow["id"]], descendants=True)
     assert [each.reason for each in by_id.left] == ["shared"]
     assert (await app.client.jobs.erase(metadata=ALICE, descendants=True)).complete
@@ -347,16 +372,16 @@ async def test_rules_and_templates_take_metadata_from_a_field(cluster: ObservedC
 
 
 @simulation()
-async def test_matching_schedules_are_listed(cluster: ObservedCluster) -> None:
+async def test_matching_schedules_are_left(cluster: ObservedCluster) -> None:
     yearly = {"schedule": "0 0 1 1 *"}
     for user in ("alice", "bobby"):
         job = {"name": "t", "metadata": {"user": user}}
         await post(cluster, "schedules", {"id": f"job-{user}", **job, **yearly})
         flow = two_steps(user, user)
         await post(cluster, "schedules", {"id": f"flow-{user}", "workflow": flow, **yearly})
-    answer = await cluster.app.client.jobs.erase(metadata=ALICE)
-    assert answer.complete
-    assert {(each.kind, each.id) for each in answer.related} == {
+    answer = await cluster.app.client.jobs.erase(metadata=ALICE, keep_descendants=True)
+    assert not answer.complete
+    assert {(each.kind, each.id) for each in answer.left} == {
         ("schedule", "job-alice"),
         ("schedule", "flow-alice"),
     }
@@ -433,7 +458,7 @@ async def test_the_follow_up_of_a_scheduled_workflow_is_erased(cluster: Observed
     assert any(
         "alice" in str(each.payload) and not each.metadata for each in (await jobs.list()).items
     )
-    assert (await jobs.erase(metadata=ALICE)).complete
+    assert kinds_and_reasons((await jobs.erase(metadata=ALICE)).left) == [("schedule", "matches")]
     assert "alice" not in str((await jobs.list()).items)
 
 

@@ -60,6 +60,7 @@ async def test_a_function_goes_with_all_its_children(cluster: ObservedCluster, b
         ids[user] = (await parent.submit(user, metadata={"user": user})).id
         await post(cluster, f"jobs/{ids[user]}/messages", {"topic": "t", "payload": user})
     selection: dict[str, Any] = {"ids": [ids["alice"]]} if by_id else {"metadata": ALICE}
+    selection["keep_descendants"] = True
     await asyncio.sleep(2)
     early = await app.client.jobs.erase(**selection)
     keyed = ["possible_child"] * 2 if by_id else ["needed"] * 4
