@@ -78,7 +78,9 @@ class Demo:
     async def start_workers(self) -> tuple[Child, Child]:
         self.story.act("three nodes elect a leader, two workers find it")
         leader = await self.cluster.leader()
-        starts = (self.cluster.worker(name, TASKS, slots=8) for name in ("anna", "bert"))
+        starts = (
+            self.cluster.worker(name, TASKS, flags=["--command"]) for name in ("anna", "bert")
+        )
         anna, bert = await asyncio.gather(*starts)
         status = await self.client.cluster()
         self.story.tell(f"{leader.name} leads in term {status['term']}; workers anna and bert")

@@ -13,6 +13,7 @@ class WorkerDefaults(msgspec.Struct, frozen=True, kw_only=True):
     process_jobs_max: int | None = None
     process_memory_max: int | None = None  # bytes
     grace_seconds: float | None = None
+    built_in: tuple[str, ...] = ()  # Turns on "command" and "http", in every kind of worker.
 
 
 class WorkerFlags(msgspec.Struct, frozen=True, kw_only=True):

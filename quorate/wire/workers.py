@@ -16,7 +16,10 @@ POLL_SECONDS_MAX = 60.0
 HELD_MAX = 20_000  # twice the slots that a worker may have
 BUILT_IN_TASKS = frozenset(
     ("simulate", "command", "http", "container", "kubernetes", "ray", "dask")
-)  # Every worker offers these tasks.
+)  # No application declares these tasks.
+# These tasks let a submitter act on or from the worker's machine, so a worker runs them only if its
+# owner has named them. Each is turned on by the flag of the same name.
+OPT_IN_TASKS = ("command", "http")
 # A drill brings its own workers, so no application declares these tasks.
 DRILL_TASKS = frozenset(("drill.announcement", "drill.quick", "drill.hold", "drill.fail"))
 

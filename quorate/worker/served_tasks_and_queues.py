@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
@@ -19,6 +19,7 @@ from ..clients.connection.credentials import Credentials
 from ..clients.transport import Transport
 from ..executors import BUILT_IN, Executor, added_tasks
 from ..executors.engine_settings import ContainerRules, Engines, configured_engines
+from ..wire.workers import OPT_IN_TASKS
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -27,17 +28,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.worker")
 LOGGED_NAMES_MAX = 20  # task names in the start-up log line
 
-BUILT_IN_TASK_RISKS = {  # what a submitter can do with each task, and the flags that limit it
-    "command": ("run shell commands as user {user}", "--no-command, --command-queues or --sandbox"),
-    "http": ("send HTTP requests from this machine", "--no-http, --http-queues or --http-to"),
-    "container": ("run containers of {images}", "--containers or --container-queues"),
-    "kubernetes": (
-        "run pods in {engines.kubernetes}",
-        "its service account or --kubernetes-queues",
-    ),
-    "ray": ("run programs at {engines.ray}", "--ray-queues"),
-    "dask": ("run programs at {engines.dask}", "--dask-queues"),
-}
+RESTRICTABLE_TASKS = (*OPT_IN_TASKS, "container", "kubernetes", "ray", "dask")  # to queues
 WANTED = {  # errors for tasks that need configuration
     "container": "the task `container` needs its allowed images: set --containers or containers=",
     "kubernetes": "the task `kubernetes` needs a namespace: set --kubernetes or engines=",
@@ -56,10 +47,22 @@ def application_of(value: object) -> Scheduler | None:
     return scheduler_of(value)
 
 
+def named_builtins(built_in: Sequence[str], app: Scheduler | None) -> set[str]:
+    """Returns the opt-in tasks that the option `built_in` or the application names. Raises
+    ValueError."""
+    named = {*built_in, *(() if app is None else app.worker_defaults.built_in)}
+    if not named.issubset(OPT_IN_TASKS):
+        raise ValueError(
+            f'built_in takes a list with "command", "http" or both, not {built_in or named!r}'
+        )
+    return named
+
+
 def excluded_builtins(
-    without: Sequence[str], containers: ContainerRules, engines: Engines
+    named: Collection[str], without: Sequence[str], containers: ContainerRules, engines: Engines
 ) -> Sequence[str]:
-    """Returns the built-in tasks that a worker does not run. Raises ValueError for an unknown
+    """Returns the built-in tasks that a worker does not run: those in `without`, opt-in tasks that
+    are not in `named`, and engines that are not configured. Raises ValueError for an unknown
     name."""
     known = {
         *BUILT_IN,
@@ -72,6 +75,7 @@ def excluded_builtins(
             f"{', '.join(sorted(known))}"
         )
     configured = configured_engines(containers, engines)
+    configured |= {name: name in named for name in OPT_IN_TASKS}
     return [*without, *(name for name, is_configured in configured.items() if not is_configured)]
 
 
@@ -134,29 +138,6 @@ async def run_companions(worker: Worker, others: Sequence[Worker]) -> AsyncItera
         raise failures[0]
 
 
-def built_in_task_warnings(workers: Iterable[Worker]) -> list[str]:
-    """Returns a warning for each enabled built-in task that lets submitters act on or from this
-    machine."""
-    warnings = []
-    for worker in workers:
-        for name, (risk, flags) in BUILT_IN_TASK_RISKS.items():
-            if worker.runs_built_in(name):
-                sandbox_note = "; they run in the sandbox"
-                images = " or ".join(worker.containers.images)
-                text = risk.format(user=os.getuid(), images=images, engines=worker.engines)
-                if name == "command" and not worker.sandbox and worker._credentials.key():
-                    text += ", and with them read this worker's API key"
-                warnings.append(
-                    f"whoever may submit to {', '.join(worker.queues)} can {text}"
-                    + (
-                        sandbox_note
-                        if name == "command" and worker.sandbox
-                        else f"; limit that with {flags}"
-                    )
-                )
-    return warnings
-
-
 def log_tasks(worker: Worker) -> None:
     """Logs the tasks of the worker, or warns if the application has none."""
     if worker.app is None:
@@ -167,9 +148,7 @@ def log_tasks(worker: Worker) -> None:
         tasks = ", ".join(names[:LOGGED_NAMES_MAX]) + more
         workers = (worker, *worker.beside)
         offered = [
-            name
-            for name in BUILT_IN_TASK_RISKS
-            if any(each.runs_built_in(name) for each in workers)
+            name for name in RESTRICTABLE_TASKS if any(each.runs_built_in(name) for each in workers)
         ]
         logger.info(
             "this worker's tasks: %s; its queues: %s%s",

@@ -152,7 +152,10 @@ async def install() -> str:
     pod = {
         "serviceAccountName": "quorate-worker",
         "containers": [
-            {"name": "worker", "args": ["worker", "--grace-seconds", "25", "--kubernetes", "jobs"]}
+            {
+                "name": "worker",
+                "args": ["worker", "--grace-seconds", "25", "--command", "--kubernetes", "jobs"],
+            }
         ],
     }
     patch = json.dumps({"spec": {"template": {"spec": pod}}})

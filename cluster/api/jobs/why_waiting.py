@@ -64,9 +64,10 @@ UNPREDICTABLE_GATES = (
     "overload",
 )  # The end of these obstacles cannot be predicted.
 WORKERS_SCANNED_MAX = 2_000
-ENGINE_HINTS = {  # built-in tasks that a worker runs only when started with a flag
+FLAG_HINTS = {  # built-in tasks that a worker runs only when started with a flag
     name: f", which needs a worker started with --{flag}"
     for name, flag in (
+        ("command", "command"), ("http", "http"),
         ("container", "containers"), ("kubernetes", "kubernetes"), ("ray", "ray"), ("dask", "dask"),
     )
 }  # fmt: skip
@@ -285,8 +286,7 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
         elif takes_queue:
             worker_with_queue = worker
     text = (
-        f"no worker serves queue {without_tenant(queue)} and runs {name}"
-        f"{ENGINE_HINTS.get(name, '')}"
+        f"no worker serves queue {without_tenant(queue)} and runs {name}{FLAG_HINTS.get(name, '')}"
     )
     if draining is not None:
         text += f"; {_worker_label(draining)} could run it, but is draining"
@@ -297,7 +297,7 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
         is_newer = (
             worker_with_queue is not None and view.created_ms < worker_with_queue.registered_ms
         )
-        if is_newer and name not in ENGINE_HINTS:
+        if is_newer and name not in FLAG_HINTS:
             text += (
                 f"; if its task was renamed, declare it with @app.task(name={name!r}) to run "
                 "these jobs"

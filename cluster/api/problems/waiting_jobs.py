@@ -15,9 +15,13 @@ from cluster.api.problems.finding import Finding, Findings, counted, pending_job
 from cluster.api.problems.pauses import resume_text
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from quorate.wire.bulk_operations import HeldJobs
+from quorate.wire.workers import OPT_IN_TASKS
 
 ROLLOUT_MS = ALERT_AFTER_MS  # how long jobs may lack their workers in a deploy or a restart
 DELAYED_MS = 60_000
+OPT_IN_FIX = (
+    "Start a worker of this queue with `--{task}`, which turns on the built-in task {task}."
+)
 REQUIREMENTS_FIX = "`quorate why ID` says what a job requires. Start a worker that has it."
 
 
@@ -81,6 +85,8 @@ class WaitingJobs:
             elif self._state.tables.workers.active.offers(queue, task):
                 lack = "of this task has the required labels, resources or release"
                 fix = partial(str, REQUIREMENTS_FIX)
+            elif task in OPT_IN_TASKS:
+                fix = partial(OPT_IN_FIX.format, task=task)
             self._listed.add((queue, task))
             facts = {"jobs": counted(jobs, "job"), "queue": stored(queue), "lack": lack}
             link = pending_jobs(queue, task)

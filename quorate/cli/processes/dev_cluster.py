@@ -262,6 +262,8 @@ class DevCluster:
                 ",".join(self._home_urls),
             ]
             command += key_flags
+            # The nodes listen only on loopback, so every submitter is on this machine.
+            command += ["--command", "--http"]
             command += ["--name", f"dev-{index}"]
             if self._args.slots:
                 command += ["--slots", str(self._args.slots)]

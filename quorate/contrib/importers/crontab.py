@@ -196,7 +196,7 @@ class _Reader:
         body["requires"] = {"user": user}
         return [
             f"needs a worker with the label user={user}: start one as {user}, with `quorate "
-            f"worker --label user={user}`; --any-user lets any worker run it"
+            f"worker --command --label user={user}`; --any-user lets any worker run it"
         ]
 
     def _payload(self, rest: str) -> tuple[dict[str, Any], list[str]]:

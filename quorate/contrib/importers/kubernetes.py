@@ -406,7 +406,7 @@ def _value(kind: str, name: str, key: str, text: str, assumptions: list[str]) ->
     path = key.replace(".", r"\.")
     assumptions.append(
         f"needs the secret {secret}: `kubectl get secret {name} -o jsonpath='{{.data.{path}}}' | "
-        f"base64 -d | quorate secrets set {secret}`"
+        f"base64 -d | quorate secrets set {secret} --for command`"
     )
     return _SECRET + secret
 

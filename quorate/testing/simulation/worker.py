@@ -114,5 +114,7 @@ class SimulatedWorker(Worker):
         """Creates executors that run every kind of task inside the simulation."""
         simulate = Simulate(tools)
         simulate._random = random.Random(random.random())
-        executors: dict[str, Executor] = {"simulate": simulate, "http": Http(tools)}
+        executors: dict[str, Executor] = {"simulate": simulate}
+        if self.runs_built_in("http"):
+            executors["http"] = Http(tools)
         return executors | {task.name: executor_in_process(task, tools) for task in tasks}

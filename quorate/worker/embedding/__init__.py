@@ -365,6 +365,7 @@ def embedded(
     queues: Sequence[str] | None = None,
     grace: Duration = DEFAULT_GRACE_SECONDS,
     thread: bool | Literal["node"] = False,
+    built_in: Sequence[str] = (),
     without: Sequence[str] = (),
 ) -> Embedded:
     """Runs a node, a client and a worker inside this program, and points `app` at that node.
@@ -383,7 +384,8 @@ def embedded(
         worker: Whether this process runs jobs.
         thread: For `async with` in a host that blocks its loop. "node" moves only the node to
             another thread and event loop. True also moves the worker, and so your async tasks.
-        without: Built-in tasks that the worker does not run, such as `["command"]`.
+        built_in: Turns on the built-in tasks "command" and "http", as in `["http"]`.
+        without: Built-in tasks that the worker does not run.
 
     Returns:
         An `Embedded`, which starts with `async with`, `with` or `start()`.
@@ -408,6 +410,7 @@ def embedded(
         "processes": processes,
         "queues": queues,
         "grace": grace,
+        "built_in": built_in,
         "without": without,
     }
     return Embedded(app, node_settings, worker_options if worker else None, thread=thread)

@@ -35,6 +35,7 @@ from ....wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ....wire.parsing.schedule_fields import NOTE_CHARACTERS_MAX
 from ....wire.parsing.stored_secret_references import fill_secrets, secret_names_in
 from ....wire.schedules import ScheduleView
+from ....wire.workers import OPT_IN_TASKS
 from .. import reimport_matching as matching
 from ..import_plan import ImportEntry, PlannedSchedule, RefusedEntry
 from ..reimport_matching import ImportAction
@@ -161,7 +162,7 @@ async def _plan(
     shows their next runs."""
     locations = [part.place for part in source.parts for _ in part.entries]
     entries = _refuse_duplicate_names([
-        _with_options(each, options) for part in source.parts for each in part.entries
+        _with_worker_flag(_with_options(each, options)) for part in source.parts for each in part.entries
     ])  # fmt: skip
     planned = [each for each in entries if isinstance(each, PlannedSchedule)]
     _refuse_double_import(planned, source, stored)
@@ -187,6 +188,14 @@ async def _plan(
     return ImportPlan(
         source, [*rows, *(ImportPlanRow(source.name, None, step) for step in removed)]
     )
+
+
+def _with_worker_flag(entry: ImportEntry) -> ImportEntry:
+    """Adds a note if the entry's task runs only on a worker that was started with its flag."""
+    if not isinstance(entry, PlannedSchedule) or entry.body.get("name") not in OPT_IN_TASKS:
+        return entry
+    note = f"needs a worker that is started with `quorate worker --{entry.body['name']}`"
+    return replace(entry, assumptions=[note, *entry.assumptions])
 
 
 def _refuse_duplicate_names(entries: Sequence[ImportEntry]) -> list[ImportEntry]:
@@ -400,7 +409,7 @@ async def _apply_plan(client: Client, plan: ImportPlan, is_pruning: bool) -> set
 
 def with_explicit_references(definition: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the schedule with the text references to secrets in its payload made explicit. The
-    payload comes from the operator's own file, and has to work where text references are off."""
+    payload comes from the operator's own file, so its references can be trusted."""
     text = encode_payload(definition.get("payload"))
     secrets = {name: Secret(name).encode() for name in secret_names_in(text)}
     return {**definition, "payload": Raw(fill_secrets(text, secrets))} if secrets else definition

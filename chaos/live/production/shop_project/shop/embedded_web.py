@@ -15,7 +15,7 @@ from quorate import embedded
 from .tasks import app
 from .web import new_order
 
-node = embedded(app, without=["command"]).start()
+node = embedded(app).start()
 
 
 @lru_cache(maxsize=1)
