@@ -162,7 +162,8 @@ async def _plan(
     shows their next runs."""
     locations = [part.place for part in source.parts for _ in part.entries]
     entries = _refuse_duplicate_names([
-        _with_worker_flag(_with_options(each, options)) for part in source.parts for each in part.entries
+        _with_worker_flag(_with_options(each, options))
+        for part in source.parts for each in part.entries
     ])  # fmt: skip
     planned = [each for each in entries if isinstance(each, PlannedSchedule)]
     _refuse_double_import(planned, source, stored)
