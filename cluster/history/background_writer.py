@@ -278,6 +278,8 @@ class History:
         for lack of space; 0 if all are kept. Such jobs are not fetched from peers."""
         now_ms, dropped_ms = self._clock.now_ms(), min(self.pruner.dropped)
         cutoff_ms = self.pruner.retention.cutoff_ms(now_ms)
+        if self.pruner.retention.protects_some:
+            return cutoff_ms
         return max(cutoff_ms, dropped_ms + 1) if 0 < dropped_ms < now_ms else cutoff_ms
 
     def retention_reached_ms(self) -> tuple[int, int]:

@@ -12,6 +12,7 @@ from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.consensus.snapshots.snapshotter import LOG_MEMORY_BYTES
+from cluster.history.retention.policy import drops_for_space
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
 from cluster.vitals.budgets import UNLIMITED, Budgets, volume_bytes
@@ -111,7 +112,7 @@ def budgets_of(settings: Settings, bound: MemoryLimit) -> Budgets:
         bound.limit,
         settings.data,
         min(settings.snapshot_journal_mb << 20, _log_bytes_max(settings, bound)),
-        history_yields=settings.history_when_full == "drop",
+        history_yields=drops_for_space(settings),
         history_bytes_max=history_bytes_max(settings),
         free_share=settings.history_leaves_free_percent / 100,
     )

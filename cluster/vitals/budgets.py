@@ -90,6 +90,7 @@ class Budgets:
         self.is_memory_short = False  # Work that can wait should not take memory now.
         self.disk = DiskUse()
         self.history_yields = history_yields
+        self.is_history_full = False  # Jobs that are kept forever alone fill its budget.
         self.history_bytes_max = history_bytes_max
         self.next_snapshot_bytes = 0  # An estimate, which the node's account keeps up to date.
         self.scratch_bytes: Callable[[], int] = int
@@ -103,6 +104,10 @@ class Budgets:
     def cold_memory_bytes(self) -> int:
         """The memory that values may keep although they could be in scratch files."""
         return min(self.memory_limit // COLD_MEMORY_DIVISOR or UNLIMITED, COLD_MEMORY_BYTES_MAX)
+
+    @property
+    def can_history_shrink(self) -> bool:
+        return self.history_yields and not self.is_history_full
 
     @property
     def history_bytes(self) -> int:

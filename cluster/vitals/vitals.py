@@ -298,7 +298,7 @@ class ResourceUsage:
 
     @property
     def ceiling(self) -> int:
-        """No work is admitted beyond this use, which leaves a snapshot the least that it needs."""
+        """No new work is admitted beyond this use, which leaves a snapshot what it needs."""
         return self.limit - self.reserved * 3 // 4
 
     @property

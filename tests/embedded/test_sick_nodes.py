@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -376,6 +377,23 @@ async def test_an_alert_on_problems_outlasts_a_failover_and_ends_with_them(site:
         )
         assert "alert_firing" not in str(await problems(site))
     await until(lambda: not incidents.open)
+
+
+async def test_a_node_counts_its_memory_from_the_first_request(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No periodic check runs here, as in the first moments of a busy node."""
+    monkeypatch.setattr("cluster.vitals.memory.used_bytes", lambda bound: 75 * MIB)
+    node = await site.start("", memory_limit_mb=120)
+    batch = json.dumps({"jobs": [{"name": "t", "keys": {"customer": "a"}}] * 400}).encode()
+    client = Client(node.settings.http, retry_seconds=0)
+    await node.ready()
+    async with client:
+        with pytest.raises(QuorateError, match="memory"):
+            for _ in range(100):
+                await client.transport.request("POST", "/v1/jobs/batch", batch)
+    await node.account.measure()
+    assert 0.95 < node.account.view().memory.fill_ratio < 1.05
 
 
 async def test_only_a_full_journal_is_called_a_full_disk(

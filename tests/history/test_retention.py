@@ -319,6 +319,47 @@ async def test_a_backlog_that_was_partly_written_is_replayed_once(
     assert site.sql("SELECT sum(jobs) FROM chunk") == 96
 
 
+def retain_by_settings(site: Site, **settings: Any) -> None:
+    site.retention = Retention.of(Settings(**settings), Budgets(), lambda tag: False)
+
+
+@pytest.mark.parametrize(("when_full", "kept"), [(None, True), ("drop", False)])
+async def test_jobs_that_are_kept_forever_go_only_if_the_operator_says_so(
+    site: Site, when_full: str | None, kept: bool
+) -> None:
+    rules = ("billing:*=forever",)
+    retain_by_settings(site, history_retention_rules=rules, history_when_full=when_full)
+    await site.fill(2, queue="billing")
+    await site.fill(8)
+    site.prune(6)
+    assert (len(await site.ids(queue="billing")) == 128) == kept
+    assert site.last_id in await site.ids() and site.mib() <= 6
+    assert not site.retention.budgets.is_history_full
+    assert not kept or site.history.retention_cutoff_ms() == 0, "gaps in them are still fetched"
+
+
+async def test_kept_jobs_that_fill_the_budget_stop_new_work_until_it_grows(site: Site) -> None:
+    retain_by_settings(site, history_retention_rules=("billing:*=forever",))
+    await site.fill(4, queue="billing")
+    await site.fill(1)
+    site.prune(2)
+    assert await site.ids() == [*range(1, 257)]
+    assert site.retention.budgets.is_history_full
+    await site.fill(12, queue="billing")  # Accepted jobs are still recorded.
+    assert len(await site.ids()) == 1024
+    site.prune(64)
+    assert not site.retention.budgets.is_history_full
+
+
+async def test_a_history_that_keeps_everything_forever_never_yields(site: Site) -> None:
+    retain_by_settings(site, history_retention_days=0)
+    await site.fill(4)
+    site.prune(1)
+    assert len(await site.ids()) == 256
+    assert not budgets_of(Settings(history_retention_days=0), MemoryLimit()).history_yields
+    assert budgets_of(Settings(), MemoryLimit()).history_yields
+
+
 async def test_a_node_that_refuses_instead_drops_nothing(site: Site) -> None:
     await site.fill(4)
     site.prune(1, drops_for_space=False)

@@ -119,6 +119,7 @@ class StorageAccount(Actor):
         raft.fork_brake = self.fork_brake = ForkBrake(vitals)
         raft.spiller.until_allowed = self.fork_brake.until_off
         raft.spiller.run_chore = self._run_spilling
+        vitals.memory.reserved = self._budgets.snapshot_memory_bytes(0)
         self._sizes = StateSizes({})
         self._charges = JobCharges()
         self._peak_state = self._process_at_peak = 0  # see `_update_reusable`
@@ -287,7 +288,9 @@ class StorageAccount(Actor):
     def _history_share(self) -> float:
         """Return how much of its size limit a history has reached that must not drop jobs."""
         budgets = self._budgets
-        return 0.0 if budgets.history_yields else budgets.disk.history / budgets.history_bytes_max
+        if budgets.history_yields:
+            return float(budgets.is_history_full)
+        return budgets.disk.history / budgets.history_bytes_max
 
     def fill_for_steps(self) -> float:
         """Return how full the memory or the disk is. A resource counts only if step results take a
@@ -377,6 +380,12 @@ class StorageAccount(Actor):
         return _holders(self._memory_by_kind(), "add memory") if self._sizes.by_kind else ""
 
     def describe_disk(self) -> str:
+        if self._budgets.is_history_full:
+            return (
+                "finished jobs that are kept forever fill the history's budget "
+                f"({self._budgets.disk.history // MIB:,} MiB); enlarge the volume, raise "
+                "history_max_mb if it is set, or shorten their retention"
+            )
         if self._history_share() >= self.disk_share > 0:
             return (
                 f"the history has {self._budgets.disk.history // MIB:,} of its "

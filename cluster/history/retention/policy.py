@@ -21,6 +21,14 @@ ALTER TABLE progress ADD COLUMN failures_dropped_ms INTEGER NOT NULL DEFAULT 0
 """
 
 
+def drops_for_space(settings: Settings) -> bool:
+    """Return whether any finished job may be dropped before its retention ends."""
+    if settings.history_when_full is not None:
+        return settings.history_when_full == "drop"
+    rules = map(parse_rule, settings.history_retention_rules)
+    return bool(settings.history_retention_days) or any(rule.retention_ms for rule in rules)
+
+
 @dataclass(frozen=True)
 class Retention:
     """What a history keeps. A duration of 0 is forever. `is_needed` tells from a job's workflow tag
@@ -31,6 +39,7 @@ class Retention:
     budgets: Budgets = field(default_factory=Budgets)
     drops_for_space: bool = True
     is_needed: Callable[[str], bool] = field(default=lambda tag: False)
+    overrides_forever: bool = False  # Jobs that are kept forever are dropped for space too.
 
     @classmethod
     def of(cls, settings: Settings, budgets: Budgets, is_needed: Callable[[str], bool]) -> Self:
@@ -38,8 +47,9 @@ class Retention:
             round(settings.history_retention_days * DAY_MS),
             tuple(map(parse_rule, settings.history_retention_rules)),
             budgets,
-            settings.history_when_full == "drop",
+            drops_for_space(settings),
             is_needed,
+            settings.history_when_full == "drop",
         )
 
     @property
@@ -51,6 +61,15 @@ class Retention:
     def longest_ms(self) -> int:
         durations = self.durations_ms
         return durations[-1] if durations[0] else 0
+
+    @property
+    def protects_some(self) -> bool:
+        """Whether some jobs are kept forever, and stay when others are dropped for space."""
+        return not self.longest_ms and not self.overrides_forever
+
+    def may_drop(self, queue: str, status: str) -> bool:
+        """Return whether such jobs may go early, if the history drops jobs for space."""
+        return self.overrides_forever or self.duration_ms(queue, status) > 0
 
     @property
     def floor_bytes(self) -> int:

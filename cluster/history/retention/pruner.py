@@ -2,7 +2,8 @@
 
 Expired jobs always go. If the history is still larger than its budget, the kept log goes, then the
 oldest successes, and then the oldest failures. The newest jobs of any outcome go last, because
-callers have yet to read their results.
+callers have yet to read their results. Jobs that are kept forever stay, unless the operator has
+chosen otherwise. If they alone fill the budget, the node refuses new work.
 """
 
 from __future__ import annotations
@@ -57,6 +58,14 @@ class Candidate(NamedTuple):
     size: int
     statuses: int
     labels: str | None
+
+    def may_have(self, matches: Callable[[str, str], bool]) -> bool:
+        """Return False if the queue and status of none of the chunk's jobs can match."""
+        if self.labels is None:
+            return True
+        queues = [label[2:] for label in self.labels.split("\n") if label.startswith("q=")]
+        statuses = [status for status, bit in STATUS_BITS.items() if self.statuses & bit]
+        return any(matches(*each) for each in product(queues, statuses))
 
 
 class Pruner:
@@ -121,9 +130,9 @@ class Pruner:
 
     def has_room(self) -> bool:
         """Return whether one more write fits into the budget or into the file's free pages. A node
-        that drops nothing refuses new work instead, and must record the work that it has."""
-        space = self.space
-        if not self.retention.drops_for_space or not self.retention.budgets.disk.volume:
+        that cannot drop more refuses new work instead, and must record the work that it has."""
+        space, budgets = self.space, self.retention.budgets
+        if not self.retention.drops_for_space or budgets.is_history_full or not budgets.disk.volume:
             return True
         return space.total_bytes() <= self.budget_bytes + OVERDRAFT_BYTES or (
             space.log_bytes() <= LOG_BYTES_MAX <= space.free_bytes()
@@ -145,10 +154,12 @@ class Pruner:
             if not self._is_only_over_size_limit():
                 shrink_archive(self._folder, 0)
         yield from self._release()
-        must_drop = is_over_budget and self.retention.drops_for_space
+        retention, budgets = self.retention, self.retention.budgets
+        must_drop = retention.drops_for_space and (is_over_budget or budgets.is_history_full)
         for _ in chain(self._expire(now_ms), self._drop_for_space() if must_drop else ()):
             yield
             yield from self._release()
+        budgets.is_history_full = must_drop and retention.protects_some and self._excess_bytes() > 0
         self.space.adjust_ballast()
         self.dropped = Dropped.read(self._reader.db)
 
@@ -238,11 +249,7 @@ class Pruner:
             return 0 < duration_of(queue, status) < now_ms - finished_ms
 
         def may_have_expired(chunk: Candidate) -> bool:
-            if chunk.labels is None:
-                return True
-            queues = [label[2:] for label in chunk.labels.split("\n") if label.startswith("q=")]
-            statuses = [status for status, bit in STATUS_BITS.items() if chunk.statuses & bit]
-            return any(0 < duration_of(*each) <= duration_ms for each in product(queues, statuses))
+            return chunk.may_have(lambda *kind: 0 < duration_of(*kind) <= duration_ms)
 
         for chunks in candidates:
             ids = [chunk.id for chunk in chunks if may_have_expired(chunk)]
@@ -279,8 +286,15 @@ class Pruner:
     def _drop_oldest(self, before_ms: int, *, with_failures: bool) -> Generator[None, None, bool]:
         """Drop the excess, but only one batch if it includes failures. False if nothing went."""
         condition = "1" if with_failures else f"{STATUSES_SQL} != {STATUS_BITS['failed']}"
-        selects, dropped = _any_job if with_failures else _is_success, self.remover.jobs_dropped
+        dropped, may_drop = self.remover.jobs_dropped, cache(self.retention.may_drop)
+
+        def selects(queue: str, status: str, finished_ms: int) -> bool:
+            return (with_failures or status != "failed") and may_drop(queue, status)
+
         for chunks in self._oldest_first(before_ms, condition):
+            if self.retention.protects_some:
+                chunks[:] = [chunk for chunk in chunks if chunk.may_have(may_drop)]
+                yield
             while chunks:
                 if (excess := self._excess_bytes()) <= 0:
                     return True
@@ -349,11 +363,3 @@ class Pruner:
 
 def _slack(size: int) -> int:
     return min(size // SLACK_DIVISOR, SLACK_BYTES_MAX)
-
-
-def _is_success(queue: str, status: str, finished_ms: int) -> bool:
-    return status != "failed"
-
-
-def _any_job(queue: str, status: str, finished_ms: int) -> bool:
-    return True

@@ -104,7 +104,8 @@ def _make_room(path: Path, retention: Retention, now_ms: int) -> None:
         if not _is_full(retention.budgets):
             return
         log.warning("the disk of %s is full: the history is closed while it is pruned", path)
-        _migrate(db, END_MS if retention.drops_for_space else retention.cutoff_ms(now_ms))
+        drops_any_job = retention.drops_for_space and not retention.protects_some
+        _migrate(db, END_MS if drops_any_job else retention.cutoff_ms(now_ms))
         for _ in Pruner(path, store, store, retention, lambda: iter(())).steps(now_ms):
             if retention.budgets.free_bytes() >= 2 * BALLAST_BYTES:
                 break

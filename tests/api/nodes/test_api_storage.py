@@ -350,7 +350,7 @@ async def test_a_node_over_its_limit_accepts_what_workers_need_to_drain_it(api, 
 async def test_a_full_node_follows_a_larger_limit(api, node, use, monkeypatch):
     use(98)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
-    monkeypatch.setattr(kernel, "effective_limit", lambda setting: kernel.MemoryLimit(400 * MIB))
+    monkeypatch.setattr(node.services.vitals, "_read_limit", lambda: kernel.MemoryLimit(400 * MIB))
     node.services.vitals._check_all()
     await api.submit()
     assert node.budgets.memory_limit == 400 * MIB
@@ -383,6 +383,30 @@ async def test_a_backlog_is_refused_while_its_snapshots_would_not_fit(api, node)
     await node.services.proposer.propose(CancelJobs([*range(1, 31)]))
     await node.services.storage.measure()
     await api.submit(queue="big")
+
+
+async def test_a_history_that_is_full_of_kept_jobs_refuses_work(api, node):
+    node.budgets.disk = DiskUse(volume=2048 * MIB, free=1900 * MIB, history=100 * MIB)
+    node.budgets.is_history_full = True
+    await node.services.storage.measure()
+    refused = await api("POST", "/v1/jobs", {"name": "t"})
+    assert refused.code == "disk_full" and "kept forever" in refused.json["detail"]
+    node.budgets.is_history_full = False
+    await node.services.storage.measure()
+    await api.submit()
+
+
+async def test_running_jobs_get_their_children_in_the_room_of_snapshots(api, node, use):
+    """Otherwise no job of a backlog that waits for children could ever end."""
+    node.services.vitals.memory.reserved = 24 * MIB
+    use(90)
+    from_job = {"X-Quorate-From-Job": "true"}
+    assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
+    assert (await api("POST", "/v1/jobs", {"name": "t"}, **from_job)).status < 300
+    many = await api("POST", "/v1/jobs/batch", SMALL, **from_job)
+    assert many.code == "memory_full"
+    use(100)
+    assert (await api("POST", "/v1/jobs", {"name": "t"}, **from_job)).code == "memory_full"
 
 
 async def test_a_full_history_refuses_jobs_only_if_it_must_not_yield(api, node):
