@@ -4,9 +4,12 @@ outputs can be deleted. Nodes never access that store and need no credentials fo
 from __future__ import annotations
 
 from collections.abc import Sequence
+from urllib.parse import unquote
 
 from cluster.actors.payloads.referenced_file_scan import StateScanError, used_files
+from cluster.actors.payloads.tenant_key_cache import SOURCE_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import SUBMIT_QUEUE, WORK
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
@@ -21,6 +24,7 @@ from cluster.api.payload_store_name_prefixes import (
 )
 from cluster.machine import views
 from quorate.wire.large_value_store import (
+    ENCRYPTS_HEADER,
     StoredFilesAnswer,
     StoredFilesRequest,
     StoredJobsAnswer,
@@ -32,6 +36,7 @@ from quorate.wire.lost_work import IMPORT_DAYS_MAX
 routes = Routes("jobs")
 
 DAY_SECONDS = 86_400
+NEVER_STORED_BYTES = 1 << 40  # Such a caller sends its payload, which the node takes or refuses.
 WARNING_MS = 3 * 3_600_000  # Each sweep renews a warning, and sweeps are up to two hours apart.
 
 
@@ -44,12 +49,16 @@ WARNING_MS = 3 * 3_600_000  # Each sweep renews a warning, and sweeps are up to 
 async def get_store(call: ApiRequest[None, Query]) -> StoreView:
     services = call.services
     settings, marks = services.settings, file_prefixes_of(services)
+    queue = call.request.headers.get(ENCRYPTS_HEADER)
+    tenant = PRINCIPAL.get().tenant or tenant_of(unquote(queue or ""))
+    encrypt = services.data_keys.encrypts_files(tenant, SOURCE_TENANT.get())
     return StoreView(
-        settings.payload_max_bytes,
+        NEVER_STORED_BYTES if encrypt and queue is None else settings.payload_max_bytes,
         marks.own,
         marks.cleanup_prefix,
         time_field(services.raft.state.now_ms),
         settings.history_retention_days * DAY_SECONDS,
+        encrypt,
     )
 
 

@@ -4,6 +4,11 @@ The cluster holds only a reference (claim check), which readers replace with the
 
     {"$stored": "s3://bucket/outputs/17-1-<32 hex digits>.json", "bytes": 6291456}
 
+The file of an encrypted tenant is ciphertext, and its reference is wrapped with the key. A reader
+that knows only the inner form refuses that, and scans for referenced files find the inner form:
+
+    {"$stored": {"$stored": "s3://...", "bytes": 6291472}, "key": "<64 hex digits>"}
+
 References in payloads are untrusted. So only files with unguessable Quorate names are read, and
 only under the configured URL. Files are immutable. `worker.large_file_garbage_collection` deletes a
 file once the cluster has forgotten its jobs.
@@ -34,6 +39,7 @@ from ..wire.outgoing.timed_file_system import (
     sized,
 )
 from ..wire.parsing.env_value_cleanup import strip_quotes
+from . import large_value_encryption
 from .connection.sync_async_bridge import call_blocking
 from .payloads import decode_large
 from .upload_file_to_url import is_url, strip_credentials
@@ -47,7 +53,10 @@ LOCAL = ("file", "local")
 EXTRA = "run pip install 'quorate[stores]' and install the fsspec package for this URL scheme"
 
 _REFERENCE = re.compile(
-    rb'\{\s*"\$stored"\s*:\s*("(?:[^"\\]|\\.)*")\s*,\s*"bytes"\s*:\s*([0-9]{1,12})\s*\}'
+    rb'(?P<wrapper>\{\s*"\$stored"\s*:\s*)?'
+    rb'\{\s*"\$stored"\s*:\s*(?P<address>"(?:[^"\\]|\\.)*")\s*,'
+    rb'\s*"bytes"\s*:\s*(?P<size>[0-9]{1,12})\s*\}'
+    rb'(?(wrapper)\s*,\s*"key"\s*:\s*"(?P<key>[0-9a-f]{64})"\s*\})'
 )
 _FIELD = re.compile(rb'(?<!\\)"\$stored"\s*:')
 S3_DELETIONS_MAX = 1_000  # in one request
@@ -119,8 +128,8 @@ class LargeOutputStore:
     def fill(self, text: bytes) -> bytes:
         """Replaces each reference in JSON text with the stored value.
 
-        Raises OutputRefused, OutputMissing, OutputElsewhere, or Unavailable if the store does not
-        respond.
+        Raises OutputRefused, OutputMissing, OutputElsewhere, EncryptionUnavailable, or Unavailable
+        if the store does not respond.
         """
         references = list(_REFERENCE.finditer(text))
         addresses = [*map(_address, references)]
@@ -132,7 +141,7 @@ class LargeOutputStore:
                         "the same address as on the worker that wrote it"
                     )
             return text
-        if len(references) != len(_FIELD.findall(text)):
+        if sum(2 if each["key"] else 1 for each in references) != len(_FIELD.findall(text)):
             raise OutputRefused(
                 f'the JSON field "{STORED}" is reserved for references to large outputs, which '
                 f'have the form {{"{STORED}": ADDRESS, "bytes": NUMBER}}. If the field is your '
@@ -141,7 +150,7 @@ class LargeOutputStore:
         names = [
             self._validated_file_name(address) for address in addresses
         ]  # Validate all before reading any.
-        sizes = [int(reference[2]) for reference in references]
+        sizes = [int(reference["size"]) for reference in references]
         if sum(sizes) > STORED_BYTES_MAX:
             raise OutputRefused(
                 f"this value refers to large outputs of {sum(sizes)} bytes in total, but at most "
@@ -159,7 +168,7 @@ class LargeOutputStore:
                 )
         parts, offset = list[bytes](), 0
         for reference, name in zip(references, names, strict=True):
-            parts += text[offset : reference.start()], outputs[name]
+            parts += text[offset : reference.start()], _plaintext(reference, outputs[name])
             offset = reference.end()
         return b"".join([*parts, text[offset:]])
 
@@ -193,20 +202,26 @@ class LargeOutputStore:
         except Exception as error:  # Each storage library has its own exceptions.
             raise _store_error(f"the large output {url} cannot be read", error) from error
 
-    def put(self, job_id: int, attempt: int, output: bytes, mark: str = "") -> bytes:
+    def put(
+        self, job_id: int, attempt: int, output: bytes, mark: str = "", *, encrypt: bool = False
+    ) -> bytes:
         """Stores an output durably and returns its reference. `mark` identifies the cluster in the
         file's name. Raises Unavailable for a temporary failure and QuorateError for a permanent
         one."""
-        return self._put(output_name(job_id, attempt, mark), output)
+        return self._put(output_name(job_id, attempt, mark), output, encrypt)
 
-    def put_payload(self, now: int, payload: bytes, mark: str = "") -> bytes:
+    def put_payload(
+        self, now: int, payload: bytes, mark: str = "", *, encrypt: bool = False
+    ) -> bytes:
         """Stores a payload, or one field of it, before its job exists, and returns the reference.
         `now` is the cluster's time in seconds."""
-        return self._put(payload_name(now, mark), payload)
+        return self._put(payload_name(now, mark), payload, encrypt)
 
-    def _put(self, name: str, content: bytes) -> bytes:
+    def _put(self, name: str, content: bytes, encrypt: bool) -> bytes:
+        key, content = large_value_encryption.encrypt(content) if encrypt else ("", content)
         self._write(name, content)
-        return msgspec.json.encode({STORED: f"{self.public_address}/{name}", "bytes": len(content)})
+        reference = {STORED: f"{self.public_address}/{name}", "bytes": len(content)}
+        return msgspec.json.encode({STORED: reference, "key": key} if key else reference)
 
     def mark_used(self, job_id: int, text: bytes) -> None:
         """Writes a marker file for each stored file that `text` references, so that garbage
@@ -355,8 +370,20 @@ def files_in(text: bytes) -> list[str]:
 
 
 def _address(reference: re.Match[bytes]) -> str:
-    address: str = msgspec.json.decode(reference[1])
+    address: str = msgspec.json.decode(reference["address"])
     return address
+
+
+def _plaintext(reference: re.Match[bytes], content: bytes) -> bytes:
+    if not reference["key"]:
+        return content
+    plaintext = large_value_encryption.decrypt(reference["key"].decode(), content)
+    if plaintext is None:
+        raise OutputMissing(
+            f"the large output is damaged: {_address(reference)} cannot be decrypted with the key "
+            "in its reference"
+        )
+    return plaintext
 
 
 def _names_in(file_system: Any, root: str) -> Iterable[str]:

@@ -12,13 +12,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 import msgspec
 from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from ..errors import PayloadTooLarge
-from ..wire.large_value_store import StoreView
+from ..wire.large_value_store import ENCRYPTS_HEADER, StoreView
 from ..wire.parsing.encoded_attributes import argument_mark_of, with_argument_mark
 from ..wire.parsing.stored_secret_references import secret_names_in
 from . import payloads, secret_reference
@@ -109,9 +110,13 @@ class LargePayloads:
     async def _store_info(self) -> _CachedStoreInfo:
         """Returns the cluster's store settings."""
         if self._cached_info is None or time.monotonic() - self._cached_info.at > KNOWN_SECONDS:
-            response = await self._transport.request("GET", "/v1/store")
-            self._cached_info = _CachedStoreInfo(read(response.body, StoreView), time.monotonic())
+            self._cached_info = _CachedStoreInfo(await self._view_for(None), time.monotonic())
         return self._cached_info
+
+    async def _view_for(self, queue: str | None) -> StoreView:
+        headers = {ENCRYPTS_HEADER: quote(queue or "default")}
+        response = await self._transport.request("GET", "/v1/store", headers=headers)
+        return read(response.body, StoreView)
 
     async def _offload_request(
         self, request: JobRequest, store_info: _CachedStoreInfo, *, is_follow_up: bool = False
@@ -122,7 +127,7 @@ class LargePayloads:
         if _payload_size(request) > store_info.view.payload_max_bytes:
             text = bytes(_payload_json(request))
             changes["payload"] = Raw(
-                await self._offload_fields(text, store_info, may_go=not is_follow_up)
+                await self._offload_fields(text, request.queue, store_info, may_go=not is_follow_up)
             )
         for name in ("on_success", "on_failure"):
             follow_up = getattr(request, name)
@@ -143,10 +148,11 @@ class LargePayloads:
         text = payloads.encode_payload(step["payload"])
         if len(text) <= store_info.view.payload_max_bytes:
             return step
-        return {**step, "payload": Raw(await self._offload_fields(text, store_info, may_go=True))}
+        text = await self._offload_fields(text, step.get("queue"), store_info, may_go=True)
+        return {**step, "payload": Raw(text)}
 
     async def _offload_fields(
-        self, text: bytes, store_info: _CachedStoreInfo, *, may_go: bool
+        self, text: bytes, queue: str | None, store_info: _CachedStoreInfo, *, may_go: bool
     ) -> bytes:
         """Replaces fields with references, largest first, until the payload fits. If that fails and
         `may_go` is set, stores the whole payload. Values that contain references stay inline,
@@ -160,21 +166,22 @@ class LargePayloads:
                 if size <= bytes_max or len(value) < FIELD_BYTES_MIN:
                     break
                 if _is_storable(value):
-                    fields[name] = Raw(await self._put(value, store_info))
+                    fields[name] = Raw(await self._put(value, queue, store_info))
                     size -= len(value) - REFERENCE_BYTES
             if size <= bytes_max:
                 return with_argument_mark(msgspec.json.encode(fields), argument_mark_of(text))
-        return await self._put(text, store_info) if may_go and _is_storable(text) else text
+        return await self._put(text, queue, store_info) if may_go and _is_storable(text) else text
 
-    async def _put(self, value: bytes, store_info: _CachedStoreInfo) -> bytes:
+    async def _put(self, value: bytes, queue: str | None, store_info: _CachedStoreInfo) -> bytes:
         if len(value) > STORED_BYTES_MAX:
             message = (
                 f"the payload has {len(value)} bytes, but the store takes at most "
                 f"{STORED_BYTES_MAX}"
             )
             raise PayloadTooLarge(message)
+        view = await self._view_for(queue)  # A cached answer could miss the start of encryption.
         write: Callable[[], bytes] = partial(
-            self._outputs.put_payload, store_info.now(), value, store_info.view.mark
+            self._outputs.put_payload, store_info.now(), value, view.mark, encrypt=view.encrypt
         )
         return await call_blocking(write)
 

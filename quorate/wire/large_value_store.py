@@ -14,6 +14,10 @@ JOBS_MAX = 1_000  # Per request.
 FILES_MAX = 10_000
 ERASED_FILES_MAX = 1_000
 
+# A caller that can encrypt files sends this header. Its value is the percent-encoded queue of the
+# job that it is about to submit, or else "default".
+ENCRYPTS_HEADER = "X-Quorate-Encrypts"
+
 FileId = Annotated[
     str, Meta(pattern="^[0-9a-f]{32}$(?!\n)", description="The id in the file's name.")
 ]
@@ -22,7 +26,11 @@ FileId = Annotated[
 class StoreView(Answer):
     """The settings for the external store. Payloads above `payload_max_bytes` must go there. File
     names contain `mark`, which separates the files of different clusters. The caller may clean up
-    files whose mark starts with `cleans`. Both are empty while the cluster has no id."""
+    files whose mark starts with `cleans`. Both are empty while the cluster has no id.
+
+    With `encrypt`, the files of the queue in the header X-Quorate-Encrypts must be encrypted. A
+    caller of an encrypted tenant that omits the header must not use the store, so its
+    `payload_max_bytes` is larger than any request."""
 
     payload_max_bytes: int
     mark: str = ""
@@ -31,6 +39,7 @@ class StoreView(Answer):
     kept_seconds: Annotated[
         float, Meta(description="How long finished jobs are kept. 0 means forever.")
     ] = 0.0
+    encrypt: bool = False
 
 
 class StoredJobsRequest(Request):

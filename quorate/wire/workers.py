@@ -237,10 +237,12 @@ class HeartbeatAnswer(Answer, omit_defaults=True):
 
 class OutputLimitAnswer(Answer):
     """The output size limit. An output above `bytes` should go to the external store, and the job
-    should return a reference. For `mark`, see `StoreView`."""
+    should return a reference. For `mark`, see `StoreView`. With `encrypt`, the file must be
+    encrypted."""
 
     bytes: int
     mark: str = ""
+    encrypt: bool = False
 
 
 # -- reports of attempts -------------------------------------------------------------------------

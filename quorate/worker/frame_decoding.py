@@ -6,11 +6,13 @@ from typing import Any
 
 import msgspec
 
+from ..clients import large_value_encryption
 from ..wire import decoders
 from ..wire.frames import (
     CAP_USAGE,
     CHECKPOINTS,
     COLUMNS,
+    ENCRYPTED,
     MEASURES,
     MEMBERS,
     NULLS,
@@ -30,10 +32,11 @@ from ..wire.frames.from_node import KNOWN, Incoming
 from ..wire.parent_jobs import PARENTS
 from ..wire.parsing.trace_ids import TRACES
 
+REFERENCES = [SECRETS, STORED, *([ENCRYPTED] if large_value_encryption.is_installed() else [])]
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
     PUBLIC_ID_READS, PARENTS,
-    STEPS, CAP_USAGE, SECRETS, STORED, PUBLIC_IDS, RETURNS,
+    STEPS, CAP_USAGE, *REFERENCES, PUBLIC_IDS, RETURNS,
 ]  # fmt: skip
 
 AttemptKey = Attempt

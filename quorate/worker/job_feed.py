@@ -20,7 +20,7 @@ from ..errors import QuorateError
 from ..executors.cpu_and_memory_metering import UsageMeter
 from ..wire import frames
 from ..wire.frames.from_node import Assignment
-from .frame_decoding import AttemptKey
+from .frame_decoding import REFERENCES, AttemptKey
 from .link_interface import LinkParts, WorkerIdentity
 from .report_queue import CheckpointOutbox, ReportQueue
 from .runner import Runner
@@ -29,8 +29,8 @@ from .websocket_link import WebSocketLink
 
 logger = logging.getLogger("quorate.worker")
 
-# With SECRETS and STORED, the leader also sends payloads that merely look like references.
-CAPABILITIES = (frames.MEMBERS, frames.CHECKPOINTS, frames.CAP_USAGE, frames.SECRETS, frames.STORED)
+# With REFERENCES, the leader also sends payloads that merely look like references.
+CAPABILITIES = (frames.MEMBERS, frames.CHECKPOINTS, frames.CAP_USAGE, *REFERENCES)
 OFFER_DELAY_SECONDS = 0.02  # Changes within this time share one registration.
 DELIVER_SECONDS = 30.0  # for the last results
 

@@ -28,7 +28,7 @@ from ..errors import (
     ValidationError,
     WorkerRefused,
 )
-from ..wire.frames import ALL_REPORTS, SECRETS, STORED
+from ..wire.frames import ALL_REPORTS
 from ..wire.frames.from_node import Assignment
 from ..wire.frames.from_worker import FailedItem
 from ..wire.parsing.encoded_attributes import mark_explicit_null, with_traceparent
@@ -52,7 +52,7 @@ from ..wire.workers import (
     WorkerRequest,
 )
 from .connection_failure_logging import OutageLog
-from .frame_decoding import AttemptKey
+from .frame_decoding import REFERENCES, AttemptKey
 from .function_wakeups import wake_durable_functions
 from .link_interface import LEAVE_SECONDS, LinkParts
 from .node_transport import NodeTransport, ProxyAnswered
@@ -202,7 +202,7 @@ class PollLink:
                 return  # Another loop has registered already, or no registration is needed.
             body = WorkerRequest(
                 name=identity.name, slots=identity.slots, queues=identity.queues,
-                tasks=identity.tasks, labels=identity.labels, speaks=[SECRETS, STORED, ALL_REPORTS],
+                tasks=identity.tasks, labels=identity.labels, speaks=[*REFERENCES, ALL_REPORTS],
             )  # fmt: skip
             if previous_id is not None and (held := self._held_attempts()):
                 body = replace(body, lost_as=previous_id, running=held)

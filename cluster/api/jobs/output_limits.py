@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from cluster.actors.payloads.encryption_envelopes import parent_tenant
+from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import FINISH
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_job_id, unknown_job
 from cluster.api.payload_store_name_prefixes import file_prefixes_of
 from cluster.machine import views
 from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
 from cluster.raft_state import RaftState
+from quorate.wire.large_value_store import ENCRYPTS_HEADER
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep_if_json
 from quorate.wire.workers import OutputLimitAnswer
 
@@ -74,12 +78,23 @@ class OutputChecker(NamedTuple):
     "/v1/jobs/{job_id}/output-limit",
     "Show the output size limit of a running job",
     need=FINISH,
+    problems=("conflict",),
 )
 async def output_limit(call: ApiRequest[None, Query]) -> OutputLimitAnswer:
-    """The job's worker uses the limit to decide whether to store the output externally."""
+    """The job's worker uses the limit to decide whether to store the output externally. If the
+    file must be encrypted, a worker without the header X-Quorate-Encrypts is refused."""
     raft, job_id = call.services.raft, parse_job_id(call.path("job_id"))
     view = views.job(raft.state, job_id)
     if view is None or not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     outputs = OutputChecker(raft, call.services.settings.output_max_bytes)
-    return OutputLimitAnswer(outputs.offload_threshold(job_id), file_prefixes_of(call.services).own)
+    tenants = tenant_of(view.spec.queue), parent_tenant(view.payload)
+    encrypt = call.services.data_keys.encrypts_files(*tenants)
+    if encrypt and ENCRYPTS_HEADER not in call.request.headers:
+        raise ProblemError(
+            "conflict",
+            "the job's tenant is encrypted, and this worker cannot encrypt large outputs: upgrade "
+            "the worker, and install quorate[secrets] there",
+        )
+    mark = file_prefixes_of(call.services).own
+    return OutputLimitAnswer(outputs.offload_threshold(job_id), mark, encrypt)

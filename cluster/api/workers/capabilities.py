@@ -10,7 +10,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.workers.frame_codec import BadFrame
 from cluster.machine.workers.capability_labels import CELERY_LABEL, PREFIX, VALUE, version_label
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, BROKER, SECRETS, STORED
+from quorate.wire.frames import ALL_REPORTS, BROKER, ENCRYPTED, SECRETS, STORED
 
 if TYPE_CHECKING:
     from quorate.wire.frames.from_worker import Offer
@@ -57,4 +57,6 @@ def _with_version(labels: dict[str, str]) -> dict[str, str]:
 
 
 def _lacking(capabilities: Collection[str], declared: Collection[str]) -> dict[str, str]:
+    if STORED in declared:  # Other workers get no stored values at all.
+        capabilities = [*capabilities, ENCRYPTED]
     return {PREFIX + name: VALUE for name in capabilities if name not in declared}

@@ -7,11 +7,20 @@ the workers that lack it.
 from __future__ import annotations
 
 from quorate.wire.applications import SCHEDULES_LABEL, VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, AWAITED_LABEL, ONCE_LABEL, SECRETS, STORED, TURNS_LABEL
+from quorate.wire.frames import (
+    ALL_REPORTS,
+    AWAITED_LABEL,
+    ENCRYPTED,
+    ONCE_LABEL,
+    SECRETS,
+    STORED,
+    TURNS_LABEL,
+)
 from quorate.wire.workflow_graphs import GRAPHS_LABEL
 
 PREFIX, VALUE = "quorate.lacks.", "true"
 LACKS_SECRETS, LACKS_STORED = PREFIX + SECRETS, PREFIX + STORED
+LACKS_ENCRYPTED = PREFIX + ENCRYPTED
 LACKS_ALL_REPORTS = PREFIX + ALL_REPORTS
 # Only in rows that an earlier release stored: the worker has not stated its capabilities.
 UNDECLARED = PREFIX + "speaks"
@@ -38,6 +47,12 @@ EXPLANATIONS = {
         f'worker for the task, or a worker that registers with "{capability}" in `speaks`'
     )
     for capability, subject in ((SECRETS, "a secret"), (STORED, "a value in the external store"))
+} | {
+    LACKS_ENCRYPTED: (
+        "it needs an encrypted value from the external store, which none of its workers can "
+        "decrypt: upgrade a Python worker and install quorate[secrets] there, or start a worker "
+        f'that registers with "{ENCRYPTED}" in `speaks`'
+    )
 }
 
 

@@ -554,7 +554,7 @@ async def test_a_secret_that_cannot_be_read_fails_or_postpones_its_job(
 async def test_only_an_output_above_the_jobs_limit_is_stored(
     canned: CannedNode, secrets: SecretReader
 ) -> None:
-    files = Mock(put=lambda *arguments: arguments)
+    files = Mock(put=lambda *arguments, encrypt: arguments)
     store = large_output_store.OutputStore(files, Mock(json=bytes.upper), secrets)
     canned.on("GET jobs/7/output-limit", {"bytes": 4, "mark": "m"})
     assert await store.keep(KEY, b"four") == b"four"
