@@ -479,7 +479,7 @@ ROWS: Rows = {
     "DELETE /v1/channels/{name}": PLAIN,
     "POST /v1/channels/{name}/test": EMPTY,
     "GET /v1/secrets": PLAIN,
-    "PUT /v1/secrets/{name}": _bodies(Body("a long one", {"value": "\n" * 16_000})),
+    "PUT /v1/secrets/{name}": _bodies(Body("a long one", {"tasks": ["*"], "value": "\n" * 16_000})),
     **dict.fromkeys(("DELETE /v1/secrets/{name}", "DELETE /v1/templates/{name}/tags/{tag}"), PLAIN),
     "POST /v1/jobs/{job_id}/secrets": _bodies(Body("an attempt", {"attempt": 1})),
     "GET /v1/keys": PLAIN,

@@ -34,7 +34,7 @@ from cluster.api.errors import ProblemError, UnconfirmedChangeError, problem_fro
 from cluster.api.http.consistency import run_with_leader_proof
 from cluster.api.http.idempotency import IdempotentResponses, idempotency_key
 from cluster.api.http.query_decoding import check_path_parameters, decode_query
-from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from cluster.api.http.request_body_decoding import BodyDecoder, SentBodyDecoder, encode_json
 from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.broker_records import records_of
@@ -401,7 +401,8 @@ class EndpointHandler:
         )
         self._decoder: BodyDecoder[Any] | None = None
         if endpoint.body is not None and endpoint.decodes:
-            self._decoder = BodyDecoder(endpoint.body, endpoint.body_optional)
+            make_decoder = BodyDecoder if endpoint.keeps_body else SentBodyDecoder
+            self._decoder = make_decoder(endpoint.body, endpoint.body_optional)
         self.endpoint, self.is_loaded = endpoint, True
 
     async def serve(self, request: web.Request) -> web.StreamResponse:

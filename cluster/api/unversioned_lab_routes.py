@@ -58,6 +58,7 @@ from quorate.wire.cross_field_rules import (
 from quorate.wire.cross_field_rules import NULL as LEFT_OUT
 from quorate.wire.jobs import Delay, JobRequest
 from quorate.wire.parsing.job_fields import Label, Priority, Retries, RetryRequest
+from quorate.wire.parsing.stored_secret_references import escape_text_refs
 from quorate.wire.schedules import ScheduleRequest
 from quorate.wire.stats import StatsAnswer
 from quorate.wire.workers import WorkerView
@@ -273,7 +274,7 @@ def _payload(request: LabJobRequest) -> Raw:
         _type_of(request), request.execution_time_ms, request.fail_rate, request.payload,
         request.name,
     )  # fmt: skip
-    return Raw(encode_json(parts))
+    return Raw(escape_text_refs(encode_json(parts)))
 
 
 @routes.add(

@@ -27,7 +27,7 @@ BoundTask = Annotated[
 
 
 class SecretRequest(Request):
-    """A field that is left out keeps its stored value. A new secret needs `value`."""
+    """A field that is left out keeps its stored value. A new secret needs both fields."""
 
     RULES = FieldRules(
         at_least_one("value", "tasks", message="give `value`, `tasks`, or both", at="/value")
@@ -60,13 +60,11 @@ class SecretRequest(Request):
 
 class SecretView(Answer):
     """A stored secret. Its value cannot be read back; only workers get it, with a job. `tasks` are
-    the tasks that may use the secret, ["*"] if it is not bound. `warning` is set while text in the
-    payload of any task can read the secret."""
+    the tasks that may use the secret, ["*"] if it is not bound."""
 
     name: str
     changed_at: Time | None = None
     tasks: list[str] = field(default_factory=lambda: [ALL_TASKS])
-    warning: str | None = None
 
 
 class JobSecretsRequest(Request):

@@ -12,6 +12,7 @@ from msgspec import NODEFAULT, UNSET, Struct
 from msgspec.structs import fields
 
 from .jobs import JobRequest
+from .parsing.stored_secret_references import QUOTED, as_text_references, restore_secret_escapes
 from .schedules import ScheduleRequest
 from .templates import TemplateContent, kind_of
 from .workflows import StepRequest, WorkflowRequest
@@ -64,6 +65,8 @@ def content_digest(content: bytes) -> str:
     canonical = msgspec.json.encode(
         floats_to_ints(msgspec.json.decode(content)), order="deterministic"
     )
+    if QUOTED in content:  # Quoted text and a reference to a secret decode to the same string.
+        canonical = as_text_references(restore_secret_escapes(canonical, content))
     return hashlib.blake2b(canonical, digest_size=16).hexdigest()
 
 

@@ -90,7 +90,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/incidents/{incident_id}/acknowledge": {},
     "PUT /v1/channels/{name}": {"kind": "pagerduty", "secret": "x"},
     "POST /v1/channels/{name}/test": {},
-    "PUT /v1/secrets/{name}": {"value": "x" * 8},
+    "PUT /v1/secrets/{name}": {"tasks": ["*"], "value": "x" * 8},
     "POST /v1/jobs/{job_id}/secrets": {"attempt": 1},
     "POST /v1/access/login": {"token": "a.b.c"},
     "POST /v1/workflows": {"name": "w", "steps": [{"id": "a", "name": "t"}]},

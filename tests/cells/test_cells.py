@@ -259,7 +259,7 @@ async def test_only_a_new_tenant_is_placed_and_its_deletion_covers_its_cell(cell
         assert answer.refusal == (409, "conflict")
     assert (await cells.call("home", "DELETE", "/v1/cells/c2")).refusal == (409, "in_use")
 
-    await cells.must("home", "PUT", "/v1/secrets/stripe", {"value": "x" * 8}, red)
+    await cells.must("home", "PUT", "/v1/secrets/stripe", {"tasks": ["*"], "value": "x" * 8}, red)
     job = await cells.must("home", "POST", "/v1/jobs", JOB, red)
     assert (await cells.call("home", "DELETE", "/v1/tenants/red")).refusal == (409, "conflict")
     await cells.must("home", "POST", f"/v1/jobs/{job['id']}/cancel", key=red)

@@ -119,7 +119,7 @@ async def test_all_cells_share_the_input_but_never_an_output_file(
         assert code == 2 and "--cell NAME" in complaint and not file.exists()
     assert len((await quorate("access create ann --role viewer --cell all"))[1]) == 1
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a long password")))
-    assert (await quorate("secrets set smtp --cell all"))[0] == 0
+    assert (await quorate("secrets set smtp --for mail --cell all"))[0] == 0
     assert len((await quorate("secrets list --cell all"))[1]) == 2
 
 
@@ -288,7 +288,7 @@ async def test_a_tenant_is_not_placed_away_from_its_locks_and_settings(cells: Ce
             ("POST", "/v1/locks/{}.x", {"owner": "one", "ttl_seconds": 900}),
             ("POST", "/v1/queues/{}.x/pause", {}),
             ("PATCH", "/v1/queues/{}.x", {"concurrency": 1}),
-            ("PUT", "/v1/secrets/{}.x", {"value": "a long password"}),
+            ("PUT", "/v1/secrets/{}.x", {"tasks": ["*"], "value": "a long password"}),
         )
     ):
         tenant = f"t{number}"

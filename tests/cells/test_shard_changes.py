@@ -170,7 +170,7 @@ async def test_growing_names_the_pauses_secrets_and_alerts_that_a_cell_lacks(
     shop: Shop, quorate: Quorate
 ) -> None:
     await shop.admin.queues.pause("default")
-    await shop.admin.secrets.set("stripe", "x" * 20)
+    await shop.admin.secrets.set("stripe", "x" * 20, tasks=["*"])
     await shop.admin.secrets.set("smtp", "x" * 20, tasks=["receipt"])
     assert not (await quorate("alerts set lost failures 1 --task ship"))[0]
     missing = "Missing in the cells c2, c3: the pause of the queue default, the secret stripe."
@@ -179,7 +179,7 @@ async def test_growing_names_the_pauses_secrets_and_alerts_that_a_cell_lacks(
 
     await quorate("queues pause default")
     for cell in ("c2", "c3"):
-        await shop.admin.in_cell(cell).secrets.set("stripe", "x" * 20)
+        await shop.admin.in_cell(cell).secrets.set("stripe", "x" * 20, tasks=["*"])
     (warning,) = (await shop.shard()).warnings
     assert warning.startswith("Missing in the cells c2, c3: the alert lost.")
 
@@ -425,9 +425,9 @@ async def test_a_sharded_client_warns_that_a_secret_changes_only_in_home(
     monkeypatch.setattr("quorate.clients.one_time_warnings._warned", set())
     await shop.shard()
     client = shop.load(key=ADMIN).app.client
-    await client.in_cell("home").secrets.set("token", "a long secret value")
+    await client.in_cell("home").secrets.set("token", "a long secret value", tasks=["*"])
     assert "only in the cell home" not in caplog.text
-    await client.secrets.set("token", "another long secret value")
+    await client.secrets.set("token", "another long secret value", tasks=["*"])
     assert "only in the cell home" in caplog.text
 
 
@@ -440,7 +440,7 @@ async def test_an_empty_cluster_replaces_a_cell_at_its_address_and_is_told_what_
     pause = f"limits pause customer {shop.customer_in('c2')}"
     assert not (await quorate(pause))[0]
     for cell in shop.cells.nodes:
-        await shop.admin.in_cell(cell).secrets.set("token", "a long secret value")
+        await shop.admin.in_cell(cell).secrets.set("token", "a long secret value", tasks=["*"])
     lost, url = shop.cells.nodes["c2"], shop.cells.url("c2")
     await lost.stop()
     await shop.cells.cluster("elsewhere")
@@ -455,6 +455,6 @@ async def test_an_empty_cluster_replaces_a_cell_at_its_address_and_is_told_what_
     assert "Missing in the cell c2: the secret token." in text and "Deploy the application" in text
     await shop.deploy()
     assert not (await quorate(pause))[0]
-    await shop.admin.in_cell("c2").secrets.set("token", "a long secret value")
+    await shop.admin.in_cell("c2").secrets.set("token", "a long secret value", tasks=["*"])
     code, text = await quorate(f"cells add c2 {url}")
     assert not code and "differ" not in text and "Missing" not in text

@@ -213,12 +213,12 @@ async def test_a_service_uses_the_peers_while_its_node_is_down(tmp_path: Path) -
             assert late.failure is not None
 
 
-@pytest.mark.parametrize("without", [(), ("command",)])
-async def test_the_task_command_can_be_turned_off(tmp_path: Path, without: tuple[str]) -> None:
-    async with embedded(application(), settings=settings_in(tmp_path), without=without) as host:
+@pytest.mark.parametrize("built_in", [(), ("command",)])
+async def test_the_task_command_is_off_by_default(tmp_path: Path, built_in: tuple[str]) -> None:
+    async with embedded(application(), settings=settings_in(tmp_path), built_in=built_in) as host:
         assert await runs_a_job(host)
         (worker,) = (await host.app.client.transport.json("GET", "/v1/workers"))["items"]
-        assert ("command" in worker["tasks"]) == (not without)
+        assert ("command" in worker["tasks"]) == bool(built_in)
 
 
 async def test_a_bad_option_leaves_no_node_running(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ JOB = {
 BARE = {"name": "send", "queue": "mail", "tags": [WORD]}
 WORK = {"name": "send", "queue": "mail", "payload": {"to": WORD}, "tags": [WORD]}
 CALLS: list[tuple[str, str, Any]] = [
-    ("PUT", f"/v1/secrets/{WORD}", {"value": f"secret-{WORD}"}),
+    ("PUT", f"/v1/secrets/{WORD}", {"tasks": ["*"], "value": f"secret-{WORD}"}),
     ("POST", "/v1/jobs", JOB),
     ("POST", "/v1/jobs", {**JOB, "payload": f"secret://{WORD}", "unique_key": f"{WORD}-2"}),
     ("POST", "/v1/schedules", {

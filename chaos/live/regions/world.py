@@ -264,7 +264,7 @@ class World:
         self.admin = await self._client(self._admin_key)
         await self.admin.access.encrypt(TENANT)
         await self.admin.access.set_quotas(TENANT, Quotas(submissions_per_minute=None))
-        await self.admin.secrets.set("password", "not for the log")
+        await self.admin.secrets.set("password", "not for the log", tasks=["*"])
         self._key = (await self.admin.access.create("app", "admin", tenant=TENANT)).key
         for node in self.nodes[self._voters :]:
             await self.command("cluster", "add", node.node_id, "--learner")

@@ -27,6 +27,7 @@ from cluster.settings.file_env_and_flags import did_you_mean
 from quorate.wire import decoders
 from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
+from quorate.wire.parsing.stored_secret_references import escape_text_refs
 from quorate.wire.parsing.text_encodings import decode_text
 
 T = TypeVar("T")
@@ -586,3 +587,11 @@ def _number(text: str) -> Any:
         return msgspec.json.decode(text)
     except msgspec.ValidationError:
         return msgspec.Raw(text)
+
+
+class SentBodyDecoder(BodyDecoder[T]):
+    """Decodes a body that a client has sent, so that no text in its payloads refers to a secret.
+    Stored requests use `BodyDecoder`, because they keep their meaning."""
+
+    def decode_json(self, raw: bytes) -> T:
+        return super().decode_json(escape_text_refs(raw))

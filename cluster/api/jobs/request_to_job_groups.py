@@ -58,7 +58,7 @@ from quorate.wire.parsing.job_fields import (
     LogicalTimeRequest,
 )
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
+from quorate.wire.parsing.stored_secret_references import escape_text_refs, restore_secret_escapes
 from quorate.wire.schedule_logical_time import LogicalTime
 
 # Advice for a payload that is too large. Clients can offload only job and workflow payloads.
@@ -127,7 +127,7 @@ def definition_payload(
 
 
 def _command_payload(command: str | list[str]) -> bytes:
-    return encode_json({"command": command})
+    return escape_text_refs(encode_json({"command": command}))
 
 
 def due_ms(request: JobRequest, now_ms: int) -> int:

@@ -58,7 +58,7 @@ from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD, w
 from quorate.wire.parsing.job_fields import KeyPaths
 from quorate.wire.parsing.name_validation import is_label
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES
-from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
+from quorate.wire.parsing.stored_secret_references import MARK, has_reference
 from quorate.wire.shard_rules import SHARDED
 from quorate.wire.shards import value_in_unique_key
 
@@ -119,7 +119,9 @@ class ValidatedOptionsCache:
         """Validates a request for one job. The job's idempotency key and unique key are not yet in
         their stored form. Returns None or raises if the request is invalid, has several jobs, or
         has a job with links to other jobs or requirements of workers."""
-        if head.length > self._body_bytes_max or body.find(EXPLICIT_SECRET) >= 0:
+        if head.length > self._body_bytes_max:
+            return None
+        if body.find(MARK) >= 0 and has_reference(body):  # The first test saves most jobs a call.
             return None
         try:
             request = _decode_batch(body)[0] if head.path == BATCH_PATH else _decode_job(body)

@@ -32,6 +32,7 @@ from cluster.api.merging import frames
 from cluster.api.merging.frames import Answers, Outcome, Part
 from cluster.machine.command_results import Submitted
 from cluster.startup.consensus_settings import merge_protocol
+from quorate.wire.parsing.stored_secret_references import has_reference
 
 if TYPE_CHECKING:
     from cluster.api.http.fast_connection_acceptor import Acceptor
@@ -171,6 +172,8 @@ class _Stream:
         services, acceptor = self._services, self._acceptor
         if (principal := self._keyring.submitter(part.head.credential)) is None:
             return False
+        if has_reference(b"\n".join([job.payload for job in part.jobs])):
+            return False  # A follower of the last release has not quoted the text.
         PRINCIPAL.set(principal)
         if (plan := self._confirmed_plan(principal, part)) is None:
             return False

@@ -13,7 +13,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
-from cluster.api.http.request_body_decoding import BodyDecoder
+from cluster.api.http.request_body_decoding import SentBodyDecoder
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_options import spec_of
 from cluster.api.jobs.request_to_job_groups import callback_of, locks_keys_and_notes, to_epoch_ms
@@ -41,7 +41,7 @@ from quorate.wire import schedules as wire
 
 routes = Routes("schedules")
 
-_decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
+_decode_fields: SentBodyDecoder[dict[str, Raw]] = SentBodyDecoder(
     dict[str, Raw], False, wire.ScheduleRequest
 )
 

@@ -135,8 +135,8 @@ async def diff_template(call: ApiRequest[None, TemplateDiffQuery]) -> wire.Templ
 async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.TemplateDiff:
     """The template is validated as it would be when stored."""
     services, name = call.services, call.path("name")
-    content = await validated_content(services, call.body, len(call.raw))
     row = templates(services.raft.state).find(with_tenant(name)) or Template(with_tenant(name))
+    content = await validated_content(services, call.body, call.raw, row)
     digest = await digest_among(services, row, content)
     active = row.version(row.active)
     if active is not None and active.digest == digest:

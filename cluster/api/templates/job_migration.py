@@ -39,7 +39,9 @@ from cluster.api.templates.validation_and_filling import (
     check_expanded_size,
     decode_request,
     decrypted_content,
+    decrypted_text,
     filled_request,
+    read_content,
     template_tag,
 )
 from cluster.machine import views
@@ -135,7 +137,8 @@ class TemplateMigration:
         self._tag = template_tag(target.label, number)
         others = (n for n in range(1, last + 1) if n != number)
         self._tags = {template_tag(target.label, n): n for n in others}
-        self._content = decrypted_content(services, target.row, target.version)
+        self._text = decrypted_text(services, target.row, target.version)
+        self._content = read_content(self._text)
         self._converters: dict[int, VersionConverter | str] = {}
         # Cache by spec, because thousands of jobs share a few specs.
         self._numbers: dict[JobSpec, int] = {}
@@ -293,7 +296,7 @@ class TemplateMigration:
             if version is not None:
                 content = decrypted_content(self._services, self._target.row, version)
                 new_converter = VersionConverter(
-                    MigrationVersions(content, self._content, (old_tag, self._tag))
+                    MigrationVersions(content, self._content, (old_tag, self._tag), self._text)
                 )
                 converter = new_converter.problem or new_converter
             self._converters[number] = converter
@@ -450,7 +453,11 @@ class RequestConverter:
     def convert_request(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the new version's request for the old request. Raises Unfit and ProblemError."""
         return filled_request(
-            self._content, self._values(fields), self._versions.names[1], settings
+            self._content,
+            self._versions.new_text,
+            self._values(fields),
+            self._versions.names[1],
+            settings,
         )
 
     def job(self, fields: dict[str, Any], now_ms: int, services: Services) -> MigratedDefinition:
@@ -502,12 +509,13 @@ class RequestConverter:
 
 class MigrationVersions(NamedTuple):
     """The template versions from and to which jobs are migrated. `names` holds their job tags, such
-    as `template:report@2`.
+    as `template:report@2`. `new_text` is the stored JSON of the new version.
     """
 
     old: TemplateContent
     new: TemplateContent
     names: tuple[str, str]
+    new_text: bytes
 
 
 class VersionConverter:
@@ -515,7 +523,7 @@ class VersionConverter:
     says why."""
 
     def __init__(self, versions: MigrationVersions) -> None:
-        old, new, names = versions
+        old, new, names, _ = versions
         kind, self.problem = kind_of(new), ""
         if kind_of(old) != kind:
             self.problem = f"{names[0]} is for a {kind_of(old)}, and {names[1]} for a {kind}"

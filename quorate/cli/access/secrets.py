@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from ...wire.parsing.text_encodings import decode_secret
 from ..generated_crud_commands import add_delete, add_list
 from ..options import Subparsers, UsageError, add_subcommand, with_client
-from ..output import complain, print_done
+from ..output import print_done
 
 if TYPE_CHECKING:
     from ...wire.secrets import SecretView
@@ -31,7 +31,11 @@ def add(verbs: Subparsers) -> None:
         "--file", type=Path, help="read the secret from this file instead of standard input"
     )
     set_parser.add_argument(
-        "--for", dest="tasks", type=_parse_task_names, action="extend", help=FOR
+        "--for",
+        dest="tasks",
+        type=_parse_task_names,
+        action="extend",
+        help=f"{FOR}; required for a new secret",
     )
     bind = add_subcommand(
         verbs, "bind", run_bind, "change which tasks may use a secret; its value stays"
@@ -62,10 +66,8 @@ def _parse_task_names(text: str) -> list[str]:
 
 def _report(args: Namespace, view: SecretView) -> int:
     allowed_tasks = "every task" if view.tasks == ["*"] else ", ".join(view.tasks) or "no task"
-    data = {"name": view.name, "tasks": view.tasks, "warning": view.warning}
+    data = {"name": view.name, "tasks": view.tasks}
     print_done(args, f"The secret {view.name} is stored. It can be used by {allowed_tasks}.", data)
-    if view.warning:
-        complain(f"warning: {view.warning}")
     return 0
 
 

@@ -20,7 +20,8 @@ class Secrets(Listable[SecretView], Deletable[SecretView]):
 
     async def set(self, name: str, value: str, *, tasks: Iterable[str] | None = None) -> SecretView:
         """Stores a secret or replaces its value. Jobs that start afterwards get the new value.
-        `tasks` binds the secret as `bind` does; without `tasks` an existing binding stays."""
+        `tasks` binds the secret as `bind` does. A new secret needs `tasks`, and an existing one
+        keeps its binding without it."""
         return await self._put(name, SecretRequest(value, UNSET if tasks is None else _list(tasks)))
 
     async def bind(self, name: str, tasks: Iterable[str]) -> SecretView:

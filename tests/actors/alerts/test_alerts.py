@@ -283,8 +283,8 @@ async def test_a_tenant_has_alerts_and_channels_of_its_own(tmp_path: Path) -> No
                 for tenant, role in (("red", "admin"), ("blue", "operator"))
             ]
             async with Client(url, key=keys[0]) as red, Client(url, key=keys[1]) as blue:
-                await admin.secrets.set("key", "nobody else may use it")
-                await red.secrets.set("key", SECRET)
+                await admin.secrets.set("key", "nobody else may use it", tasks=[])
+                await red.secrets.set("key", SECRET, tasks=[])
                 for client in (red, blue, admin):
                     await client.channels.set("ops", "webhook", url=f"{place}hook")
                 await red.channels.set("ops", "webhook", url=f"{place}hook", secret="secret://key")

@@ -84,7 +84,7 @@ async def test_a_secret_that_is_not_base64_is_refused() -> None:
         await client.upgrade()
         with pytest.raises(ValidationError, match="openssl rand -base64 24"):
             await client.channels.set("ops", "webhook", url=f"{place}hook", secret="a plain text")
-        await client.secrets.set("hook", "a plain text")
+        await client.secrets.set("hook", "a plain text", tasks=[])
         await client.channels.set("ops", "webhook", url=f"{place}hook", secret="secret://hook")
         view = await client.channels.test("ops")
         assert view.delivered

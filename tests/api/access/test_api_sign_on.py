@@ -319,7 +319,9 @@ async def test_a_browser_signs_on_with_a_real_provider(tmp_path: Path) -> None:
 async def _sign_on(api: Api, issuer: str) -> None:
     first = await api("POST", "/v1/access/init", {})
     admin = {"Authorization": f"Bearer {first.json['key']}"}
-    stored = await api("PUT", "/v1/secrets/idp", {"value": "the secret of the client"}, **admin)
+    stored = await api(
+        "PUT", "/v1/secrets/idp", {"tasks": ["*"], "value": "the secret of the client"}, **admin
+    )
     assert stored.status == 200, stored
     asked = {
         "issuer": issuer, "client_id": "quorate", "client_secret": "idp",

@@ -95,7 +95,7 @@ async def settle(api: Api, tenant: str, key: Headers) -> dict[str, str]:
         ("PUT", f"/v1/templates/{own['TEMPLATE']}", {"job": {"name": "t", "payload": SECRET}}),
         ("PUT", f"/v1/hooks/{own['HOOK']}", {**BODIES["PUT /v1/hooks/{name}"], "secret": SECRET}),
         ("PUT", f"/v1/checkins/{own['CHECKIN']}", {"every_seconds": 9, "note": SECRET}),
-        ("PUT", f"/v1/secrets/{own['SECRET']}", {"value": SECRET}),
+        ("PUT", f"/v1/secrets/{own['SECRET']}", {"tasks": ["*"], "value": SECRET}),
         ("PATCH", f"/v1/queues/{own['QUEUE']}", {"paused": True, "note": SECRET}),
         ("POST", f"/v1/locks/{own['LOCK']}", {"owner": own["OWNER"], "ttl_seconds": 3_600}),
         ("POST", f"/v1/events/{own['EVENT']}", {"payload": SECRET, "ttl_seconds": 80_000}),
@@ -250,7 +250,9 @@ async def test_secrets_go_only_to_the_running_attempt_of_a_job_of_their_tenant(
     tenants: Tenants,
 ) -> None:
     for tenant in ("red", "blue"):
-        stored = await tenants(tenant, "PUT", "/v1/secrets/db", {"value": f"password of {tenant}"})
+        stored = await tenants(
+            tenant, "PUT", "/v1/secrets/db", {"tasks": ["*"], "value": f"password of {tenant}"}
+        )
         assert stored.status == 200, stored
     marker = "m" * 16
     job = {"name": "t", "payload": {"password": f"{{secret:db:{marker}}}"}}

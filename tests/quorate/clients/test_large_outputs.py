@@ -180,7 +180,7 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
     async with local_node(encryption_key="ab" * 32) as url:
         app.use_nodes(url)
         await app.client.upgrade()
-        await app.client.secrets.set("word", "planted-planted")
+        await app.client.secrets.set("word", "planted-planted", tasks=["*"])
         async with Worker(app, slots=4):
             for make in ("in_process", "in_thread", "in_batch"):
                 steps = [

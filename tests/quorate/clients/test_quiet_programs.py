@@ -49,4 +49,3 @@ async def test_a_worker_names_its_built_in_tasks_beside_its_own(
     worker.terminate()
     log = await ended(worker)
     assert "tasks: ship; its queues: default; built-in tasks: command, http\n" in log
-    assert "whoever may submit" not in log

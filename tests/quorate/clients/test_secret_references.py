@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -22,6 +23,7 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from cluster.actors.payloads.encryption_envelopes import TEXT, TenantCipher
+from cluster.api.http import request_body_decoding
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker, outside_tenant
@@ -43,6 +45,7 @@ STRANGER = {
 }
 FORGED = rb'{"title":"secret:\//mailkey"}'
 OWN = Secret("mailkey")
+MSGPACK = "application/msgpack"
 
 
 class Rig:
@@ -77,7 +80,7 @@ class Rig:
             return await answer.json(content_type=None)
 
     def worker(self) -> Worker:
-        return Worker(self.app, queues=[self.queue])
+        return Worker(self.app, queues=[self.queue], built_in=["command", "http"])
 
 
 @asynccontextmanager
@@ -88,7 +91,9 @@ async def rigged(*, encrypted: bool = False, **options: Any) -> AsyncIterator[Ri
             await app.client.upgrade()
             if encrypted:
                 await app.client.access.encrypt("red")
-            await app.client.secrets.set("red.mailkey" if encrypted else "mailkey", VALUE)
+            await app.client.secrets.set(
+                "red.mailkey" if encrypted else "mailkey", VALUE, tasks=["*"]
+            )
             yield Rig(url, app, "red.default" if encrypted else "default")
         finally:
             await app.close()
@@ -200,7 +205,7 @@ async def test_a_durable_function_passes_its_data_on_as_text(encrypted: bool) ->
         job = await relay.submit()
         async with rig.worker():
             await job.result(30)
-        expected = [VALUE, STRANGER, [VALUE, STRANGER], [STRANGER]]
+        expected = ["secret://mailkey", STRANGER, [VALUE, STRANGER], [STRANGER]]
         assert [await rig.seen() for _ in expected] == expected
 
 
@@ -222,8 +227,8 @@ async def test_an_answer_is_passed_on_as_text() -> None:
 
 
 @pytest.mark.real
-async def test_only_explicit_references_work_with_text_turned_off(tmp_path: Path) -> None:
-    async with rigged(text_references=False) as rig, rig.worker():
+async def test_only_explicit_references_work(tmp_path: Path) -> None:
+    async with rigged() as rig, rig.worker():
         assert await rig.given(STRANGER) == STRANGER
         assert await rig.given([f"a{OWN}b{OWN}", STRANGER]) == [f"a{VALUE}b{VALUE}", STRANGER]
         text = json.loads(FORGED)
@@ -269,12 +274,73 @@ async def test_only_explicit_references_work_with_text_turned_off(tmp_path: Path
         assert not (await rig.client.transport.json("GET", "/v1/cluster"))["warnings"]
 
 
+@pytest.mark.parametrize("encrypted", [False, True])
+async def test_text_in_a_new_payload_stays_text(encrypted: bool) -> None:
+    async with rigged(encrypted=encrypted) as rig, rig.worker():
+        send, see = rig.client.transport.json, {"name": "see", "queue": rig.queue}
+        job = see | {"payload": STRANGER}
+        flow = {"name": "flow", "steps": [job | {"id": "a"}]}
+        fan_out = see | {"id": "a", "each": [STRANGER], "payload": {"$item": True}}
+        await send("PUT", "/v1/schedules/job", job | {"every_seconds": 3600})
+        await send("PUT", "/v1/schedules/flow", {"workflow": flow, "every_seconds": 3600})
+        await send("PUT", "/v1/schedules/edited", see | {"every_seconds": 3600})
+        await send("PATCH", "/v1/schedules/edited", {"payload": STRANGER})
+        await send("PUT", "/v1/templates/t", {"job": job})
+        first = await send("POST", "/v1/jobs", see | {"payload": 1})
+        assert await rig.seen() == 1
+        for path, body in [
+            ("/v1/jobs", job),
+            ("/v1/jobs/batch", [job]),
+            ("/v1/workflows", flow),
+            ("/v1/workflows", {"name": "flow", "steps": [fan_out]}),
+            ("/v1/schedules/job/trigger", {}),
+            ("/v1/schedules/flow/trigger", {}),
+            ("/v1/schedules/edited/trigger", {}),
+            ("/v1/templates/t/submit", {}),
+            (f"/v1/jobs/{first['id']}/clone", {"payload": STRANGER}),
+        ]:
+            await send("POST", path, body)
+            assert await rig.seen() == STRANGER, path
+        for path, body in [("/v1/jobs", job), ("/v1/jobs/batch", [job])]:
+            await rig.post(path, msgspec.msgpack.encode(body), {"Content-Type": MSGPACK})
+            assert await rig.seen() == STRANGER, path
+            await rig.post(path, json.dumps(body).replace("/", "\\/").encode())
+            assert await rig.seen() == STRANGER, path
+        echo = {"command": ["echo", STRANGER["title"]], "queue": rig.queue}
+        job_id = (await send("POST", "/v1/jobs", echo))["id"]
+        view = await send("GET", f"/v1/jobs/{job_id}?wait=30s")
+        assert view["payload"] == {"command": echo["command"]}
+        assert view["output"]["stdout"] == f"{STRANGER['title']}\n"
+
+
+@pytest.mark.parametrize("text_references", [True, False])
+async def test_the_setting_decides_for_payloads_that_were_stored_earlier(
+    text_references: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = "secret://mailkey"
+    expected = VALUE if text_references else text
+    async with rigged(text_references=text_references) as rig, rig.worker():
+        send = rig.client.transport.json
+        with monkeypatch.context() as last_release:
+            last_release.setattr(request_body_decoding, "escape_text_refs", bytes)
+            await send(
+                "PUT", "/v1/schedules/s", {"name": "see", "payload": [text], "every_seconds": 3600}
+            )
+        await send("PATCH", "/v1/schedules/s", {"every_seconds": 7200})
+        run = await send("POST", "/v1/schedules/s/trigger", {})
+        assert await rig.seen() == [expected]
+        await rig.client.jobs.clone(run["job_id"])
+        assert await rig.seen() == [expected]
+        await rig.client.jobs.clone(run["job_id"], payload=[text, text])
+        assert await rig.seen() == [expected, text]
+
+
 async def test_a_replay_keeps_the_spelling_of_a_merged_payload() -> None:
     async with rigged() as rig, rig.worker():
         job = await rig.see.submit({"key": Secret("later"), "list": [STRANGER]})
         with pytest.raises(JobFailed, match="no secret 'later'"):
             await job.result(30)
-        await rig.client.secrets.set("later", "stored later")
+        await rig.client.secrets.set("later", "stored later", tasks=["see"])
         merge = {"ids": [job.id], "payload_merge": {"list": [STRANGER, 1]}}
         await rig.client.transport.json("POST", "/v1/dlq/replay", merge)
         assert await rig.seen() == {"key": "stored later", "list": [STRANGER, 1]}
@@ -289,7 +355,15 @@ async def test_template_parameters_stay_text() -> None:
         await templates.submit("t", {"p": STRANGER})
         assert await rig.seen() == [VALUE, STRANGER]
         await templates.submit("t")
-        assert await rig.seen() == [VALUE, VALUE]
+        assert await rig.seen() == [VALUE, "secret://mailkey"]
+        for given, expected in [(["secret://mailkey"], ["secret://mailkey"]), ([OWN], [VALUE])]:
+            await templates.set("u", job={"name": "see", "payload": given})
+            await templates.submit("u")
+            assert await rig.seen() == expected
+        shown = await rig.client.transport.json("GET", "/v1/templates/u")
+        await templates.set("u", job=shown["job"] | {"payload": [*shown["job"]["payload"]] * 2})
+        await templates.submit("u")
+        assert await rig.seen() == [VALUE, "secret://mailkey"]
         with pytest.raises(PayloadInvalid, match="cannot be a parameter"):
             await templates.submit("t", {"p": OWN})
         await templates.set("echo", job={"command": ["echo", place]}, parameters=takes)
@@ -300,29 +374,23 @@ async def test_template_parameters_stay_text() -> None:
 async def test_a_bound_secret_reaches_only_its_tasks() -> None:
     async with rigged() as rig, rig.worker():
         secrets = rig.client.secrets
-
-        async def warnings() -> Any:
-            return (await rig.client.transport.json("GET", "/v1/cluster"))["warnings"]
-
-        (view,) = await secrets.list()
-        assert "secrets bind mailkey --for" in str(view.warning)
-        assert await warnings() == [view.warning]
         await secrets.bind("mailkey", ["charge"])
         view = await secrets.set("mailkey", VALUE)
-        assert (view.tasks, view.warning, await warnings()) == (["charge"], None, [])
+        assert view.tasks == ["charge"]
         assert await rig.given(STRANGER) == STRANGER
         with pytest.raises(JobFailed, match="bound to other tasks than 'see'"):
             await (await rig.see.submit(OWN)).result(30)
         await secrets.set("mailkey", VALUE, tasks=["see", "charge"])
-        assert [await rig.given(each) for each in (OWN, "secret://mailkey")] == [VALUE] * 2
+        assert [await rig.given(each) for each in (OWN, STRANGER)] == [VALUE, STRANGER]
         with pytest.raises(ValidationError, match="patterns are not supported"):
             await secrets.bind("mailkey", ["se*"])
         with pytest.raises(NotFound):
             await secrets.bind("missing", ["see"])
-        assert (await secrets.bind("mailkey", ["*"])).warning
         await secrets.bind("mailkey", [])
         await secrets.delete("mailkey")
-        assert (await secrets.set("mailkey", VALUE)).tasks == ["*"]
+        with pytest.raises(ValidationError, match="--for TASK"):
+            await secrets.set("mailkey", VALUE)
+        assert not await secrets.list()
 
 
 async def test_the_http_task_expands_no_data_in_its_url() -> None:
@@ -335,7 +403,7 @@ async def test_the_http_task_expands_no_data_in_its_url() -> None:
     server = TestServer(web.Application())
     server.app.router.add_get("/", handle)
     async with server, rigged() as rig, rig.worker():
-        await rig.client.secrets.set("odd", "a&b=c#d e")
+        await rig.client.secrets.set("odd", "a&b=c#d e", tasks=["http"])
         url = f"{server.make_url('/')}?q=secret://mailkey&key={Secret('odd')}"
         call = {"url": url, "headers": {"Authorization": f"Bearer {OWN}"}}
         await (await rig.app.submit("http", call)).result(30)

@@ -262,7 +262,7 @@ async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> No
             engine.work.end(0)
             return await task
 
-        await app.client.secrets.set("token", "what-nobody-may-read")
+        await app.client.secrets.set("token", "what-nobody-may-read", tasks=["*"])
         async with Worker(app):
             job = await elsewhere.submit("secret://token")
             assert await job.result(60) == ["(hidden)"]

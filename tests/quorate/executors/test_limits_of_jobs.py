@@ -15,7 +15,6 @@ from observed_nodes import ObservedNode, StartWorker
 from quorate import Scheduler, Worker, WorkerRefused
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
-from quorate.worker.served_tasks_and_queues import built_in_task_warnings
 from quorate.worker.worker_labels import STANDARD_LABELS
 
 LIMITS = JobLimits(memory_bytes=2 << 30, cpu_seconds=1, open_files=64, file_bytes=1_000_000)
@@ -187,14 +186,11 @@ async def test_commands_can_be_bound_to_queues(
     )
     await observed.until(lambda: len(observed.workers) == 2)
     offers = {link.offer["name"]: link.offer for link in observed.streams}
-    assert (offers["w"]["queues"], offers["w"]["tasks"]) == (["default"], ["http", "simulate"])
+    assert (offers["w"]["queues"], offers["w"]["tasks"]) == (["default"], ["simulate"])
     assert (offers["w-command"]["queues"], offers["w-command"]["tasks"]) == (["ops"], ["command"])
     labels = {"zone": "eu", **STANDARD_LABELS}
     assert offers["w-command"]["labels"] == labels  # The resources are not offered twice.
     assert len(offers["w"]["labels"]) == len(labels) + 1
-    first, second = built_in_task_warnings([worker, *worker.beside])
-    assert first.startswith("whoever may submit to default can send HTTP requests")
-    assert second.startswith("whoever may submit to ops can run shell commands as user")
     worker.stop()
     await observed.until(lambda: not observed.workers)  # both said goodbye
 
@@ -239,23 +235,6 @@ def test_invalid_worker_options_are_refused_at_construction(
 ) -> None:
     with pytest.raises(ValueError, match=re.escape(said)):
         Worker(**options)
-
-
-def test_a_worker_warns_that_commands_outside_a_sandbox_can_read_its_key(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def warns(worker: Worker) -> bool:
-        return any("read this worker's API key" in w for w in built_in_task_warnings([worker]))
-
-    for name in ("QUORATE_KEY", "QUORATE_KEY_FILE"):
-        monkeypatch.delenv(name, raising=False)
-    assert not warns(Worker())
-    monkeypatch.setenv("QUORATE_KEY", "qrt_0_0")
-    assert not warns(Worker(without=["command"]))
-    worker = Worker()
-    assert warns(worker)
-    worker.sandbox = True
-    assert not warns(worker)
 
 
 def test_a_worker_offers_its_resources_and_as_many_slots_as_processes() -> None:

@@ -375,7 +375,7 @@ async def test_a_task_gets_the_value_of_a_secret(on: Backend) -> None:
     with pytest.raises(JobFailed) as failed:
         await (await on.note(Secret("mail"))).result()
     assert failed.value.error_type == "SecretMissing"
-    await on.app.client.secrets.set("mail", "hunter22")
+    await on.app.client.secrets.set("mail", "hunter22", tasks=["*"])
     await (await on.note(Secret("mail"))).wait(20)
     assert on.ran == ["hunter22"]
 

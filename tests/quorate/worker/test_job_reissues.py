@@ -216,7 +216,7 @@ async def test_releases_are_bounded_except_in_deployments(
 async def test_a_job_waits_for_a_worker_that_can_resolve_its_payload(
     cluster: ObservedCluster, value: Any, needs: str, other: str
 ) -> None:
-    await cluster.app.client.secrets.set("stripe", "sk_12345678")
+    await cluster.app.client.secrets.set("stripe", "sk_12345678", tasks=["*"])
     worker = await register(cluster, speaks=[other], labels={"zone": "eu"})
     await cluster.move_leader(1)
     handle = await cluster.app.submit("work", {"token": value}, max_retries=0, keys={"a": "b"})

@@ -79,7 +79,7 @@ async def test_secrets_reach_jobs_and_no_disk(
 
         await app.client.upgrade()  # A slow node may not have upgraded itself yet.
         for name, value in values.items():
-            await app.client.secrets.set(name, value)
+            await app.client.secrets.set(name, value, tasks=["*"])
         assert [each.name for each in await app.client.secrets.list()] == sorted(values)
         async with Worker(app, slots=4):
             for job in await tell.submit_many([{"value": f"<secret://{name}>"} for name in values]):
@@ -117,7 +117,7 @@ async def test_without_an_encryption_key_a_reference_is_a_text() -> None:
         with pytest.raises(
             QuorateError, match=r"generate one with `openssl rand.* encryption_key_file"
         ):
-            await app.client.secrets.set("stripe", "12345678")
+            await app.client.secrets.set("stripe", "12345678", tasks=["*"])
         async with Worker(app):
             assert await (await back.submit("secret://stripe")).result(60) == "secret://stripe"
 
@@ -129,7 +129,7 @@ async def test_tenants_have_secrets_of_their_own() -> None:
         async with Client(url, key=first.key) as admin:
             lead = await admin.access.create("lead", "admin", tenant="red")
             work = await admin.access.create("work", "worker")
-            await admin.secrets.set("stripe", "of the cluster")
+            await admin.secrets.set("stripe", "of the cluster", tasks=["*"])
             async with (
                 Client(url, key=lead.key) as red,
                 scheduler(url, key=work.key) as app,
@@ -143,7 +143,7 @@ async def test_tenants_have_secrets_of_their_own() -> None:
                     with pytest.raises(JobFailed, match="there is no secret 'stripe' of red"):
                         job = await red.submit("size", {"value": "secret://stripe"})
                         await job.result(60)
-                    await red.secrets.set("stripe", "of red, and of red alone")
+                    await red.secrets.set("stripe", "of red, and of red alone", tasks=["*"])
                     job = await red.submit("size", "secret://stripe")
                     assert await job.result(60) == 24
                     with outside_tenant():
@@ -153,9 +153,9 @@ async def test_tenants_have_secrets_of_their_own() -> None:
                 names = [each.name for each in await admin.secrets.list()]
                 assert names == ["red.stripe", "stripe"]
                 with pytest.raises(ValidationError, match="cannot contain a dot"):
-                    await red.secrets.set("blue.stripe", "12345678")
+                    await red.secrets.set("blue.stripe", "12345678", tasks=["*"])
                 with pytest.raises(ValidationError, match="at least 8 characters"):
-                    await red.secrets.set("short", "1234567")
+                    await red.secrets.set("short", "1234567", tasks=["*"])
                 await red.secrets.delete("stripe")
                 assert len(await admin.secrets.list()) == 1
 

@@ -50,6 +50,7 @@ from quorate.wire.bulk_operations import (
 )
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
+from quorate.wire.parsing.stored_secret_references import escape_text_refs
 
 # -- homogeneous batch -----------------------------------------------------------------------------
 # Optimises homogeneous batches, the common case in which jobs differ only in their payloads.
@@ -289,9 +290,9 @@ def decode_batch(
         raise ProblemError("invalid_json", "the body is empty")
     if media in MSGPACK_TYPES:
         _check_msgpack_count(raw)
-        raw = yield from to_json(raw)
+        raw = escape_text_refs((yield from to_json(raw)))
     else:
-        raw = as_utf8(raw, content_type)
+        raw = escape_text_refs(as_utf8(raw, content_type))
         yield
         if raw.startswith(COMPACT_BATCH_PREFIX):
             return _decode_homogeneous(raw), ""
