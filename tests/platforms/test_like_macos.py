@@ -41,7 +41,9 @@ async def test_jobs_backups_and_a_restart_work_and_every_sync_is_full(tmp_path: 
         LocalCluster(tmp_path, 1, flags, env) as cluster,
         Client(cluster.urls) as client,
     ):
-        worker = await cluster.worker("w", "shop:app", slots=2, flags=["--processes", "2"])
+        worker = await cluster.worker(
+            "w", "shop:app", slots=2, flags=["--processes", "2", "--command"]
+        )
         assert await (await client.submit("sees_linux")).result(60) is False
         durable = await client.submit("durable")
         assert await durable.result(60) == 7

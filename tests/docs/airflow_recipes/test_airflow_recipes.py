@@ -328,7 +328,7 @@ async def test_the_page_lists_exactly_the_differences_from_airflow(folder: Path)
             for number, (name, _) in enumerate(CASES)
         ]
         await app.sync_schedules()
-        async with Worker(app):
+        async with Worker(app, built_in=["command", "http"]):
             results = await asyncio.gather(*(recipe.run() for recipe in recipes))
         await app.close()
     recorded, differences = json.loads(RECORDED.read_text()), dict[tuple[str, ...], list[str]]()

@@ -304,7 +304,7 @@ async def test_a_built_in_task_is_added_by_its_name() -> None:
         flow.add("command", "second", payload={"command": "false"}, after=first, max_retries=0)
         app.cron("0 2 1 1 *")(flow)
         assert len(await app.sync_schedules()) == 1
-        async with Worker(app, queues=["default", "shell"]):
+        async with Worker(app, queues=["default", "shell"], built_in=["command"]):
             view = await (await flow.submit()).wait(60)
         steps = [(step.queue, step.status) for step in view.steps]
         assert steps == [("shell", "completed"), ("default", "failed")]

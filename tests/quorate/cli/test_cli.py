@@ -349,6 +349,7 @@ async def test_sigterm_finishes_hands_back_and_exits_zero(
     process = await start(
         observed,
         "worker",
+        "--command",
         "jobs_app:app",
         "--grace-seconds",
         "0.3",

@@ -25,6 +25,7 @@ from quorate import (
     PayloadInvalid,
     QuorateError,
     Scheduler,
+    Secret,
     Unavailable,
     Worker,
 )
@@ -184,7 +185,7 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
         async with Worker(app, slots=4):
             for make in ("in_process", "in_thread", "in_batch"):
                 steps = [
-                    {"id": "make", "name": make, "payload": "secret://word"},
+                    {"id": "make", "name": make, "payload": Secret("word")},
                     {"id": "a", "name": "count", "after": ["make"]},
                     {"id": "b", "name": "count_in_process", "after": ["make"]},
                     {"id": "c", "name": "count_in_batch", "after": ["make"]},

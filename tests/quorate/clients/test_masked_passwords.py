@@ -49,7 +49,7 @@ async def test_the_logs_of_a_worker_and_of_its_requests_have_no_password(
     async with local_node() as url, Client(url) as client:
         asked = {"url": with_password(url) + "/livez"}
         nodes = [NODE, with_password(url)]
-        async with Worker(nodes=nodes, protocol=protocol):
+        async with Worker(nodes=nodes, protocol=protocol, built_in=["http"]):
             fine = await client.submit("http", asked)
             await fine.result()
             bad = await client.submit("http", {"url": asked["url"] + "/nowhere"})

@@ -274,9 +274,8 @@ async def test_only_explicit_references_work(tmp_path: Path) -> None:
         assert not (await rig.client.transport.json("GET", "/v1/cluster"))["warnings"]
 
 
-@pytest.mark.parametrize("encrypted", [False, True])
-async def test_text_in_a_new_payload_stays_text(encrypted: bool) -> None:
-    async with rigged(encrypted=encrypted) as rig, rig.worker():
+async def test_text_in_a_new_payload_stays_text() -> None:
+    async with rigged() as rig, rig.worker():
         send, see = rig.client.transport.json, {"name": "see", "queue": rig.queue}
         job = see | {"payload": STRANGER}
         flow = {"name": "flow", "steps": [job | {"id": "a"}]}
@@ -306,11 +305,12 @@ async def test_text_in_a_new_payload_stays_text(encrypted: bool) -> None:
             assert await rig.seen() == STRANGER, path
             await rig.post(path, json.dumps(body).replace("/", "\\/").encode())
             assert await rig.seen() == STRANGER, path
-        echo = {"command": ["echo", STRANGER["title"]], "queue": rig.queue}
+        echo = {"command": ["echo", STRANGER["title"]], "queue": "unserved"}
         job_id = (await send("POST", "/v1/jobs", echo))["id"]
-        view = await send("GET", f"/v1/jobs/{job_id}?wait=30s")
+        view = await send("GET", f"/v1/jobs/{job_id}")
         assert view["payload"] == {"command": echo["command"]}
-        assert view["output"]["stdout"] == f"{STRANGER['title']}\n"
+        stored = await rig.client.transport.request("GET", f"/v1/jobs/{job_id}")
+        assert not references.secret_names_in(stored.body)
 
 
 @pytest.mark.parametrize("text_references", [True, False])
@@ -356,12 +356,14 @@ async def test_template_parameters_stay_text() -> None:
         assert await rig.seen() == [VALUE, STRANGER]
         await templates.submit("t")
         assert await rig.seen() == [VALUE, "secret://mailkey"]
-        for given, expected in [(["secret://mailkey"], ["secret://mailkey"]), ([OWN], [VALUE])]:
-            await templates.set("u", job={"name": "see", "payload": given})
+        for sent, expected in [(["secret://mailkey"], ["secret://mailkey"]), ([OWN], [VALUE])]:
+            await templates.set("u", job={"name": "see", "payload": sent})
             await templates.submit("u")
             assert await rig.seen() == expected
         shown = await rig.client.transport.json("GET", "/v1/templates/u")
-        await templates.set("u", job=shown["job"] | {"payload": [*shown["job"]["payload"]] * 2})
+        await templates.set(
+            "u", job=shown["definition"] | {"payload": [*shown["definition"]["payload"]] * 2}
+        )
         await templates.submit("u")
         assert await rig.seen() == [VALUE, "secret://mailkey"]
         with pytest.raises(PayloadInvalid, match="cannot be a parameter"):

@@ -46,7 +46,7 @@ async def site() -> AsyncIterator[Site]:
     receiver.router.add_route("*", "/{rest:.*}", echo)
     async with TestServer(receiver) as server, local_node() as url:
         app = Scheduler(url, name="shop")
-        async with Worker(nodes=[url]):
+        async with Worker(nodes=[url], built_in=["http"]):
             yield Site(app, str(server.make_url("/")))
         await app.close()
 

@@ -76,7 +76,7 @@ async def command(observed: ObservedNode, text: str) -> dict[str, Any]:
 async def test_commands_get_the_limits_and_default_signal_handling(
     observed: ObservedNode, start_worker: StartWorker
 ) -> None:
-    await start_worker(limits=LIMITS)
+    await start_worker(limits=LIMITS, built_in=["command"])
     told = await command(observed, "ulimit -n; ulimit -t; yes | head -n 1")
     assert told["output"]["stdout"].split() == ["64", "1", "y"]
     assert (await command(observed, "while :; do :; done"))["error_type"] == "CommandFailed"
@@ -93,7 +93,7 @@ async def test_a_sandbox_writes_temporary_files_only(
     temporary = tmp_path / "temporary"
     temporary.mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    await start_worker(sandbox=True)
+    await start_worker(sandbox=True, built_in=["command"])
     assert (await command(observed, "f=$(mktemp) && rm $f"))["status"] == "completed"
     moved = "cd $TMPDIR && mkdir a b && touch a/y && ln a/y b/y && rm -r a b"  # as os.rename moves
     assert (await command(observed, moved))["status"] == "completed"
@@ -172,7 +172,7 @@ async def test_the_oom_killer_prefers_a_job_to_its_worker(
     observed: ObservedNode, start_worker: StartWorker
 ) -> None:
     own = int(Path("/proc/self/oom_score_adj").read_text())
-    await start_worker()
+    await start_worker(built_in=["command"])
     until_told = f"until [ $(cat /proc/self/oom_score_adj) -gt {own} ]; do sleep 0.01; done"
     job = await command(observed, until_told)
     assert job["status"] == "completed"
@@ -198,7 +198,7 @@ async def test_commands_can_be_bound_to_queues(
 async def test_built_in_tasks_can_be_switched_off(
     observed: ObservedNode, start_worker: StartWorker
 ) -> None:
-    await start_worker(without=["command"])
+    await start_worker(without=["command"], built_in=["command", "http"])
     (link,) = observed.streams
     assert link.offer["tasks"] == ["http", "simulate"]
 

@@ -89,7 +89,9 @@ async def test_each_kind_of_task_reports_its_usage(
     tmp_path: Path, price: str | None, protocol: Literal["stream", "poll"]
 ) -> None:
     async with local_node(tmp_path) as url, Client(url) as client:
-        async with Worker(app, nodes=url, slots=1, price=price, protocol=protocol):
+        async with Worker(
+            app, nodes=url, slots=1, price=price, protocol=protocol, built_in=["command"]
+        ):
             used = []
             for name, payload in (
                 ("on_the_loop", None),
@@ -189,7 +191,7 @@ async def test_a_command_larger_than_its_worker_reports_its_peak_memory(tmp_path
     async with (
         local_node(tmp_path) as url,
         Client(url) as client,
-        Worker(nodes=url, price="0.12/h"),
+        Worker(nodes=url, price="0.12/h", built_in=["command"]),
     ):
         job = await client.submit("command", {"command": f"{sys.executable} -c 'b\"x\" * {size}'"})
         view = await client.jobs.get(job.id, wait=60)

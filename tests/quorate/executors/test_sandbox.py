@@ -241,7 +241,7 @@ async def test_a_worker_isolates_commands_and_functions(
     try:
         app = __import__("sandbox_tasks").app
         with caplog.at_level(logging.INFO, "quorate.worker"):
-            await start_worker(app, sandbox=True, slots=1)
+            await start_worker(app, sandbox=True, slots=1, built_in=["command"])
         assert f"the sandbox restricts files (Landlock ABI {ABI})" in caplog.text
         assert json.loads((await run(observed, world.probe()))["output"]["stdout"]) == allowed(ABI)
         for _ in range(2):  # The second job gets the same process, and none of the first's files.
@@ -259,7 +259,9 @@ async def test_the_options_open_and_hide_paths(
 ) -> None:
     (out := world.root / "out").mkdir()
     hidden = world.app / "secrets/settings"
-    await start_worker(sandbox=Sandbox(read=[world.root], write=[out], hide=[hidden]))
+    await start_worker(
+        sandbox=Sandbox(read=[world.root], write=[out], hide=[hidden]), built_in=["command"]
+    )
     copied = await run(
         observed, f"cat /dev/stdin {world.root}/private > {out}/x; touch ~/y", stdin=">"
     )
@@ -275,7 +277,7 @@ async def test_the_variables_of_a_command_apply_only_inside_the_sandbox(
     observed: ObservedNode, start_worker: StartWorker, world: World
 ) -> None:
     """The dynamic loader obeys LD_DEBUG_OUTPUT in any program, even the sandbox's launcher."""
-    await start_worker(sandbox=True)
+    await start_worker(sandbox=True, built_in=["command"])
     env = {"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": f"{world.root}/loader", "TMPDIR": str(world.root)}
     job = await run(observed, "echo $LD_DEBUG; touch $TMPDIR/loader; true", env=env)
     assert "libs" in job["output"]["stdout"].split()
@@ -317,7 +319,9 @@ async def test_each_job_joins_a_cgroup_with_its_limits(
     """A plain folder stands in for the cgroup file system."""
     (tmp_path / "cgroup.controllers").write_text("cpu memory pids\n")
     options = Sandbox(cgroup=tmp_path, processes_max=50)
-    await start_worker(sandbox=options, limits=JobLimits(memory_bytes=1 << 20))
+    await start_worker(
+        sandbox=options, limits=JobLimits(memory_bytes=1 << 20), built_in=["command"]
+    )
     assert (await run(observed, "ulimit -v"))["output"]["stdout"] != "1024\n"
 
     def written() -> list[dict[str, str]]:

@@ -424,7 +424,7 @@ async def test_a_dkron_command_gets_its_variables_and_awaits_its_programs(
     async with (
         local_node() as url,
         Client(url) as client,
-        Worker(nodes=[url], command_env=["DATABASE_URL"]),
+        Worker(nodes=[url], command_env=["DATABASE_URL"], built_in=["command"]),
     ):
         output = await (await client.submit("command", entry.body["payload"])).result()
     assert sorted(output["stdout"].split()) == ["db", "eu"]

@@ -472,7 +472,7 @@ async def test_a_retry_never_runs_beside_the_processes_of_a_timed_out_attempt(
     tmp_path: Path,
     cases: list[tuple[str, str]],
 ) -> None:
-    await start_process(APP, "--slots", "16")
+    await start_process(APP, "--slots", "16", "--command")
     await observed.finished(await observed.add("session"))  # The process pool is ready.
     jobs = {}
     for number, (task, how) in enumerate(cases):
@@ -572,7 +572,7 @@ async def test_a_worker_that_exits_ends_the_calls_of_a_job_before_it_returns_the
 async def test_a_job_ends_with_its_processes(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    worker = await start_process(APP, "--slots", "1")
+    worker = await start_process(APP, "--slots", "1", "--command")
 
     async def run(task: str, how: str, line: str) -> Any:
         job_id = await observed.add(task, {"how": how, "line": line}, max_retries=0)

@@ -207,10 +207,9 @@ async def test_releases_are_bounded_except_in_deployments(
     ("value", "needs", "other"),
     [
         (Secret("stripe"), "secrets", "stored"),
-        ("secret://stripe", "secrets", "stored"),
         (STORED, "stored", "secrets"),
     ],
-    ids=["secret", "text reference", "stored"],  # The text of a Secret is random.
+    ids=["secret", "stored"],  # The text of a Secret is random.
 )
 @simulation(nodes=3, encryption_key="ab" * 32)
 async def test_a_job_waits_for_a_worker_that_can_resolve_its_payload(

@@ -349,7 +349,7 @@ async def blocking() -> None:
 async def test_a_fork_does_not_block_the_start_of_a_program(
     observed: ObservedNode, start_process: StartProcess, task: str, payload: Any
 ) -> None:
-    await start_process(FORKING_APP)
+    await start_process(FORKING_APP, "--command")
     fork = await observed.add("fork")
     await observed.finished(await observed.add("is_ready"))
     for job_id in (await observed.add(task, payload), fork):

@@ -18,7 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from left_on_disk import pieces
 
-from quorate import Client, Context, JobFailed, Scheduler, Worker, outside_tenant
+from quorate import Client, Context, JobFailed, Scheduler, Secret, Worker, outside_tenant
 from quorate.application.attempts.exception_reports import traceback_for_log
 from quorate.application.attempts.log_and_print_capture import StdoutTee, capture_logs
 from quorate.clients.texts.log_masking import register_log_mask
@@ -81,22 +81,22 @@ async def test_secrets_reach_jobs_and_no_disk(
         for name, value in values.items():
             await app.client.secrets.set(name, value, tasks=["*"])
         assert [each.name for each in await app.client.secrets.list()] == sorted(values)
-        async with Worker(app, slots=4):
-            for job in await tell.submit_many([{"value": f"<secret://{name}>"} for name in values]):
+        async with Worker(app, slots=4, built_in=["command", "http"]):
+            for job in await tell.submit_many([{"value": f"<{Secret(name)}>"} for name in values]):
                 assert await job.result(60) == [SEEN, f"<{HIDDEN}>"]
             with pytest.raises(JobFailed, match=r"^<\(hidden\)>$"):
-                await (await tell.submit("<secret://s1>", fails=True)).result(60)
-            shell = {"command": 'echo "$KEY"', "env": {"KEY": "secret://s2"}}
+                await (await tell.submit(f"<{Secret('s1')}>", fails=True)).result(60)
+            shell = {"command": 'echo "$KEY"', "env": {"KEY": Secret("s2")}}
             output = await (await app.submit("command", shell)).result(60)
             assert output["stdout"] == f"{HIDDEN}\n"
             call = {
                 "url": str(server.make_url("/")),
-                "headers": {"Authorization": "Bearer secret://s3"},
+                "headers": {"Authorization": f"Bearer {Secret('s3')}"},
             }
             with pytest.raises(JobFailed, match=r"answered 400: no, Bearer \(hidden\)"):
                 await (await app.submit("http", call)).result(60)
             with pytest.raises(JobFailed, match="there is no secret 'stripe': store it with"):
-                await (await tell.submit("secret://stripe")).result(60)
+                await (await tell.submit(Secret("stripe"))).result(60)
             view = await app.client.jobs.get(job.id)
             assert view.payload == {"value": f"<secret://s{count - 1}>"}
         await app.client.backups.save(tmp_path / "backup.tar", history=True)
@@ -141,13 +141,13 @@ async def test_tenants_have_secrets_of_their_own() -> None:
 
                 async with Worker(app, queues=["red.default", "default"]):
                     with pytest.raises(JobFailed, match="there is no secret 'stripe' of red"):
-                        job = await red.submit("size", {"value": "secret://stripe"})
+                        job = await red.submit("size", {"value": Secret("stripe")})
                         await job.result(60)
                     await red.secrets.set("stripe", "of red, and of red alone", tasks=["*"])
-                    job = await red.submit("size", "secret://stripe")
+                    job = await red.submit("size", Secret("stripe"))
                     assert await job.result(60) == 24
                     with outside_tenant():
-                        job = await size.submit("secret://stripe")
+                        job = await size.submit(Secret("stripe"))
                     assert await job.result(60) == 14
                 assert [each.name for each in await red.secrets.list()] == ["stripe"]
                 names = [each.name for each in await admin.secrets.list()]

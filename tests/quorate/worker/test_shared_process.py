@@ -190,7 +190,7 @@ async def test_commands_report_exit_codes_although_the_application_ignores_sigch
     observed: ObservedNode, start_process: StartProcess
 ) -> None:
     job_id = await observed.add("command", {"command": "exit 3"}, max_retries=0)
-    await start_process(f"{APP}\nsignal.signal(signal.SIGCHLD, signal.SIG_IGN)")
+    await start_process(f"{APP}\nsignal.signal(signal.SIGCHLD, signal.SIG_IGN)", "--command")
     assert "exit code 3" in (await observed.finished(job_id))["error_message"]
 
 

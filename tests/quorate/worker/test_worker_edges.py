@@ -139,7 +139,7 @@ async def test_a_function_that_raises_stop_iteration_fails_as_others_do(
 async def test_failures_of_built_in_tasks_log_no_frames(
     observed: ObservedNode, app: Scheduler, start_worker: StartWorker
 ) -> None:
-    await start_worker(app)
+    await start_worker(app, built_in=["command"])
     line = {"command": "echo seen; exit 3"}
     job = await observed.finished((await app.submit("command", line, max_retries=0)).id)
     assert (job["error_type"], job["log"]) == ("CommandFailed", "seen")

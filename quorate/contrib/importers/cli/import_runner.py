@@ -192,11 +192,22 @@ async def _plan(
 
 
 def _with_worker_flag(entry: ImportEntry) -> ImportEntry:
-    """Adds a note if the entry's task runs only on a worker that was started with its flag."""
-    if not isinstance(entry, PlannedSchedule) or entry.body.get("name") not in OPT_IN_TASKS:
+    """Adds a note for each of the entry's tasks that a worker runs only with its flag."""
+    if not isinstance(entry, PlannedSchedule):
         return entry
-    note = f"needs a worker that is started with `quorate worker --{entry.body['name']}`"
-    return replace(entry, assumptions=[note, *entry.assumptions])
+    tasks = _task_names(entry.body)
+    notes = [
+        f"needs a worker that is started with `quorate worker --{name}`"
+        for name in OPT_IN_TASKS
+        if name in tasks
+    ]
+    return replace(entry, assumptions=[*notes, *entry.assumptions])
+
+
+def _task_names(job: Mapping[str, Any]) -> set[str]:
+    """Returns the tasks of a job and of its follow-up jobs."""
+    follow_ups = filter(None, (job.get("on_success"), job.get("on_failure")))
+    return {job.get("name", "")}.union(*map(_task_names, follow_ups))
 
 
 def _refuse_duplicate_names(entries: Sequence[ImportEntry]) -> list[ImportEntry]:
