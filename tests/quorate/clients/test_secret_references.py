@@ -160,7 +160,7 @@ async def test_outputs_errors_and_events_that_are_passed_on_stay_text(
     if stored.endswith("release"):
         seal_without_quoting(monkeypatch)
     async with rigged(encrypted=encrypted) as rig, rig.worker():
-        where, own = {"queue": rig.queue}, {"key": "secret://mailkey"}
+        where, own = {"queue": rig.queue}, {"key": OWN}
         event = "red.paid" if encrypted else "paid"
         await rig.client.events.send(event, STRANGER)
         see = {"name": "see", **where}

@@ -264,7 +264,11 @@ async def test_a_companion_has_the_settings_of_its_worker_and_is_drained_with_it
     observed: ObservedNode, app: Scheduler, start_worker: StartWorker, protocol: str
 ) -> None:
     worker = await start_worker(
-        built_in_queues={"simulate": ["ops"]}, slots=3, grace=0.1, protocol=protocol
+        built_in=["http"],
+        built_in_queues={"simulate": ["ops"]},
+        slots=3,
+        grace=0.1,
+        protocol=protocol,
     )
     job_id = await observed.add("simulate", {"execution_time_ms": 5_000}, queue="ops")
     await observed.until(lambda: observed.status(job_id) == "running")

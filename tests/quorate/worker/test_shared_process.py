@@ -233,7 +233,7 @@ async def test_a_worker_whose_tasks_leave_no_file_descriptor_free_starts_anew(
     leak = await observed.add("leaks", max_retries=0)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (256, most))
-    process = await start("--slots", "1", preexec_fn=limit)
+    process = await start("--command", "--slots", "1", preexec_fn=limit)
     assert "Too many open files" in (await observed.finished(leak))["error_message"]
     await observed.until(lambda: observed.workers == [2])
     job_id = await observed.add("command", {"command": "echo done"}, max_retries=0)

@@ -260,7 +260,7 @@ async def test_commands_end_with_a_worker_that_was_killed(
     os.mkfifo(begun)
     command = f"exec > {begun}; sleep 600 & echo begun; wait"
     await observed.add("command", {"command": command})
-    process = await start(*options)
+    process = await start("--command", *options)
     output = asyncio.StreamReader()
     pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(output), await asyncio.to_thread(begun.open, "rb")
