@@ -295,8 +295,8 @@ async def test_a_tenant_is_not_placed_away_from_its_locks_and_settings(cells: Ce
         await cells.must("home", method, path.format(tenant), body)
         answer = await cells.call("home", "PUT", f"/v1/placements/{tenant}", {"cell": "c2"})
         assert answer.refusal == (409, "conflict") and f"{tenant}.x" in answer.json["detail"]
-        assert "create an API key for the tenant" in answer.json["detail"]
-        await cells.key(tenant=tenant)
+        assert "create the tenant with `quorate access quotas`" in answer.json["detail"]
+        await cells.must("home", "PUT", f"/v1/tenants/{tenant}", {})
         await cells.must("home", "DELETE", f"/v1/tenants/{tenant}")
         await cells.tenant(tenant, "c2")
 

@@ -389,8 +389,6 @@ ADMINISTRATION = [
         (),
         "POST access/init",
         {"name": "n"},
-        {"grace": 0},
-        {"grace_seconds": 0},
         is_resent=False,
     ),
     Case(
