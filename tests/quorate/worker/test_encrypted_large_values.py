@@ -51,7 +51,7 @@ async def serve(folder: Path, **settings: Any) -> AsyncIterator[Site]:
 
             @app.task(max_retries=0)
             async def steps(ctx: Context) -> int:
-                text = await ctx.call(large)
+                text = await ctx.call("make", large)
                 await ctx.sleep("rest", 600)
                 return len(text)
 
