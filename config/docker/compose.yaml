@@ -1,11 +1,10 @@
 # Three nodes and two workers on one machine, for evaluation. The cluster survives the failure of a container,
 # but not of the machine.
 #
-#     openssl rand -base64 32 > config/docker/cluster_secret
-#     echo "qrt_0_$(openssl rand -hex 32)" > config/docker/admin_key
-#     chmod a+r config/docker/cluster_secret config/docker/admin_key     # the containers run as another user
+#     quorate cluster keygen config/docker
+#     chmod a+r config/docker/{cluster_secret,admin.key,worker.key}     # the containers run as another user
 #     docker compose -f config/docker/compose.yaml -f config/docker/recommended.yaml up --build --detach
-#     quorate submit simulate --wait --nodes http://127.0.0.1:8001 --key-file config/docker/admin_key
+#     quorate submit simulate --wait --nodes http://127.0.0.1:8001 --key-file config/docker/admin.key
 #
 # docs/run/compose.md has exercises, backups and the profile `monitoring`.
 
@@ -14,7 +13,7 @@ x-node: &node
   command: ["node"]
   restart: always
   stop_grace_period: 10s
-  secrets: [cluster_secret, admin_key]
+  secrets: [cluster_secret, admin_key, worker_key]
   healthcheck:
     test: ["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:8000/readyz', timeout=3)"]
     interval: 30s
@@ -26,6 +25,7 @@ x-settings: &settings
   QUORATE_HTTP: 0.0.0.0:8000
   QUORATE_CLUSTER_SECRET_FILE: /run/secrets/cluster_secret
   QUORATE_ACCESS_KEY_FILE: /run/secrets/admin_key
+  QUORATE_WORKER_KEY_FILE: /run/secrets/worker_key
 
 services:
   n1:
@@ -48,13 +48,12 @@ services:
     ports: ["127.0.0.1:8003:8000"]
     volumes: ["n3:/data"]
 
-  # To run your own tasks, use an image that contains them and the command `worker tasks:app --no-command`.
+  # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
   worker:
     image: quorate
     command: ["worker", "--grace-seconds", "5"]
-    # Prefer a separate key for workers: quorate access create workers --role worker
-    environment: {QUORATE_NODES: "http://n1:8000,http://n2:8000,http://n3:8000", QUORATE_KEY_FILE: /run/secrets/admin_key}
-    secrets: [admin_key]
+    environment: {QUORATE_NODES: "http://n1:8000,http://n2:8000,http://n3:8000", QUORATE_KEY_FILE: /run/secrets/worker_key}
+    secrets: [worker_key]
     restart: on-failure
     stop_grace_period: 10s
     deploy: {replicas: 2}
@@ -83,7 +82,8 @@ services:
 
 secrets:
   cluster_secret: {file: cluster_secret}
-  admin_key: {file: admin_key}
+  admin_key: {file: admin.key}
+  worker_key: {file: worker.key}
   viewer_key: {file: viewer_key}  # only for the profile `monitoring`
 
 volumes: {n1: {}, n2: {}, n3: {}, prometheus: {}, grafana: {}}

@@ -1,10 +1,11 @@
 # Lets KEDA (2.8 or later) run as many workers as `quorate scaling` asks for.
 #
+#     kubectl create secret generic quorate-viewer --from-literal=key="$(quorate access create keda --role viewer --no-json)"
 #     kubectl apply -f config/kubernetes/keda.yaml
 #
 # This file has not run on a real KEDA. `python -m chaos.sim.scaling keda` simulates it from the KEDA and Kubernetes docs.
-# It scales one pool. `quorate scaling` lists the pools, and `quorate worker --label pool=NAME` names one. The key needs the
-# role viewer. Scaling down may stop busy pods, so set the workers' `--grace-seconds` and `terminationGracePeriodSeconds`
+# It scales one pool. `quorate scaling` lists the pools, and `quorate worker --label pool=NAME` names one.
+# Scaling down may stop busy pods, so set the workers' `--grace-seconds` and `terminationGracePeriodSeconds`
 # to cover the longest job, or use scale.sh, which removes idle workers first.
 
 apiVersion: keda.sh/v1alpha1
@@ -12,8 +13,7 @@ kind: TriggerAuthentication
 metadata: {name: quorate}
 spec:
   secretTargetRef:
-    # Prefer a separate key: quorate access create monitoring --role viewer
-    - {parameter: apiKey, name: quorate, key: admin_key}
+    - {parameter: apiKey, name: quorate-viewer, key: key}
 ---
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject

@@ -1,14 +1,11 @@
 # Three nodes and their workers. Build the image from config/docker/Dockerfile.
 #
-#     kubectl create secret generic quorate --from-literal=cluster_secret="$(openssl rand -base64 32)" \
-#       --from-literal=admin_key="qrt_0_$(openssl rand -hex 32)"
+#     quorate cluster keygen keys
+#     kubectl create secret generic quorate --from-file=cluster_secret=keys/cluster_secret \
+#       --from-file=admin_key=keys/admin.key --from-file=worker_key=keys/worker.key
 #     kubectl apply -f config/kubernetes/quorate.yaml
-#     kubectl set env statefulset/quorate QUORATE_TEXT_REFERENCES=false
 #
-# The last command keeps text from your users from referring to a stored secret (docs/run/secrets.md). The setting is
-# not in this file, so that applying a newer file does not change it in an existing cluster.
-#
-# The API requires the admin key, which workers also use. Prefer a separate key: quorate access create workers --role worker
+# The API requires a key. Use keys/admin.key yourself. The workers get only their own key.
 
 apiVersion: v1
 kind: Service
@@ -44,7 +41,7 @@ spec:
   serviceName: quorate
   # Changing this number adds no member. See docs/run/members.md.
   replicas: 3
-  # A node is ready only when a majority runs, so the nodes must start together.
+  # No node of a new cluster is ready until all run, so the nodes must start together.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: quorate}}
   template:
@@ -74,6 +71,7 @@ spec:
             - {name: QUORATE_PEERS, value: "quorate-0.quorate:7001,quorate-1.quorate:7001,quorate-2.quorate:7001"}
             - {name: QUORATE_CLUSTER_SECRET_FILE, value: /run/secrets/quorate/cluster_secret}
             - {name: QUORATE_ACCESS_KEY_FILE, value: /run/secrets/quorate/admin_key}
+            - {name: QUORATE_WORKER_KEY_FILE, value: /run/secrets/quorate/worker_key}
             - {name: QUORATE_UNREADY_SECONDS, value: "5"}
           ports:
             - {name: raft, containerPort: 7001}
@@ -110,11 +108,11 @@ spec:
       enableServiceLinks: false
       containers:
         - name: worker
-          # To run your own tasks, use an image that contains them and the command `worker tasks:app --no-command`.
+          # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
           image: quorate
           # Keep the label: keda.yaml and scale.sh find these workers by their pool's name.
           args: ["worker", "--grace-seconds", "25", "--label", "pool=default"]
           env:
             - {name: QUORATE_WORKER_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: QUORATE_NODES, value: "http://quorate-0.quorate:8000,http://quorate-1.quorate:8000,http://quorate-2.quorate:8000"}
-            - {name: QUORATE_KEY, valueFrom: {secretKeyRef: {name: quorate, key: admin_key}}}
+            - {name: QUORATE_KEY, valueFrom: {secretKeyRef: {name: quorate, key: worker_key}}}

@@ -4,8 +4,8 @@ scrape_configs:
   - job_name: quorate
     static_configs:
       - targets: ["n1.quorate.internal:8000", "n2.quorate.internal:8000", "n3.quorate.internal:8000"]
-    # If access control is on, use an API key with the role viewer:
-    # authorization: {credentials_file: /etc/prometheus/quorate.key}
+    # The file holds the output of `quorate access create monitoring --role viewer`.
+    authorization: {credentials_file: /etc/prometheus/quorate.key}
     # If the nodes use https:
     # scheme: https
     # tls_config: {ca_file: /etc/prometheus/quorate-ca.crt}

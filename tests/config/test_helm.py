@@ -7,23 +7,22 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 import shutil
 import subprocess
-from base64 import b64decode
 from copy import deepcopy
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from aiohttp import test_utils, web
 
-from cluster.api.access.bootstrap_admin_key import read_first_key
 from cluster.settings import Settings
+from tests.config.shipped_files import ROOT, helm, mounted, pod, pod_of, resources_of
+from tests.releases import RELEASES, unpack
 
-yaml = pytest.importorskip("yaml", reason="PyYAML is missing: pip install --group schedulers")
 pytestmark = [
     pytest.mark.real,
     pytest.mark.needs_program("helm"),
@@ -33,20 +32,28 @@ pytestmark = [
     ),
 ]
 
-ROOT = Path(__file__).parents[2]
-CHART = ROOT / "config" / "helm" / "quorate"
+ENTRIES = ("admin_key", "cluster_secret", "encryption_key", "worker_key")
+SECRETS = {
+    "quorate-keys": {entry: str(number) * 64 for number, entry in enumerate(ENTRIES)},
+    "mine": {"cluster_secret": "s" * 32, "admin": "qrt_0_" + "a" * 64, "worker_key": "w"},
+    "vault": {"encryption_key": "e" * 64},
+    "api": {},
+    "raft": {},
+}
+KEYS = "secrets/quorate-keys"
 EVERYTHING = """
 nodes:
   count: 5
   initialCount: 3
   rejoin: [1]
   settings:
-    {queue_jobs_max: 20000000, text_references: false, past_hours: 1.5, memory_limit_mb: 2GiB}
+    {queue_jobs_max: 20000000, backup_log: false, past_hours: 1.5, memory_limit_mb: 2GiB}
   env: [{name: QUORATE_LOG_LEVEL, value: debug}]
 tls: {api: {existingSecret: api}, raft: {existingSecret: raft}}
 keys:
   clusterSecret: {existingSecret: mine}
   adminKey: {existingSecret: mine, key: admin}
+  workerKey: {existingSecret: mine}
   encryptionKey: {existingSecret: vault}
   viewerKey: {existingSecret: viewer}
 serviceMonitor: {enabled: true, labels: {release: prometheus}}
@@ -58,65 +65,16 @@ pools:
 """
 
 
-def helm(*words: str, values: str = "") -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        ["helm", *words, str(CHART), "--namespace=shop", "--values=-"],
-        input=values,
-        env={**os.environ, "KUBECONFIG": os.devnull},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-
-
 @cache
 def render(values: str = "") -> dict[str, Any]:
     """The resources by `kind/name`."""
     return resources_of(helm("template", "quorate", values=values))
 
 
-def resources_of(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
-    assert done.returncode == 0, done.stderr
-    documents = filter(None, yaml.safe_load_all(done.stdout))
-    return {f"{each['kind']}/{each['metadata']['name']}": each for each in documents}
-
-
-def pod_of(resource: dict[str, Any]) -> Any:
-    return resource["spec"]["template"]["spec"]
-
-
 def settings_of(resources: dict[str, Any], ordinal: int, root: Path) -> Settings:
-    """Mounts the volumes of a node under `root` as a kubelet would, and loads its settings."""
-    generated = resources.get("Secret/quorate-keys", {}).get("data", {})
-    secrets = {
-        "quorate-keys": {key: b64decode(value).decode() for key, value in generated.items()},
-        "mine": {"cluster_secret": "s" * 32, "admin": "qrt_0_" + "a" * 64},
-        "vault": {"encryption_key": "e" * 64},
-    }
-    pod = pod_of(resources["StatefulSet/quorate"])
-    (container,) = pod["containers"]
-    mounts = {each["name"]: root / each["mountPath"][1:] for each in container["volumeMounts"]}
-    for volume in pod["volumes"]:
-        files = {}
-        if "configMap" in volume:
-            files = resources[f"ConfigMap/{volume['configMap']['name']}"]["data"]
-        for source in volume.get("projected", {}).get("sources", ()):
-            secret = source["secret"]
-            files |= {
-                item["path"]: secrets[secret["name"]][item["key"]] for item in secret["items"]
-            }
-        mounts[volume["name"]].mkdir(parents=True, exist_ok=True)
-        for name, text in files.items():
-            (mounts[volume["name"]] / name).write_text(text)
-    environment = {
-        each["name"]: re.sub("^/", f"{root}/", each["value"]).replace(
-            "$(POD)", f"quorate-{ordinal}"
-        )
-        for each in container["env"]
-        if "value" in each
-    }
-    assert container["args"][0] == "node"
-    return Settings.load(container["args"][1:], environment)
+    node = mounted(pod(resources, "StatefulSet/quorate", ordinal, SECRETS), root)
+    assert node.args[0] == "node"
+    return Settings.load(node.args[1:], node.env)
 
 
 def address(ordinal: int) -> str:
@@ -130,16 +88,17 @@ def test_the_chart_passes_lint(values: str) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3, 5])
-def test_the_nodes_found_one_cluster_with_the_generated_keys(count: int, tmp_path: Path) -> None:
+def test_the_nodes_found_one_cluster_with_the_keys_of_the_secret(
+    count: int, tmp_path: Path
+) -> None:
     resources = render(f"nodes: {{count: {count}}}")
     for ordinal in range(count):
         settings = settings_of(resources, ordinal, tmp_path)
         assert settings.advertise == address(ordinal)
         assert {settings.advertise, *settings.peers} == set(map(address, range(count)))
         assert (settings.join, settings.warnings()) == (False, [])
-        assert settings.encryption_key not in (None, settings.cluster_secret)
-        assert settings.access_key_file is not None
-        assert read_first_key(settings.access_key_file).role == "admin"
+        assert settings.encryption_key == SECRETS["quorate-keys"]["encryption_key"]
+        assert settings.worker_key_file == tmp_path / "etc/quorate/keys/worker_key"
 
 
 def test_certificates_apply_only_to_connections_to_the_cluster() -> None:
@@ -147,13 +106,13 @@ def test_certificates_apply_only_to_connections_to_the_cluster() -> None:
         "tls: {api: {existingSecret: api}}\nworkers: {clientCertificate: {existingSecret: own}}"
     )
     assert "SSL_CERT_FILE" not in json.dumps(resources)
-    (pod,) = (pod_of(each) for each in resources.values() if each["kind"] == "Deployment")
+    (spec,) = (pod_of(each) for each in resources.values() if each["kind"] == "Deployment")
     files = {
         f"/etc/quorate/{item['path']}": (source["secret"]["name"], item["key"])
-        for source in pod["volumes"][0]["projected"]["sources"]
+        for source in spec["volumes"][0]["projected"]["sources"]
         for item in source["secret"]["items"]
     }
-    variables = {each["name"]: each.get("value") for each in pod["containers"][0]["env"]}
+    variables = {each["name"]: each.get("value") for each in spec["containers"][0]["env"]}
     found = [files[variables[f"QUORATE_TLS_{name}"]] for name in ("CA", "CERT", "KEY")]
     assert found == [("api", "ca.crt"), ("own", "tls.crt"), ("own", "tls.key")]
 
@@ -161,12 +120,12 @@ def test_certificates_apply_only_to_connections_to_the_cluster() -> None:
 def test_settings_tls_and_existing_secrets_reach_the_node(tmp_path: Path) -> None:
     resources = render(EVERYTHING)
     settings = settings_of(resources, 0, tmp_path)
-    assert (settings.queue_jobs_max, settings.text_references) == (20_000_000, False)
+    assert (settings.queue_jobs_max, settings.backup_log) == (20_000_000, False)
     assert (settings.past_hours, settings.memory_limit_mb) == (1.5, 2048)
     assert (settings.encryption_key, settings.log_level) == ("e" * 64, "debug")
     assert settings.raft_tls_cert == tmp_path / "etc/quorate/tls-raft/tls.crt"
     assert settings.http_tls_cert == tmp_path / "etc/quorate/tls-api/tls.crt"
-    assert "Secret/quorate-keys" not in resources
+    assert "quorate-keys" not in json.dumps(resources)
     (container,) = pod_of(resources["StatefulSet/quorate"])["containers"]
     for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
         assert container[probe]["httpGet"]["scheme"] == "HTTPS"
@@ -205,10 +164,23 @@ def test_resizing_restarts_no_running_pod() -> None:
         assert resized[name]["spec"]["template"] == render()[name]["spec"]["template"]
 
 
-def test_generated_keys_are_random_and_outside_the_release() -> None:
-    first, second = (render(values)["Secret/quorate-keys"] for values in ("", "nodes: {count: 3}"))
-    assert not set(first["data"].values()) & set(second["data"].values())
-    assert first["metadata"]["annotations"]["helm.sh/hook"] == "pre-install"
+def test_the_chart_generates_nothing() -> None:
+    assert resources_of(helm("template", "quorate")) == render()
+    assert not [name for name in render() if name.startswith("Secret/")]
+
+
+def test_values_that_an_earlier_chart_has_stored_give_workers_their_own_key() -> None:
+    assert render("keys: {workerKey: null}") == render()
+
+
+def test_an_upgrade_does_not_delete_the_secret_that_the_chart_once_generated(
+    tmp_path: Path,
+) -> None:
+    """Helm deletes the resources that have left a release, and a hook is not one of them."""
+    earlier = unpack(RELEASES["0.7.0"], tmp_path, "config/helm") / "config/helm/quorate"
+    assert "Secret/quorate-keys" in resources_of(helm("template", "quorate", chart=earlier))
+    released = resources_of(helm("template", "--no-hooks", "quorate", chart=earlier))
+    assert released.keys() == render().keys()
 
 
 def test_a_pool_overrides_the_defaults_even_with_empty_values() -> None:
@@ -228,16 +200,16 @@ def test_a_pool_overrides_the_defaults_even_with_empty_values() -> None:
 
 @pytest.mark.parametrize(("values", "expected"), [("{}", []), ("{release: '1e10'}", ["1e10"])])
 def test_workers_have_a_release_only_if_it_is_set(values: str, expected: list[str]) -> None:
-    pod = pod_of(render(f"workers: {values}")["Deployment/quorate-worker-default"])
-    variables = pod["containers"][0]["env"]
+    spec = pod_of(render(f"workers: {values}")["Deployment/quorate-worker-default"])
+    variables = spec["containers"][0]["env"]
     assert [each["value"] for each in variables if each["name"] == "QUORATE_RELEASE"] == expected
 
 
 def test_workers_get_their_own_key_and_no_private_key_of_the_nodes() -> None:
     (volume,) = pod_of(render(EVERYTHING)["Deployment/quorate-worker-gpu"])["volumes"]
     secrets = [source["secret"] for source in volume["projected"]["sources"]]
-    mounted = {(secret["name"], item["key"]) for secret in secrets for item in secret["items"]}
-    assert mounted == {("worker", "key"), ("api", "ca.crt")}
+    entries = {(secret["name"], item["key"]) for secret in secrets for item in secret["items"]}
+    assert entries == {("worker", "key"), ("api", "ca.crt")}
 
 
 def test_keda_owns_the_replicas_of_its_pool() -> None:
@@ -279,6 +251,7 @@ def test_the_values_in_the_manual_render() -> None:
         ({"nodes": {"rejoin": [0, 1, 2]}}, "no cluster left to join"),
         ({"nodes": {"settings": {"peers": "a:1"}}}, "use nodes.count instead"),
         ({"nodes": {"settings": {"encryption_key": "x"}}}, "use keys.encryptionKey instead"),
+        ({"nodes": {"settings": {"worker_key_file": "x"}}}, "use keys.workerKey instead"),
         ({"pools": {"gpu": {"replicas": "auto"}}}, "replicas"),
         ({"pools": {"GPU": {}}}, "GPU"),
         ({"pools": {"gpu": {"replica": 1}}}, "replica"),
@@ -299,7 +272,7 @@ def test_a_release_name_that_makes_no_host_name_is_refused() -> None:
 
 def test_a_further_cell_shares_the_keys_of_home_and_adds_itself() -> None:
     resources = render("cell: {name: c2, home: first}")
-    assert "Secret/quorate-keys" not in resources
+    assert "worker_key" not in json.dumps(resources["StatefulSet/quorate"])
     assert "first-keys" in json.dumps(resources["StatefulSet/quorate"])
     (container,) = pod_of(resources["Job/quorate-add-cell-1"])["containers"]
     assert container["args"] == ["cells", "add", "c2", "http://quorate.shop.svc:8000"]
@@ -319,10 +292,23 @@ def test_the_notes_of_a_cell_name_the_pools_that_serve_no_tenant() -> None:
     assert re.findall(r'The pool "(\w+)" has neither', done.stdout) == ["default"]
 
 
-async def upgrade(path: str, installed: Any, values: str) -> subprocess.CompletedProcess[str]:
-    """Renders the chart against a stand-in for Kubernetes that has one resource."""
-    api = "api/v1" if path.startswith(("configmaps/", "secrets/")) else "apis/apps/v1"
-    answers = {f"/{api}/namespaces/shop/{path}": installed}
+def secret_with(*entries: str) -> dict[str, Any]:
+    return {"apiVersion": "v1", "kind": "Secret", "data": dict.fromkeys(entries, "eA==")}
+
+
+@pytest.fixture(autouse=True)
+def own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+
+
+async def upgrade(installed: dict[str, Any], values: str) -> subprocess.CompletedProcess[str]:
+    """Renders the chart against a stand-in for Kubernetes. That has the complete Secret, and these
+    resources by their paths."""
+    listed = {"apiVersion": "v1", "kind": "SecretList", "items": []}
+    answers = {}
+    for path, resource in ({"secrets": listed, KEYS: secret_with(*ENTRIES)} | installed).items():
+        api = "api/v1" if path.startswith(("configmaps", "secrets")) else "apis/apps/v1"
+        answers[f"/{api}/namespaces/shop/{path}"] = resource
     groups = {
         "v1": ("ConfigMap", "Secret", "Service"),
         "apps/v1": ("Deployment", "StatefulSet"),
@@ -364,11 +350,10 @@ async def upgrade(path: str, installed: Any, values: str) -> subprocess.Complete
     ],
 )
 async def test_nodes_are_not_restarted_while_one_is_not_ready(
-    ready: int, values: str, is_refused: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ready: int, values: str, is_refused: bool
 ) -> None:
-    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
     installed = {**render()["StatefulSet/quorate"], "status": {"readyReplicas": ready}}
-    done = await upgrade("statefulsets/quorate", installed, values)
+    done = await upgrade({"statefulsets/quorate": installed}, values)
     assert done.returncode == is_refused, done.stderr
     assert ("Only 2 of 3 nodes are ready" in done.stderr) == is_refused
 
@@ -378,14 +363,9 @@ async def test_nodes_are_not_restarted_while_one_is_not_ready(
     [("Apply", 2, True), ("Apply", 5, False), ("Apply", "external", False), ("Update", 2, False)],
 )
 async def test_an_upgrade_never_fails_halfway_on_a_scaled_pool(
-    operation: str,
-    replicas: object,
-    is_refused: bool,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    operation: str, replicas: object, is_refused: bool
 ) -> None:
     """Helm 4 installs with the operation `Apply`, and Helm 3 with `Update`."""
-    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
     scaled = deepcopy(render()["Deployment/quorate-worker-default"])
     scaled["spec"]["replicas"] = 5
     scaled["metadata"]["managedFields"] = [
@@ -393,48 +373,60 @@ async def test_an_upgrade_never_fails_halfway_on_a_scaled_pool(
         {"manager": "kubectl", "operation": "Update", "fieldsV1": {"f:spec": {"f:replicas": {}}}},
     ]
     values = json.dumps({"pools": {"default": {"replicas": replicas}}})
-    done = await upgrade("deployments/quorate-worker-default", scaled, values)
+    done = await upgrade({"deployments/quorate-worker-default": scaled}, values)
     assert done.returncode == is_refused, done.stderr
     assert ("Set pools.default.replicas=external" in done.stderr) == is_refused
 
 
 OWN_KEYS = yaml.safe_dump({"keys": yaml.safe_load(EVERYTHING)["keys"]})
+MEMBERS, NODES = "configmaps/quorate-members", "statefulsets/quorate"
+KEYGEN, ISSUE, RESTORE = "quorate cluster keygen keys", "quorate access create", "your copies"
 
 
 @pytest.mark.parametrize(
-    ("values", "is_on"),
-    [("", False), ("nodes: {settings: {text_references: true}}", True), (OWN_KEYS, True)],
-    ids=["new", "chosen", "rendered for a cluster that may exist"],
+    ("entries", "existing", "advice"),
+    [
+        (None, [], KEYGEN),
+        (ENTRIES[1:], [], KEYGEN),
+        (None, [MEMBERS], RESTORE),
+        (("admin_key", "cluster_secret"), [MEMBERS, NODES], RESTORE),
+        (ENTRIES[:3], [MEMBERS], KEYGEN),
+        (ENTRIES[:3], [MEMBERS, NODES], ISSUE),
+    ],
+    ids=["new", "incomplete", "lost", "lost entry", "uninstalled", "running"],
 )
-def test_only_a_new_cluster_turns_text_references_off(
-    values: str, is_on: bool, tmp_path: Path
+async def test_a_missing_key_is_refused_with_the_command_that_adds_it(
+    entries: tuple[str, ...] | None, existing: list[str], advice: str
 ) -> None:
-    assert settings_of(render(values), 0, tmp_path).text_references == is_on
+    resources = {MEMBERS: "ConfigMap/quorate-members", NODES: "StatefulSet/quorate"}
+    installed = {path: render()[resources[path]] for path in existing}
+    done = await upgrade(installed | {KEYS: entries and secret_with(*entries)}, "")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert [each for each in (KEYGEN, ISSUE, RESTORE) if each in done.stderr] == [advice]
+    added = re.findall(r"--from-file=(\w+)=keys/(\S+)", done.stderr)
+    missing = [entry for entry in ENTRIES if entry not in (entries or ())]
+    assert added == [(entry, entry.replace("_key", ".key")) for entry in missing]
+    assert ("patch secret quorate-keys" in done.stderr) == bool(entries)
 
 
-async def test_an_installation_with_its_own_keys_turns_text_references_off(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_a_release_with_its_own_secrets_needs_no_other() -> None:
+    assert resources_of(await upgrade({KEYS: None}, OWN_KEYS))
+
+
+async def test_a_further_cell_needs_the_secret_of_its_home() -> None:
+    done = await upgrade({}, "cell: {name: c2, home: first}")
+    assert "The Secret first-keys does not exist" in done.stderr
+
+
+@pytest.mark.parametrize("recorded", [{}, {"textReferences": "off"}])
+async def test_an_upgrade_keeps_text_references_as_they_were(
+    recorded: dict[str, str], tmp_path: Path
 ) -> None:
-    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
-    done = await upgrade("secrets/vault", {"apiVersion": "v1", "kind": "Secret"}, OWN_KEYS)
-    assert not settings_of(resources_of(done), 0, tmp_path).text_references
-
-
-@pytest.mark.parametrize("was_on", [False, True])
-@pytest.mark.parametrize(
-    ("release", "values"), [("quorate", ""), ("first", "cell: {name: c2, home: first}")]
-)
-async def test_upgrades_and_further_cells_keep_text_references(
-    release: str, values: str, was_on: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
     installed = deepcopy(render()["ConfigMap/quorate-members"])
-    if was_on:
-        installed["data"] = {"count": "3", "initialCount": "3"}
-    done = await upgrade(f"configmaps/{release}-members", installed, OWN_KEYS + values)
-    resources = resources_of(done)
-    assert settings_of(resources, 0, tmp_path).text_references == was_on
-    assert ("textReferences" in resources["ConfigMap/quorate-members"]["data"]) != was_on
+    installed["data"] |= recorded
+    resources = resources_of(await upgrade({MEMBERS: installed}, ""))
+    assert settings_of(resources, 0, tmp_path).text_references == (not recorded)
+    assert recorded.items() <= resources["ConfigMap/quorate-members"]["data"].items()
 
 
 def test_a_pool_that_a_script_scales_has_no_replicas() -> None:

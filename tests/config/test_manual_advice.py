@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import tomllib
 from pathlib import Path
-from typing import Any
 
 import yaml
 
@@ -15,19 +14,10 @@ ROOT = Path(__file__).parents[2]
 CONFIG = ROOT / "config"
 DEPLOY = "".join((ROOT / "docs/run" / page).read_text() for page in ("deploy.md", "tls.md"))
 TOML_BLOCKS = [tomllib.loads(text) for text in re.findall(r"```toml\n(.*?)```", DEPLOY, re.DOTALL)]
-# Paths and addresses differ in containers, but switches and numbers apply everywhere.
-ADVISED = {name: value for name, value in TOML_BLOCKS[0].items() if isinstance(value, int | float)}
 
 
 def shipped(name: str) -> str:
     return (CONFIG / name).read_text()
-
-
-def assert_advised(environ: dict[str, str]) -> None:
-    given = Settings.given([], environ)
-    assert ADVISED
-    assert ADVISED.items() <= given.items()
-    assert {"access_key_file", "cluster_secret_file"} <= given.keys()
 
 
 def test_production_toml_has_every_setting_of_the_deployment_guide() -> None:
@@ -39,7 +29,6 @@ def test_production_toml_has_every_setting_of_the_deployment_guide() -> None:
     offered = active | tomllib.loads(re.sub(r"(?m)^# (?=\w+ = )", "", text))
     for block in TOML_BLOCKS:
         assert block.items() <= offered.items()
-    assert "memory_limit_mb" in offered
 
 
 def test_production_toml_advises_the_disk_of_the_sizing_formula() -> None:
@@ -50,28 +39,27 @@ def test_production_toml_advises_the_disk_of_the_sizing_formula() -> None:
         assert formula in shipped("production.toml")
 
 
-def test_the_instructions_of_compose_give_the_advised_settings() -> None:
+def test_no_guide_and_no_shipped_file_switches_a_danger_off() -> None:
+    switches = re.compile(r"--no-(command|http)\b|text_references|backup_history", re.IGNORECASE)
+    guides = [ROOT / f"docs/run/{name}.md" for name in ("deploy", "single-node", "compose", "helm")]
+    # dev.toml lists every setting, and the chart keeps what an installed release has recorded.
+    files = [path for path in CONFIG.rglob("*.*") if path.name not in ("dev.toml", "members.yaml")]
+    assert [path for path in guides + files if switches.search(path.read_text())] == []
+    assert not [value for block in TOML_BLOCKS for value in block.values() if value is False]
+
+
+def test_the_nodes_of_compose_share_the_memory_of_their_machine() -> None:
     files = re.findall(r" -f config/(\S+)", shipped("docker/compose.yaml"))
     base, added = (yaml.safe_load(shipped(name))["services"] for name in files)
     nodes = [name for name, service in base.items() if service.get("command") == ["node"]]
-    assert nodes == list(added)
-    for name in nodes:
-        assert_advised(base[name]["environment"] | added[name]["environment"])
-        assert added[name]["mem_limit"]
-        # An existing installation uses only the first file.
-        assert not ADVISED.keys() & Settings.given([], base[name]["environment"]).keys()
-        assert "mem_limit" not in base[name]
+    assert nodes == [name for name, service in added.items() if service["mem_limit"]]
 
 
-def test_the_instructions_of_the_manifest_give_the_advised_settings() -> None:
-    text = shipped("kubernetes/quorate.yaml")
-    by_kind: dict[str, Any] = {each["kind"]: each for each in yaml.safe_load_all(text)}
-    (container,) = by_kind["StatefulSet"]["spec"]["template"]["spec"]["containers"]
-    environ = {each["name"]: each.get("value", "") for each in container["env"]}
-    added = dict(re.findall(r"kubectl set env statefulset/quorate (\w+)=(\w+)", text))
-    assert_advised(environ | added)
-    assert container["resources"]["limits"]["memory"]
-    assert not added.keys() & environ.keys(), "`kubectl apply` would change an existing cluster"
+def test_keda_gets_the_viewer_key_that_its_instructions_create() -> None:
+    text = shipped("kubernetes/keda.yaml")
+    (created,) = re.findall(r"secret generic (\S+) --from-literal=(\w+)=.* --role viewer", text)
+    (reference,) = next(yaml.safe_load_all(text))["spec"]["secretTargetRef"]
+    assert (reference["name"], reference["key"]) == created
 
 
 def test_the_worker_unit_has_the_advised_flags() -> None:

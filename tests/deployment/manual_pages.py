@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from textwrap import dedent
 
 from tests.releases import ROOT
@@ -13,9 +14,9 @@ BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 class Page:
     """`unused` has the blocks of commands and settings that no test has taken yet."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, checkout: Path = ROOT) -> None:
         self._name = name
-        found = BLOCK.findall((ROOT / "docs/run" / name).read_text())
+        found = BLOCK.findall((checkout / "docs/run" / name).read_text())
         self._blocks = [dedent(text) for _, text in found]
         self.unused = [dedent(text) for language, text in found if language in ("sh", "toml")]
 

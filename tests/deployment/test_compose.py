@@ -138,9 +138,10 @@ def query(shell: Shell, expression: str) -> list[str]:
 
 def test_the_page_from_a_clean_folder_to_monitoring(shell: Shell) -> None:
     page = Page("compose.md")
-    shell("umask 077")  # as after the deploy page
+    shell("umask 077")  # The strictest umask must work too.
     shell(page["up --build"])
     shell(page["export QUORATE_NODES"])
+    assert shell("docker compose exec -T worker ls /run/secrets").split() == ["worker_key"]
 
     leader = ask(shell, "cluster status --consistency leader")["node_id"].partition(":")[0]
     job_id = running_job(shell)

@@ -16,12 +16,13 @@ import pytest
 from tests.deployment.machines import build_wheels, eventually, require, run
 from tests.deployment.manual_pages import Page
 from tests.deployment.systemd_hosts import Host, three_hosts
-from tests.releases import RELEASES, ROOT, unpack
+from tests.releases import LAST_RELEASE, RELEASES, ROOT, unpack
 
 pytestmark = [pytest.mark.real, pytest.mark.nightly, pytest.mark.timeout(1_200)]
 
 READY = "curl -fsSk http://localhost:8000/readyz || curl -fsSk https://localhost:8000/readyz"
 RESTART = "systemctl restart quorate-node"
+WORKER_UNIT = "config/systemd/quorate-worker.service"
 SOME_JOBS_S = 3
 SLACK = """
 from wsgiref.simple_server import make_server
@@ -37,14 +38,15 @@ SLACK_UNIT = "[Service]\nExecStart=python3 /opt/slack.py\n[Install]\nWantedBy=mu
 
 
 class Operator:
-    """Follows the pages. What a page says only in prose is written out here."""
+    """Follows the pages of the release in `checkout`. Steps in prose are written out here."""
 
-    def __init__(self, hosts: list[Host]) -> None:
+    def __init__(self, hosts: list[Host], checkout: Path = ROOT) -> None:
+        self._checkout = checkout
         self.hosts = hosts
         self.first = hosts[0]
-        self.deploy = Page("deploy.md")
-        self.tls = Page("tls.md")
-        self.backup = Page("backup.md")
+        self.deploy = Page("deploy.md", checkout)
+        self.tls = Page("tls.md", checkout)
+        self.backup = Page("backup.md", checkout)
         self._submitted = 0
 
     def everywhere(self, script: str) -> list[str]:
@@ -68,13 +70,13 @@ class Operator:
             host.shell(RESTART)
             self.wait_until_healthy()
 
-    def start_nodes(self, wheel: Path, then: str = "") -> None:
+    def start_nodes(self, wheel: Path, makes_secrets: str, then: str = "") -> None:
         page = self.deploy
         for host in self.hosts:
-            for file in (wheel, *ROOT.glob("config/systemd/*")):
+            for file in (wheel, *self._checkout.glob("config/systemd/*")):
                 shutil.copy(file, host.root / "root")
         self.everywhere(page["python3 -m venv"])
-        self.first.shell(page["openssl rand"])
+        self.first.shell(page[makes_secrets])
         for host in self.hosts[1:]:
             host.copy_from(self.first, "etc/quorate", "etc/quorate")
         for host in self.hosts:
@@ -246,8 +248,9 @@ def test_the_manual_from_the_installation_to_a_restore(folder: Path) -> None:
     wheel = wheel_of(ROOT, folder)
     with three_hosts(folder) as hosts:
         operator = Operator(hosts)
-        operator.start_nodes(wheel, then="systemctl reload quorate-node")
+        operator.start_nodes(wheel, "cluster keygen", then="systemctl reload quorate-node")
         operator.encrypt()
+        hosts[0].shell("cp /etc/quorate/worker.key .")
         operator.start_workers(has_https=True)
         with operator.jobs_arriving(hosts[1]):
             operator.prepare_for_traffic()
@@ -272,33 +275,49 @@ def test_the_manual_from_the_installation_to_a_restore(folder: Path) -> None:
 
 
 def test_the_manual_upgrades_the_last_release(folder: Path) -> None:
-    old = wheel_of(unpack([*RELEASES.values()][-1], folder / "released"), folder)
+    """The cluster was installed with the guide, the units and the settings of that release."""
+    released = unpack(RELEASES[LAST_RELEASE], folder / "released")
+    old = wheel_of(released, folder)
     new = wheel_of(ROOT, folder)
     page = Page("upgrade.md")
     with three_hosts(folder) as hosts:
-        operator = Operator(hosts)
-        operator.start_nodes(old)
+        operator = Operator(hosts, released)
+        operator.start_nodes(old, "openssl rand")
         operator.start_workers(has_https=False)
+        operator.prepare_for_traffic()
         first = operator.first
         with operator.jobs_arriving(hosts[1]):
             first.shell(page["quorate cluster status"])
             rehearse(first, page, new)
             first.shell(page["cluster backup"])
             leader = operator.leader()
+            follower = operator.other_than(leader)
+            for wheel in (new, old):  # Until the level rises, a node can go back.
+                install(follower, page, wheel)
             for host in sorted(hosts, key=lambda host: host is leader):
-                shutil.copy(new, host.root / "var/tmp")
-                host.shell("systemctl stop quorate-node")
-                install = f"/opt/quorate/bin/pip install --force-reinstall --no-deps {new.name}"
-                host.shell(f"(umask 022; cd /var/tmp; {install})")
-                host.shell("systemctl start quorate-node")
-                wait = page["/readyz"].replace("NODE", f"{host.name}.quorate.internal")
-                eventually(lambda: '"ok"' in host.shell(wait))  # noqa: B023
+                install(host, page, new)
+            for host in hosts:  # The new unit switches nothing off.
+                shutil.copy(ROOT / WORKER_UNIT, host.root / "etc/systemd/system")
+            operator.everywhere("systemctl daemon-reload")
             operator.everywhere("systemctl restart quorate-worker")
             first.shell(page["quorate cluster upgrade"])
         level = operator.ask("cluster status")["feature_level"]
         assert level["level"] == level["known"]
         operator.wait_until_healthy()
+        job_id = operator.ask("""submit command --payload '{"command": "true"}'""")["job_id"]
+        assert "--command" in operator.ask(f"jobs why {job_id}")["explanation"]
     assert page.unused == []
+
+
+def install(host: Host, page: Page, wheel: Path) -> None:
+    """Restarts the host's node with another release, and with the same settings."""
+    shutil.copy(wheel, host.root / "var/tmp")
+    host.shell("systemctl stop quorate-node")
+    command = f"/opt/quorate/bin/pip install --force-reinstall --no-deps {wheel.name}"
+    host.shell(f"(umask 022; cd /var/tmp; {command})")
+    host.shell("systemctl start quorate-node")
+    wait = page["/readyz"].replace("NODE", f"{host.name}.quorate.internal")
+    eventually(lambda: '"ok"' in host.shell(wait))
 
 
 def rehearse(host: Host, page: Page, wheel: Path) -> None:

@@ -13,13 +13,14 @@ import argparse
 import asyncio
 import json
 import os
-import secrets
 import sys
+import tempfile
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 from chaos.live.demo import Story
+from chaos.live.kubernetes.secret_files import new_secret_files
 from quorate import Client, Handle, QuorateError
 
 FILES = Path(__file__).parents[3] / "config" / "kubernetes"
@@ -140,24 +141,19 @@ class Play:
 
 async def install() -> str:
     """Applies the manifests, waits for the rollout, and returns the admin key."""
-    key = f"qrt_0_{secrets.token_hex(32)}"
-    literals = {"cluster_secret": secrets.token_hex(32), "admin_key": key}
-    told = [f"--from-literal={name}={value}" for name, value in literals.items()]
-    await kubectl("create", "secret", "generic", "quorate", *told)
+    entries = ("cluster_secret", "admin_key", "worker_key")
+    with tempfile.TemporaryDirectory() as folder:
+        sources = new_secret_files(Path(folder), entries)
+        await kubectl("create", "secret", "generic", "quorate", *sources)
+        key = Path(folder, "admin.key").read_text().strip()
     text = (FILES / "quorate.yaml").read_text()
     local = "image: quorate\n          imagePullPolicy: IfNotPresent"
     await kubectl("apply", "-f", "-", given=text.replace("image: quorate", local))
     await kubectl("create", "namespace", "jobs")
     await kubectl("apply", "-f", str(FILES / "jobs.yaml"))
-    pod = {
-        "serviceAccountName": "quorate-worker",
-        "containers": [
-            {
-                "name": "worker",
-                "args": ["worker", "--grace-seconds", "25", "--command", "--kubernetes", "jobs"],
-            }
-        ],
-    }
+    words = ["worker", "--grace-seconds", "25", "--label", "pool=default"]
+    worker = {"name": "worker", "args": [*words, "--command", "--kubernetes", "jobs"]}
+    pod = {"serviceAccountName": "quorate-worker", "containers": [worker]}
     patch = json.dumps({"spec": {"template": {"spec": pod}}})
     await kubectl("patch", "deployment", "quorate-worker", "-p", patch)
     for name in ("statefulset/quorate", "deployment/quorate-worker"):

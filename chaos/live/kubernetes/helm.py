@@ -25,6 +25,7 @@ from collections import Counter
 from pathlib import Path
 
 from chaos.live.demo import Story
+from chaos.live.kubernetes.secret_files import new_secret_files
 from quorate import Client, QuorateError, Secret
 
 CHART = str(Path(__file__).parents[3] / "config" / "helm" / "quorate")
@@ -141,11 +142,19 @@ class Trial:
             "service": {"clusterIP": SERVICE_IP},
             "nodes": {"resources": small, "storage": {"className": self.namespace}},
             "workers": {
+                "args": ["--command"],
                 "volumes": [{"name": "runs", "hostPath": {"path": str(self.folder / "runs")}}],
                 "volumeMounts": [{"name": "runs", "mountPath": "/runs"}],
             },
         }
         (self.folder / "values.json").write_text(json.dumps(values))
+
+    async def create_keys(self) -> None:
+        succeeded, text = await attempt(*self._helm, "install", NAME, CHART)
+        self.story.check(not succeeded and "cluster keygen" in text, "the chart invents no key")
+        entries = ("cluster_secret", "admin_key", "worker_key", "encryption_key")
+        sources = new_secret_files(self.folder / "keys", entries)
+        await self.kubectl("create", "secret", "generic", f"{NAME}-keys", *sources)
 
     async def install(self, *options: str) -> None:
         values = f"--values={self.folder / 'values.json'}"
@@ -183,7 +192,7 @@ class Trial:
         await self.wait_for_rollout()
         images = await self.pods("spec.containers[0].image")
         self.story.check(images == [self.next_image] * 3, "all nodes run the new image")
-        self.story.check(await self.keys() == keys, "the upgrade kept the generated keys")
+        self.story.check(await self.keys() == keys, "the upgrade kept the keys")
 
         self.story.act("an encryption key is added, and the release is rolled back under load")
         keys["encryption_key"] = f"{secrets.token_hex(32)}\n{keys['encryption_key']}"
@@ -257,9 +266,10 @@ class Trial:
     async def play(self) -> None:
         self.story.act(f"the chart is installed in the namespace {self.namespace}")
         await self.prepare()
+        await self.create_keys()
         await self.install()
         await self.turn_on_tls()
-        url, key = f"https://{SERVICE_IP}:8000", (await self.keys())["admin_key"]
+        url, key = f"https://{SERVICE_IP}:8000", (await self.keys())["admin_key"].strip()
         # The host cannot resolve the members' names, so the client uses only the Service.
         async with Client(url, key=key, retry_seconds=60, follow_members=False) as client:
             await client.secrets.set("token", "long-enough", tasks=["command"])

@@ -24,7 +24,7 @@ def configure(folder: Path, port: int, nodes: Sequence[str], key: Path, ca: Path
     text = (SHIPPED / "prometheus.yml").read_text()
     text = text[: text.index("  - job_name: quorate-workers")]
     text = re.sub(r"targets: .*", f"targets: {json.dumps(nodes)}", text)
-    text = re.sub(r"# (authorization|scheme|tls_config):", r"\1:", text)
+    text = re.sub(r"# (scheme|tls_config):", r"\1:", text)
     text = text.replace("/etc/prometheus/quorate.key", str(key))
     text = text.replace("/etc/prometheus/quorate-ca.crt", str(ca))
     (folder / "prometheus.yml").write_text(INTERVALS + text)

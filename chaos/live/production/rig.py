@@ -24,6 +24,7 @@ from chaos.live.production.certificates import Certificates
 from chaos.live.production.installation import shipped_settings
 from chaos.live.production.ledger import Ledger
 from quorate import Client
+from quorate.cli.cluster.keygen import write_missing_secrets
 from quorate.utils.child_processes import Process, stop_children
 from quorate.wire.tenants import Quotas
 
@@ -58,20 +59,22 @@ class Rig(LocalCluster):
         self.open_visits = 0  # The requests that the shop has not answered yet.
         self.may_cancel = asyncio.Event()  # Customers wait for it before they cancel an order.
         self.may_cancel.set()
-        self._key = f"qrt_0_{secrets.token_hex(32)}"
+        write_missing_secrets(folder)
+        self._key = (folder / "admin.key").read_text().strip()
         self._proxy_port = free_ports(1)[0]
         self._web_ports: dict[str, int] = {}  # Each tenant has its own web server.
         self._worker_numbers = itertools.count(1)
         self._servers: list[Child] = []
-        (folder / "admin.key").write_text(self._key)
         (folder / "data.key").write_text(f"{secrets.token_hex(32)}\nred={secrets.token_hex(32)}\n")
         (folder / "clock").write_bytes(bytes(8))
-        (folder / "cluster_secret").write_text(secrets.token_urlsafe(32))
+        # The settings of the last release have no key for the workers.
+        self._has_worker_key = "worker_key_file" in shipped_settings(programs).read_text()
         flags = [
             f"--config={shipped_settings(programs)}",
             "--cluster-secret-file=cluster_secret",
             "--access-key-file=admin.key",
             "--encryption-key-file=data.key",
+            *(["--worker-key-file=worker.key"] if self._has_worker_key else []),
             *flags,
         ]
         places = [
@@ -180,8 +183,9 @@ class Rig(LocalCluster):
                 await admin.access.set_quotas(tenant, Quotas(submissions_per_minute=1_000_000))
                 created = await admin.access.create(tenant, role="submitter", tenant=tenant)
                 (self.folder / f"{tenant}.key").write_text(created.key)
-            created = await admin.access.create("workers", role="worker")
-            (self.folder / "worker.key").write_text(created.key)
+            if not self._has_worker_key:
+                created = await admin.access.create("workers", role="worker")
+                (self.folder / "worker.key").write_text(created.key)
 
     async def visit(self, tenant: str, action: str, **arguments: Any) -> Any:
         """Sends one request to the shop. A request that fails is a fault, and returns None."""
@@ -201,7 +205,7 @@ class Rig(LocalCluster):
     async def start_worker(self, queue: str = "default", *flags: str, slots: int = 16) -> Child:
         """Starts a worker that serves this queue for all tenants."""
         queues = ",".join(f"{tenant}.{queue}" for tenant in TENANTS)
-        shared = ["--queues", queues, "--key-file", "worker.key", "--no-command"]
+        shared = ["--queues", queues, "--key-file", "worker.key"]
         # The grace period is that of Kubernetes, and far longer than any task.
         flags = (*shared, "--grace-seconds", "30", *flags)
         if self.reaches_only_proxy:

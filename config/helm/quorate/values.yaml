@@ -27,7 +27,6 @@ nodes:
   # The pods start with their volumes and keys, but run no node, so that you can restore a backup.
   maintenance: false
   # Node settings, named as in config/dev.toml. For example: {history_retention_days: 7}
-  # A new installation turns text_references off, and an upgrade leaves it as it was.
   settings: {}
   storage:
     size: 20Gi
@@ -70,7 +69,7 @@ nodes:
 cell:
   name: ""
   # The prefix of the other release's resource names, such as "quorate". This release uses the keys
-  # that the other has generated. If the other names existing Secrets under `keys`, name the same.
+  # of the other. If the other names existing Secrets under `keys`, name the same.
   home: ""
 
 # The Service in front of the API, on port 8000.
@@ -79,14 +78,17 @@ service:
   clusterIP: ""
   annotations: {}
 
-# The chart generates every key for which you name no existing Secret.
+# The chart generates no key. If you name no Secret here, it reads the entries cluster_secret,
+# admin_key, worker_key and encryption_key of the Secret PREFIX-keys, which you create first.
 keys:
   clusterSecret: {existingSecret: "", key: cluster_secret}
-  # A second cluster secret that nodes accept while you change the first. It is never generated.
+  # A second cluster secret that nodes accept while you change the first.
   acceptedClusterSecret: {existingSecret: "", key: cluster_secret}
   adminKey: {existingSecret: "", key: admin_key}
+  # The cluster adds this key once, with the role worker.
+  workerKey: {existingSecret: "", key: worker_key}
   encryptionKey: {existingSecret: "", key: encryption_key}
-  # A key with the role viewer. It is never generated. serviceMonitor and keda need it.
+  # A key with the role viewer. serviceMonitor and keda need it. It has no default Secret.
   viewerKey: {existingSecret: "", key: key}
 
 # Each Secret contains ca.crt, tls.crt and tls.key. One Secret can serve both purposes.
@@ -100,13 +102,13 @@ workers:
   # Use `external` if a script or your own autoscaler scales the pool. Ignored with KEDA.
   replicas: 2
   image: "" # A full image reference that contains your tasks. The default is the nodes' image.
-  app: "" # module:name of your Scheduler. Without it, workers run only the built-in tasks.
+  app: "" # module:name of your Scheduler. Without it, workers run only `simulate` and what `args` turns on.
   release: "" # The release of your code, such as its commit. It sets QUORATE_RELEASE.
   queues: []
-  args: [] # More arguments for `quorate worker`, for example [--slots, 4, --no-command].
+  args: [] # More arguments for `quorate worker`, for example [--slots, 4, --http].
   # How long running jobs may continue after the pod was told to stop.
   graceSeconds: 25
-  # A key with the role worker. Without it, workers use the first admin key.
+  # Another key than keys.workerKey, such as a tenant's. Create it with `quorate access create`.
   key: {existingSecret: "", key: key}
   # A Secret with tls.crt and tls.key, for a proxy or mesh that requires a client certificate.
   clientCertificate: {existingSecret: ""}

@@ -9,7 +9,7 @@
 {{- fail "cell.name and cell.home belong together. Set both, or neither." -}}
 {{- end -}}
 
-{{- $managed := dict "data" "nodes.storage" "peers" "nodes.count" "join" "nodes.rejoin" "access_key_file" "keys.adminKey" -}}
+{{- $managed := dict "data" "nodes.storage" "peers" "nodes.count" "join" "nodes.rejoin" "access_key_file" "keys.adminKey" "worker_key_file" "keys.workerKey" -}}
 {{- range list "listen" "http" "advertise" "advertise_http" "name" "config" }}{{ $_ := set $managed . "service or fullnameOverride" }}{{ end -}}
 {{- range list "" "_file" -}}
 {{- $_ := set $managed (print "cluster_secret" .) "keys.clusterSecret" -}}

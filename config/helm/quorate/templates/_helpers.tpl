@@ -38,9 +38,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{/* The Secret and the field that hold a key, as JSON. Takes the root and a name under `keys`. */}}
 {{- define "quorate.key" -}}
 {{- $root := index . 0 -}}
-{{- $given := get $root.Values.keys (index . 1) -}}
+{{- /* `helm upgrade --reuse-values` from an earlier chart has no defaults for a newer key. */ -}}
+{{- $given := get $root.Values.keys (index . 1) | default dict -}}
 {{- if $given.existingSecret -}}
-{{- dict "name" $given.existingSecret "key" $given.key | toJson -}}
+{{- dict "name" $given.existingSecret "key" ($given.key | default (snakecase (index . 1))) | toJson -}}
 {{- else -}}
 {{- dict "name" (printf "%s-keys" ($root.Values.cell.home | default (include "quorate.name" $root))) "key" (snakecase (index . 1)) | toJson -}}
 {{- end -}}
@@ -65,23 +66,6 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- define "quorate.initialCount" -}}
 {{- $recorded := include "quorate.recorded" . | fromJson -}}
 {{- min .Values.nodes.count ($recorded.initialCount | default .Values.nodes.initialCount | default .Values.nodes.count) -}}
-{{- end -}}
-
-{{/*
-"off" if the chart turns text_references off, or else empty. The installation decides, and the
-ConfigMap records the decision. A further cell follows its home. Without access to the cluster, every
-rendering looks like an installation, so it counts as one only if it generates the encryption key.
-*/}}
-{{- define "quorate.textReferences" -}}
-{{- $recorded := include "quorate.recorded" . | fromJson -}}
-{{- $ownKey := .Values.keys.encryptionKey.existingSecret -}}
-{{- if $recorded -}}
-{{- get $recorded "textReferences" -}}
-{{- else if .Values.cell.home -}}
-{{- lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-members" .Values.cell.home) | dig "data" "textReferences" "" -}}
-{{- else if and .Release.IsInstall (not .Values.nodes.initialCount) -}}
-{{- if or (not $ownKey) (lookup "v1" "Secret" .Release.Namespace $ownKey) }}off{{ end -}}
-{{- end -}}
 {{- end -}}
 
 {{/* What all nodes must agree on in order to talk to each other. */}}

@@ -5,7 +5,8 @@ node count does not restart the running nodes. A node reads `peers` and `join` a
 {{- $name := include "quorate.name" . -}}
 {{- $count := int .Values.nodes.count -}}
 {{- $initial := int (include "quorate.initialCount" .) -}}
-{{- $textReferences := include "quorate.textReferences" . -}}
+{{- /* A release that has recorded this can hold payloads whose text must not become a secret. */ -}}
+{{- $textReferences := get (include "quorate.recorded" . | fromJson) "textReferences" -}}
 {{- $addresses := list -}}
 {{- range until $count -}}
 {{- $addresses = append $addresses (printf "%s-%d.%s:7001" $name . (include "quorate.domain" $)) -}}

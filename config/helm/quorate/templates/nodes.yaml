@@ -1,4 +1,5 @@
 {{- include "quorate.checkValues" . -}}
+{{- include "quorate.checkKeys" . -}}
 {{- include "quorate.checkChanges" . -}}
 {{- $name := include "quorate.name" . -}}
 {{- $nodes := .Values.nodes -}}
@@ -18,7 +19,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ $nodes.count }}
-  # A node is ready only when a majority runs, so the nodes must start together.
+  # No node of a new cluster is ready until all run, so the nodes must start together.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   selector:
@@ -61,6 +62,9 @@ spec:
 {{- $domain := include "quorate.domain" . -}}
 {{- /* `helm upgrade --reuse-values` from an earlier chart has no defaults for this value. */ -}}
 {{- $accepted := .Values.keys.acceptedClusterSecret | default dict -}}
+{{- $keys := list "clusterSecret" "adminKey" "encryptionKey" -}}
+{{- /* A further cell gets the workers' key from its home. */ -}}
+{{- if not .Values.cell.home }}{{ $keys = append $keys "workerKey" }}{{ end -}}
 {{- $scheme := include "quorate.scheme" . | upper }}
     metadata:
       labels:
@@ -121,6 +125,9 @@ spec:
             - {name: QUORATE_ACCEPTED_CLUSTER_SECRET_FILE, value: /etc/quorate/keys/accepted_cluster_secret}
             {{- end }}
             - {name: QUORATE_ACCESS_KEY_FILE, value: /etc/quorate/keys/admin_key}
+            {{- if has "workerKey" $keys }}
+            - {name: QUORATE_WORKER_KEY_FILE, value: /etc/quorate/keys/worker_key}
+            {{- end }}
             - {name: QUORATE_ENCRYPTION_KEY_FILE, value: /etc/quorate/keys/encryption_key}
             {{- range $purpose, $prefix := dict "api" "HTTP" "raft" "RAFT" }}
             {{- if (get $.Values.tls $purpose).existingSecret }}
@@ -173,7 +180,7 @@ spec:
           projected:
             defaultMode: 288 # 0440
             sources:
-              {{- range list "clusterSecret" "adminKey" "encryptionKey" }}
+              {{- range $keys }}
               {{- $key := include "quorate.key" (list $ .) | fromJson }}
               - secret:
                   name: {{ quote $key.name }}

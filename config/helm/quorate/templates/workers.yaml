@@ -1,7 +1,7 @@
 {{- range $pool, $values := include "quorate.pools" . | fromJson }}
 {{- $name := printf "%s-worker-%s" (include "quorate.name" $) $pool }}
 {{- $selector := printf "%s\napp.kubernetes.io/component: worker\nquorate/pool: %q" (include "quorate.selector" $) $pool }}
-{{- $key := include "quorate.key" (list $ "adminKey") | fromJson }}
+{{- $key := include "quorate.key" (list $ "workerKey") | fromJson }}
 {{- with $values.key.existingSecret }}{{ $key = dict "name" . "key" $values.key.key }}{{ end }}
 ---
 apiVersion: apps/v1
