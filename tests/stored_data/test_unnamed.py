@@ -12,7 +12,14 @@ import pytest
 
 from quorate import Scheduler, Worker, outside_tenant
 from quorate.cli import main
-from tests.stored_data.archive import Cluster, changed_answers, running, shortly_after, unpack
+from tests.stored_data.archive import (
+    Change,
+    Cluster,
+    changed_answers,
+    running,
+    shortly_after,
+    unpack,
+)
 from tests.stored_data.make import ENCRYPTION_KEY
 from tests.stored_data.programs import PAUSE_S, Ledger, unnamed
 
@@ -54,10 +61,15 @@ def named(cluster: Cluster, ledger: Ledger) -> Scheduler:
     return app
 
 
+def is_secret_warning(change: Change) -> bool:
+    """Earlier releases warned of a secret that is not bound to tasks."""
+    return change.place.startswith("/v1/secrets") and change.field == "warning"
+
+
 async def test_the_answers_are_equal(tmp_path: Path) -> None:
     """That includes the answers about the jobs of the imitation of Celery."""
     async with upgraded(tmp_path) as cluster:
-        assert await changed_answers(cluster, cluster.facts.answers) == []
+        assert await changed_answers(cluster, cluster.facts.answers, is_secret_warning) == []
 
 
 async def test_the_plan_names_what_will_stop_and_what_has_no_owner(
