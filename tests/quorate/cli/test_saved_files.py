@@ -138,7 +138,7 @@ async def test_a_secret_is_read_in_any_unicode_encoding(
 ) -> None:
     path = tmp_path / "password.txt"
     path.write_bytes("schön\r\n".encode(encoding))
-    await cli("secrets", "set", "db", "--for", "load", "--file", str(path))
+    await cli("secrets", "set", "db", "--file", str(path))
     assert bodies(observed)[-1] == {"value": "schön"}
 
 
@@ -148,7 +148,7 @@ async def test_a_secret_that_is_no_text_is_refused(
     """A key of random bytes may look like UTF-16 without a byte order mark."""
     path = tmp_path / "key.bin"
     path.write_bytes(b"a\0\xe4\xf6")
-    assert (await cli("secrets", "set", "db", "--for", "load", "--file", str(path)))[0] == 2
+    assert (await cli("secrets", "set", "db", "--file", str(path)))[0] == 2
     assert bodies(observed) == []
 
 
