@@ -3,6 +3,7 @@ names. `expected_failures.toml` explains the exceptions."""
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,6 +23,10 @@ AREAS = {
 # Today's snapshots of the API replace those of the release, which predate the deliberate breaks.
 OF_SNAPSHOTS = ("test_aliases.py", "test_released_interfaces.py", "test_released_names.py")
 REPEATS_MAX = 20
+# Many tests pass a deleted option to `access init`, only to get today's behaviour.
+NO_GRACE = re.compile(
+    r'(?<=access\.init\()grace=(0|"0s")|(?<=access/init", \{)"grace_seconds": 0,?'
+)
 NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/node_modules")
 
 
@@ -61,6 +66,8 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
         (folder / name).symlink_to(ROOT / name)
     for name in OF_SNAPSHOTS:
         (folder / "tests/quorate/public_api" / name).unlink()
+    for path in (folder / "tests").rglob("*.py"):
+        path.write_text(NO_GRACE.sub("", path.read_text(encoding="utf-8")), encoding="utf-8")
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
