@@ -68,6 +68,7 @@ class ApiServers:
         app = build_app(self._services)
         app[AUTH_MIDDLEWARE].unapplied.first_key = first_key
         app[AUTH_MIDDLEWARE].unapplied.recovery_key = recovery_key
+        app[AUTH_MIDDLEWARE].worker_key = worker_key
         await refuse_lone_node(self._services, app[AUTH_MIDDLEWARE].unapplied)
         if settings.access_log_file is not None:
             self._access_log = self._open_access_log(settings.access_log_file)

@@ -81,7 +81,8 @@ def refused_flags(page: str) -> list[str]:
         words = shlex.split(command, comments=True)
         start = 2 if words[:2] in SERVERS else 0
         if words[:1] == ["export"]:
-            environ |= dict(word.split("=", 1) for word in words[1:] if "=" in word)
+            filled = (word.replace("=...", "=a value that the page leaves out") for word in words)
+            environ |= dict(word.split("=", 1) for word in filled if "=" in word)
         elif "node.py" in words and not start:
             found.append(f"{line}: no command, write python node.py")
         elif start or "--" in words:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from api_fakes import Api, serving
 
+from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.bootstrap_admin_key import (
     LEVEL_POLL_S,
     WORKER_KEY_SETTING,
@@ -74,6 +75,19 @@ async def test_the_key_is_added_once_keys_are_on(tmp_path: Path) -> None:
         assert (await api.get("/v1/access", **WORKER))["role"] == "worker"
 
 
+async def test_the_key_gets_a_retryable_error_until_it_is_added(tmp_path: Path) -> None:
+    async with serving(tmp_path) as api:
+        file = written(tmp_path / "worker.key", WORKER_KEY)
+        api.client.app[AUTH_MIDDLEWARE].worker_key = read_first_key(file, WORKER_KEY_SETTING)
+        admin = await opened(api)
+        assert (await api("GET", "/v1/jobs", **WORKER)).code == "not_ready"
+        wrong = {"Authorization": f"Bearer {WORKER_KEY[:-1]}0"}
+        assert (await api("GET", "/v1/jobs", **wrong)).code == "unauthorized"
+        await start_with_file(api, tmp_path)
+        await api("DELETE", "/v1/keys/w1", **admin)
+        assert (await api("GET", "/v1/jobs", **WORKER)).code == "unauthorized"
+
+
 async def test_the_admin_key_is_refused_as_the_workers_key(tmp_path: Path) -> None:
     file = written(tmp_path / "admin.key", ADMIN_KEY)
     with pytest.raises(NodeStartError, match="have the same id"):
@@ -87,7 +101,6 @@ async def test_the_key_is_enough_for_the_worker_of_an_application(tmp_path: Path
         "worker_key_file": written(tmp_path / "worker.key", WORKER_KEY),
     }
     async with local_node(**files) as url, Client(url, key=ADMIN_KEY) as admin:
-        await asyncio.sleep(1)
         app = Scheduler(url, name="shop", key=WORKER_KEY)
 
         @app.task(name="double")
