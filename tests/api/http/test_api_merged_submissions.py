@@ -15,7 +15,9 @@ from acceptor_rig import RawClient, post
 
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.http.fast_connection import FastConnections
+from cluster.api.jobs import validated_options_cache
 from cluster.api.merging import busy_signal, follower, leader
+from cluster.machine import views
 from cluster.node import Node
 from cluster.startup import consensus_settings
 from quorate import Client
@@ -159,6 +161,18 @@ UNUSUAL = [
     b'{"name":"t"}],[{',
     b"",
 ]
+
+
+@pytest.mark.parametrize("is_last_release", [False, True])
+async def test_text_in_a_merged_payload_refers_to_no_secret(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, is_last_release: bool
+) -> None:
+    if is_last_release:  # Its followers merge such a payload as it is.
+        monkeypatch.setattr(validated_options_cache, "has_reference", lambda body: False)
+    text = b'{"name":"t","payload":"secret://stripe"}'
+    answers = await pair.together([submission(job) for job in (JOB, text, JOB)])
+    job = views.job(pair.leader.raft.state, int(answers[1][2]["ids"][0]))
+    assert decrypt_payload(pair.leader.services, job.payload) == rb'"secret\u003a//stripe"'
 
 
 @pytest.mark.slow

@@ -48,4 +48,4 @@ async def test_a_worker_names_its_built_in_tasks_beside_its_own(
     worker = await start_process(APP, "--command-queues", "ops")
     worker.terminate()
     log = await ended(worker)
-    assert "tasks: ship; its queues: default; built-in tasks: command, http\n" in log
+    assert "tasks: ship; its queues: default; built-in tasks: command\n" in log

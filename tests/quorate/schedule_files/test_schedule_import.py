@@ -62,6 +62,17 @@ async def live(client: Client) -> dict[str, str]:
 
 
 @pytest.mark.slow
+async def test_an_import_names_the_flag_that_its_worker_needs(
+    url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "crontab"
+    file.write_text("0 1 * * * dump --all")
+    words = ["schedules", "import", str(file), "--timezone", "UTC", "--nodes", url]
+    assert await asyncio.to_thread(main, words) == 0
+    assert "`quorate worker --command`" in capsys.readouterr().out
+
+
+@pytest.mark.slow
 async def test_an_edited_line_keeps_its_schedule_and_never_runs_beside_it(
     node: Client, run: Import, tmp_path: Path
 ) -> None:
