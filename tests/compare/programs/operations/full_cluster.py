@@ -5,8 +5,8 @@ import secrets
 import sys
 from contextlib import AsyncExitStack, suppress
 
+from chaos.live.processes import free_ports
 from quorate import Client, QuorateError
-from quorate.testing import free_port
 from tests.compare.program import application, effect, scenario, set_flag, shared_file
 from tests.compare.stage import Stage
 
@@ -43,7 +43,8 @@ async def is_refused(client: Client) -> bool:
 
 @scenario(real=True, lists_jobs=False, enlarged=[1, 2])
 async def enlarged_followers(stage: Stage, enlarged: int) -> None:
-    apis = {f"127.0.0.1:{free_port()}": f"127.0.0.1:{free_port()}" for _ in range(3)}
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(6)]
+    apis = dict(zip(addresses[:3], addresses[3:], strict=True))
     async with AsyncExitStack() as stack:
         for name, api in apis.items():
             flags = [f"--listen={name}", f"--http={api}", f"--peers={','.join(apis)}"]
