@@ -589,7 +589,7 @@ async def test_the_file_of_an_earlier_release_starts_on_a_full_disk(
     budgets = Budgets(folder=volume)
     budgets.disk = DiskUse(volume=1, free=8 * MIB)
     budgets.measure = lambda: budgets.disk  # type: ignore[method-assign]
-    prepare_file(site.path, Retention(budgets=budgets), site.clock.now_ms())
+    prepare_file(site.path, Retention(30 * DAY_MS, budgets=budgets), site.clock.now_ms())
     site.open()
     assert shutil.disk_usage(volume).free > 8 * MIB
     assert {*range(32, site.last_id + 1, 16)} <= {*await site.ids("failed")}

@@ -19,7 +19,7 @@ TASKS = """
 import os
 from quorate import Context, Scheduler
 
-app = Scheduler()
+app = Scheduler(name="shop")
 
 @app.task(name="sees_linux")
 def sees_linux() -> bool:
