@@ -179,6 +179,18 @@ class Site:
     def _orders_by_customer(self) -> Counter[str]:
         return Counter(order.rpartition("-")[0] for order in self.lines("orders"))
 
+    async def finished(self, cell: LocalCluster) -> dict[str, int]:
+        """Waits until the cell's jobs have ended. Without the key's suffix, `home` would answer."""
+        counts: dict[str, int] = {}
+        async with Client(cell.urls, key=f"{self.admin_key}@{cell.folder.name}") as client:
+
+            async def have_ended() -> bool:
+                counts.update((await client.stats())["jobs_by_status"])
+                return counts["pending"] + counts["running"] == 0
+
+            await cell.until(have_ended, "all jobs to end", READY_S)
+        return counts
+
     async def roll(self, cell: LocalCluster, node: NodeChild, source: Path) -> None:
         await restart(node, source)
         await cell.ready(READY_S)
@@ -226,7 +238,7 @@ async def test_cells_and_a_standby_are_upgraded_node_by_node_under_load(
         (tmp_path / "stop").touch()
         assert [await customer.wait() for customer in site.customers] == [0] * 4
         for cell in (home, c2):
-            assert (await cell.finished(READY_S))["failed"] == 0
+            assert (await site.finished(cell))["failed"] == 0
         orders = site.lines("orders")
         expected = [f"{effect} {order}" for order in orders for effect in EFFECTS]
         assert Counter(site.lines("effects")) == Counter(expected)
