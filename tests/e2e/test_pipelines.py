@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180
 
 
 async def test_every_job_of_a_backfill_knows_its_day(cluster: LocalCluster, client: Client) -> None:
-    await cluster.worker("w", "tests.e2e.pipeline_tasks:app", slots=8)
+    await cluster.worker("w", "tests.e2e.pipeline_tasks:app", slots=8, flags=["--command"])
 
     async def is_stored() -> bool:
         return bool(await client.schedules.list())
