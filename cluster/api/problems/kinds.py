@@ -191,6 +191,12 @@ KINDS = {
         "pipeline {subject}: {late}, {dates}",
         "Run or skip them. `quorate schedules dates {subject} --status late` gives the reasons.",
     ),
+    "calendar_ending": Kind(
+        "warning", READ_QUEUE, "schedules", "ending-calendar",
+        "schedule {subject}: its calendar {calendar} {ends} on {day}, so no later day is a holiday",
+        "Add the later holidays with `quorate calendars import {calendar}`, or remove the calendar "
+        "from the schedule.",
+    ),
     "breaker_open": Kind(
         "warning", READ_TENANT, "queues", "stuck-queue",
         "the circuit breaker of {subject}{value} is open: probing with one job at a time",

@@ -14,6 +14,7 @@ from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.jobs.many.counts_and_blocked_jobs import find_held_jobs
 from cluster.api.problems.alerts_and_dates import firing_alerts, late_pipelines
 from cluster.api.problems.applications import application_problems
+from cluster.api.problems.calendars import ending_calendars
 from cluster.api.problems.finding import Finding, Findings
 from cluster.api.problems.follower_warnings import follower_warnings
 from cluster.api.problems.keys import expiring_keys, presented_ended_keys
@@ -65,6 +66,7 @@ class Survey:
             open_breakers(services),
             firing_alerts(services),
             late_pipelines(services),
+            ending_calendars(services),
             resting_workers(services),
             overdue_jobs(await services.overdue.find()),
         )

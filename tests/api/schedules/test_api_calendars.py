@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -227,3 +228,32 @@ async def test_the_log_holds_dates_and_no_rule(api: Api, node: ScriptedNode) -> 
     command = PutCalendar("de", list(row.days), list(row.labels), source=row.source)
     assert len(msgspec.msgpack.encode(command)) < 2_000
     assert row.days[0] == 20_454  # 2026-01-01
+
+
+@pytest.mark.parametrize(
+    ("days_left", "change", "verb"),
+    [
+        (61, {}, ""),
+        (60, {}, "ends"),
+        (-300, {}, "ended"),
+        (10, {"on_holiday": "run"}, ""),
+        (10, {"paused": True}, ""),
+        (10, {"ends_in_days": 5}, ""),
+        (10, {"ends_in_days": 50}, "ends"),
+    ],
+)
+async def test_a_calendar_that_ends_is_a_problem_of_its_schedules(
+    api: Api, days_left: int, change: dict[str, Any], verb: str
+) -> None:
+    now, fields = datetime.fromtimestamp(api.node.wall.now_ms() / 1000, UTC), {**change}
+    last = str(now.date() + timedelta(days_left))
+    if days := fields.pop("ends_in_days", 0):
+        fields["end_at"] = (now + timedelta(days)).isoformat()
+    await create(api, days=[last])
+    await create(api, "unused", days=[last])
+    schedule = {"name": "pay", "schedule": "0 9 * * *", "calendars": ["xmas"], **fields}
+    assert (await api("PUT", "/v1/schedules/salaries", schedule)).status == 201
+
+    problems = (await api.get("/v1/problems"))["items"]
+    text = f"schedule salaries: its calendar xmas {verb} on {last}, so no later day is a holiday"
+    assert [each["text"] for each in problems] == [text] * bool(verb)

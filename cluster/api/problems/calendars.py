@@ -1,0 +1,44 @@
+"""Finds the schedules whose holiday calendar has ended or is about to end."""
+
+from __future__ import annotations
+
+from datetime import date, timedelta
+
+from cluster.actors.services_for_api import Services
+from cluster.api.problems.finding import Finding, Findings, stored
+from cluster.machine.tables import ScheduleRow
+
+DAY_MS = 86_400_000
+NOTICE_DAYS = 60
+
+
+def ending_calendars(services: Services) -> Findings:
+    tables = services.raft.state.tables
+    today = services.planner.now_ms // DAY_MS
+    for calendar in [*tables.calendars.values()]:
+        if not calendar.days or calendar.days[-1] > today + NOTICE_DAYS:
+            continue
+        last = calendar.days[-1]
+        facts = {
+            "calendar": calendar.name,
+            "ends": "ended" if last < today else "ends",
+            "day": str(date(1970, 1, 1) + timedelta(last)),
+        }
+        for schedule_id in [*calendar.users]:
+            yield None
+            row = tables.schedules.get(schedule_id)
+            if row is not None and _needs_holidays_after(row, last):
+                key = (calendar.name, schedule_id)
+                yield Finding(
+                    "calendar_ending",
+                    key,
+                    stored(schedule_id),
+                    facts,
+                    queues={row.spec.queue},
+                    owner=schedule_id,
+                )
+
+
+def _needs_holidays_after(row: ScheduleRow, day: int) -> bool:
+    ends_earlier = 0 < row.plan.end_ms <= (day + 1) * DAY_MS
+    return row.plan.on_holiday != "run" and not (row.paused or row.ended or ends_earlier)
