@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 import threading
 from collections import deque
 from collections.abc import MutableMapping
@@ -65,15 +64,6 @@ def with_traceback(record: logging.LogRecord, message: str) -> str:
     return f"{text}\n{trace}" if trace else text
 
 
-def _exception_info(given: object) -> Any:
-    """Reads the argument `exc_info` as a logger does."""
-    if isinstance(given, BaseException):
-        return type(given), given, given.__traceback__
-    if isinstance(given, tuple):
-        return given
-    return sys.exc_info() if given else None
-
-
 class _FilteredLogger(logging.Logger):
     """Passes records through another logger's filters, and then to the job's log and that logger's
     handlers. Each filter runs once, because it may count or sample records."""
@@ -109,15 +99,7 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
         return msg, kwargs
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        """Logs at `level`; the job's log gets the line whatever the logger's level is."""
-        # As in `logging`, a filter sees no record of a disabled level. It may count the records.
-        if self.logger.filters and self.isEnabledFor(level):
+        """Logs at `level`, unless that level is disabled."""
+        if self.isEnabledFor(level):
             msg, options = self.process(msg, kwargs)
             _FilteredLogger(self.logger, self._context).log(level, msg, *args, **options)
-            return
-        exc_info = _exception_info(kwargs.get("exc_info"))
-        record = logging.LogRecord(self.logger.name, level, "", 0, msg, args, exc_info)
-        self._context.log(with_traceback(record, record_message(record)))
-        if self.isEnabledFor(level):
-            text_msg, kwargs_ = self.process(msg, kwargs)
-            self.logger.log(level, text_msg, *args, **kwargs_)

@@ -235,3 +235,18 @@ async def test_the_log_of_a_failure_ends_with_its_cause(
     assert log.endswith("\nCaused by ConnectionError: the API is down")
     frames = [line.split()[-1] for line in log.splitlines() if line.startswith("  File")]
     assert frames == ["summarize", "ask"]
+
+
+@pytest.mark.parametrize("has_filter", [False, True])
+def test_the_logger_of_a_context_obeys_its_level(has_filter: bool) -> None:
+    def mask(record: logging.LogRecord) -> bool:
+        record.msg = record.msg.replace("4242", "****")
+        return True
+
+    ctx = Context(1, 1, f"levelled_{has_filter}")
+    ctx.logger.setLevel(logging.INFO)
+    if has_filter:
+        ctx.logger.logger.addFilter(mask)
+    ctx.logger.debug("card 4242")
+    ctx.logger.info("paid with 4242")
+    assert ctx.log_text() == f"INFO paid with {'****' if has_filter else '4242'}"

@@ -49,7 +49,7 @@ app.task("thread")(pay)
 app.task("process", kind="process")(pay)
 """
 CAPTURED = ["WARNING card ****", "ERROR declined", "(traceback)", "INFO of structlog"]
-EXPLICIT = ["WARNING own ****", "DEBUG quiet", "DEBUG repeated", "WARNING repeated", "done"]
+EXPLICIT = ["WARNING own ****", "WARNING repeated", "done"]
 
 
 @pytest.mark.parametrize(
