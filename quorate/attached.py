@@ -60,7 +60,9 @@ class Attached:
 
     def checkpoint(self, state: Any) -> None:
         """Saves a JSON value of at most 12 KiB, which the next attempt gets as
-        `last_checkpoint`."""
+        `last_checkpoint`. A value that would change, such as a tuple, fails the job."""
+        if json.loads(json.dumps(state, allow_nan=False)) != state:
+            self.fail("the checkpoint would change in JSON: use lists, and str keys", retry=False)
         self.say("checkpoint", state)
         self.last_checkpoint = state
 

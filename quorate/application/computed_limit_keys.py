@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..clients.one_time_warnings import warn_once
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from .arguments.argument_keys import Argument
@@ -73,8 +72,10 @@ def _evaluate(value: Any, arguments: Values, defaults: Values, where: str) -> An
     if isinstance(value, Argument):
         complete = {**defaults, **arguments}
         if (name := value._names[0]) not in (*complete, "job"):  # The cluster fills in `job`.
-            message = f"{where}: the job has no argument `{name}`, so {value!r} gives no value"
-            warn_once(f"{message}. Pass the argument, or correct the name", once_per=where)
+            raise TaskDefinitionError(
+                f"{where}: the job has no argument `{name}`, so {value!r} gives no value. Correct "
+                "the name, or pass the argument, which may be None"
+            )
         return value(complete)
     if callable(value):
         return value(**_select_arguments(value, arguments, defaults, where))

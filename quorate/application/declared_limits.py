@@ -52,3 +52,23 @@ def add_key_limit(app: Scheduler, limit: DeclaredLimit) -> None:
             "values with `quorate limits set`"
         )
     app._key_limits[subject] = limit
+
+
+def unused_key_limits(app: Scheduler) -> dict[str, str]:
+    """Returns a warning for each limited key that no task, step or schedule of the code has.
+    The key may be misspelt, but a submission may also name it."""
+    if not app._key_limits:
+        return {}
+    declarations = [
+        *(task.options for task in app.tasks.values()),
+        *(spec.options for spec in app.schedules),
+        *(step.fields for flow in [*app._flows.values()] for step in flow.steps.values()),
+    ]
+    used = {key for options in declarations for key in options.get("keys") or ()}
+    names = ", ".join(sorted(used)) or "none"
+    return {
+        key: f"no task of {app.name} has the limit key {key!r}, so its limit applies only to jobs "
+        f"that are submitted with that key. The tasks' keys are: {names}"
+        for key, _ in sorted(app._key_limits)
+        if key not in used
+    }

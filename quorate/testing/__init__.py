@@ -152,6 +152,8 @@ async def survives_interruptions(
 def _encode_payload(task: Task[Any], payload: Any) -> bytes:
     if payload is UNSET:
         return NO_PAYLOAD
+    if payload is None:
+        payload = task.signature().payload_for_none(task.name)
     return mark_explicit_null(payloads.encode_payload(task._checked_payload(payload)))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from ...clients.custom_codecs import is_pydantic_model
@@ -41,6 +42,13 @@ class Argument:
         for name in self._names:
             value = value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
         return key_in(encode_payload(value), [()])
+
+
+@lru_cache(maxsize=1_000)
+def require_path(task: Task[Any], argument: Argument) -> None:
+    """Raises TaskDefinitionError if the task has no such parameter or field."""
+    if task.framework_call is None:
+        payload_paths(task, argument)
 
 
 def payload_paths(task: Task[Any], argument: Argument) -> list[list[str]]:

@@ -40,12 +40,13 @@ _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 class Difference(NamedTuple):
-    """How a value arrives changed."""
+    """How a value arrives changed. `plain_fix` is the advice if the receiver has no annotation."""
 
     problem: str
     fix: str
     path: str = ""
     is_readable: bool = True
+    plain_fix: str = "Convert it to str, int, float, bool, None, list and dict"
 
 
 def step_to(key: Any) -> str:
@@ -121,7 +122,7 @@ class Comparison:
             if is_enum_value and _names(kind, type(sent)) and not _names(kind, type(got)):
                 return Difference(problem, _ENUM_VALUE_FIX)
             is_named = len(members_of(kind)) > 1 and _names(kind, type(sent))
-            return Difference(problem, _OVERLAP_FIX if is_named else _conversion_fix(sent))
+            return Difference(problem, _OVERLAP_FIX) if is_named else _needs_type(sent, problem)
         if is_record(type(sent)):
             return self._of_records(sent, got, member)
         if isinstance(sent, Mapping):
@@ -184,6 +185,7 @@ class Comparison:
                 return Difference(
                     f"has {name} keys, which arrive as {type(after).__name__}",
                     f"Annotate it as dict[{name}, ...], or use str keys",
+                    plain_fix="Use str keys",
                 )
         return self._first(
             zip(sent, sent.values(), got.values(), strict=True), member, checks_plain
@@ -224,16 +226,17 @@ _TO_JSON_TYPE: dict[str, tuple[type, ...]] = {
 }
 
 
-def _conversion_fix(sent: Any) -> str:
+def _needs_type(sent: Any, problem: str) -> Difference:
     annotate = f"Name {type(sent).__name__} in the type annotation"
     for conversion, classes in _TO_JSON_TYPE.items():
         if isinstance(sent, classes):
-            return (
-                f"Send {conversion} in its place. {annotate} only if the receiver needs that type"
-            )
+            convert = f"Send {conversion} in its place"
+            fix = f"{convert}. {annotate} only if the receiver needs that type"
+            return Difference(problem, fix, plain_fix=convert)
     if isinstance(sent, str) and type(sent) is not str:  # Its `__str__` may keep the class.
-        return "Send json.loads(json.dumps(value)) in its place, or do that for the whole argument"
-    return f"{annotate}, or convert the value before you send it"
+        fix = "Send json.loads(json.dumps(value)) in its place, or do that for the whole argument"
+        return Difference(problem, fix)
+    return Difference(problem, f"{annotate}, or convert the value before you send it")
 
 
 def _names(kind: Any, cls: type) -> bool:

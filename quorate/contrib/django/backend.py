@@ -137,6 +137,7 @@ class TaskBackend(BaseTaskBackend):
         if any(map(callable, values)):
             args = [None, *call.args] if task.takes_context else call.args
             bound = signature_of(task.func).bind(*args, **call.kwargs)
+            bound.apply_defaults()
             options = compute_keys(options, bound.arguments, task.module_path)
         options["queue"] = task.queue_name
         if task.priority:  # Otherwise the task's declared priority applies.

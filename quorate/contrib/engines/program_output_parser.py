@@ -49,6 +49,10 @@ class Place(msgspec.Struct, omit_defaults=True):
     progress: tuple[float | None, str | None] | None = None
     own: Any = None
     missed_at: float = 0.0  # Since when the job has waited for a worker that reaches its engine.
+
+    def save(self, context: Context) -> None:
+        context.checkpoint(msgspec.json.decode(msgspec.json.encode(self)))
+
     after_rest: str = ""  # The position from its "@" on.
     first: str = ""  # The position of the first line after `after`, to detect log rotation.
     has_result: bool = False  # The program has reported a result.
@@ -251,11 +255,11 @@ class ProgramOutput:
             self._reread_lines[0].place if self._reread_lines else self._expected_position
         )
         try:
-            self._context.checkpoint(msgspec.to_builtins(self._checkpoint))
+            self._checkpoint.save(self._context)
         except CheckpointTooLarge as error:
             self._context.log(f"[quorate: the program's checkpoint was not saved: {error}]")
             self._checkpoint.own = None
-            self._context.checkpoint(msgspec.to_builtins(self._checkpoint))
+            self._checkpoint.save(self._context)
         self._context.hurry_checkpoint()
 
     def close(self) -> None:

@@ -24,7 +24,7 @@ from quorate import Batch, Context, Scheduler, Worker
 from quorate.application.manifest import manifest_of
 from quorate.clients import one_time_warnings, payloads
 from quorate.clients.values.messages import checked_message
-from quorate.errors import PayloadInvalid, RetryLater, ValidationError
+from quorate.errors import PayloadInvalid, ValidationError
 from quorate.executors import Tools, external_engine_function
 from quorate.testing import ContextStub, eager, run_task
 from tests.nightly import size
@@ -563,15 +563,12 @@ async def test_events_and_schedules_get_the_items_of_a_form(observed: ObservedNo
     await app.close()
 
 
-def test_calls_by_name_and_checkpoints_get_the_items_of_a_form() -> None:
+def test_calls_by_name_get_the_items_of_a_form() -> None:
     app, arrived = Scheduler(name="shop"), []
 
     @app.task(name="child")
-    async def child(data: dict[str, Any], ctx: Context) -> None:
-        if ctx.attempt == 1:
-            ctx.checkpoint(FORMS[0])
-            raise RetryLater(1)
-        arrived.extend([data, ctx.last_checkpoint])
+    async def child(data: dict[str, Any]) -> None:
+        arrived.append(data)
 
     @app.task()
     async def parent(ctx: Context) -> None:
@@ -579,7 +576,7 @@ def test_calls_by_name_and_checkpoints_get_the_items_of_a_form() -> None:
 
     with eager(app):
         parent.submit_sync().result()
-    assert arrived == [{"status": "paid"}] * 2
+    assert arrived == [{"status": "paid"}]
 
 
 @pytest.mark.matrix(1)

@@ -13,6 +13,7 @@ import pytest
 
 from quorate import Argument, Batch, Client, Context, Scheduler
 from quorate.application.manifest import manifest_of
+from quorate.deploys.plan import plan_deploy
 from quorate.errors import Conflict, TaskDefinitionError, ValidationError
 from quorate.testing import eager
 from quorate.wire.applications import VersionRequest
@@ -605,3 +606,18 @@ def test_a_sharded_task_cannot_have_a_limit_of_its_own(options: dict[str, Any]) 
     app = Scheduler(name="shop", shard_by="customer")
     with pytest.raises(TaskDefinitionError, match="each cell would apply"), eager(app):
         calling(app, Service(), keys=BY_CUSTOMER, **options).tasks["send"].submit_sync("c1")
+
+
+async def test_the_worker_and_the_plan_warn_of_a_limit_whose_key_no_task_has(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = calling(site.app(), Service(), keys=BY_CUSTOMER)
+    app.workflow("nightly").add(site.task(app, "load", "load"), keys={"database": "main"})
+    for key in ("customer", "database", "custmer"):
+        app.limit(key, concurrency=1)
+    plan = await plan_deploy(app, site.client)
+    (finding,) = plan.strict_findings
+    assert (finding.id, plan.findings) == ("limit:custmer", [])
+    assert finding.text in plan.notes
+    await site.start(app)
+    assert [each for each in caplog.messages if "limit key" in each] == [finding.text]

@@ -184,9 +184,13 @@ async def test_a_tenant_has_its_own_keys_and_learns_no_other_names(http: Caller)
 @pytest.mark.parametrize("path", ["pag.customer", "page.custommer", "page", "page.customer.id"])
 def test_a_wrong_path_is_refused(path: str) -> None:
     other = Scheduler(name="other")
-    other.task(keys={"customer": Argument(path)})(summarise.function)
+    task = other.task(keys={"customer": Argument(path)})(summarise.function)
     with pytest.raises(TaskDefinitionError, match=path):
         manifest_of(other, None)
+    with pytest.raises(TaskDefinitionError, match=path):
+        task.job(Page())
+    with pytest.raises(TaskDefinitionError, match=path):
+        summarise.job(Page(), keys={"customer": Argument(path)})
 
 
 @pytest.mark.parametrize("key", [Argument("account"), lambda account: account])
@@ -202,12 +206,13 @@ def test_a_default_gives_the_key_in_python(key: Any, default: Any) -> None:
     assert task.job(1, None).keys is None
 
 
-def test_a_missing_extra_keyword_causes_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_missing_extra_keyword_is_refused() -> None:
     @Scheduler(name="other").task(keys={"account": Argument("acount")})
     def sync(**fields: str) -> None: ...
 
-    assert sync.job(account="main").keys is None
-    assert "no argument `acount`" in caplog.text
+    with pytest.raises(TaskDefinitionError, match="no argument `acount`"):
+        sync.job(account="main")
+    assert sync.job(acount="main").keys == {"account": "main"}
 
 
 async def change_payload(http: Caller, way: str, payload: Any) -> Any:

@@ -12,11 +12,12 @@ import aiohttp
 import pytest
 from msgspec import Raw
 
-from quorate import Scheduler, Worker
+from quorate import Context, Scheduler, Worker
 from quorate.cli.command_line import build_parser
 from quorate.cli.jobs import submit
 from quorate.cli.schedules import flags
-from quorate.testing import local_node, run_task
+from quorate.errors import PayloadInvalid
+from quorate.testing import eager, local_node, run_task
 from quorate.wire.parsing.encoded_attributes import (
     EXPLICIT_NULL,
     NO_PAYLOAD,
@@ -69,11 +70,44 @@ async def test_null_is_none_if_the_annotation_allows_none() -> None:
     async def nothing() -> None: ...
 
     assert (await run_task(perhaps), await run_task(perhaps, None)) == (5, None)
-    assert (await run_task(number), await run_task(number, None)) == (5, 5)
+    assert await run_task(number) == 5
+    with pytest.raises(PayloadInvalid, match="`x` does not accept None"):
+        await run_task(number, None)
     assert (await run_task(needed), await run_task(needed, None)) == (None, None)
-    assert (await run_task(anything), await run_task(anything, None)) == (5, 5)
+    assert (await run_task(anything), await run_task(anything, None)) == (5, None)
     assert (await run_task(pair), await run_task(pair, None)) == (3, 3)
     assert (await run_task(nothing), await run_task(nothing, None)) == (None, None)
+
+
+async def test_none_from_python_never_selects_the_default() -> None:
+    app = Scheduler(name="shop")
+
+    @app.task()
+    async def export(limit=7):  # type: ignore[no-untyped-def]
+        return limit
+
+    @app.task()
+    async def number(limit: int = 7) -> None: ...
+
+    @app.task()
+    async def call(ctx: Context) -> Any:
+        return await ctx.call("export", export, None)
+
+    with eager(app):
+        jobs = [
+            await export.submit(None),
+            await export.submit(limit=None),
+            await export.submit(payload=None),
+            await app.submit("export", None),
+            await call.submit(),
+            *await app.submit_many([export.job(None), ("export", None)]),
+            *await export.submit_many([None, None]),
+        ]
+        assert [await job.result() for job in jobs] == [None] * 9
+        for job in (await export.submit(), await app.client.submit("export", None)):
+            assert await job.result() == 7
+        with pytest.raises(PayloadInvalid, match="`limit` does not accept None"):
+            await number.submit(None)
 
 
 async def _told(url: str, path: str, body: Any) -> Any:

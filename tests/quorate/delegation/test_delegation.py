@@ -131,6 +131,18 @@ async def test_the_attempt_after_a_lost_worker_continues_the_same_work() -> None
 
 
 @pytest.mark.real
+async def test_a_checkpoint_that_would_change_fails_the_job_for_good() -> None:
+    engine = EngineInMemory()
+    task = await attempt(engine, ContextStub())
+    program = "import attached\nattached.attach().checkpoint({7: True})"
+    lines, code = said_by(program, engine.work.environment)
+    engine.work.write(*lines)
+    engine.work.end(code)
+    with pytest.raises(NonRetryable, match="use lists, and str keys"):
+        await task
+
+
+@pytest.mark.real
 async def test_a_retry_begins_anew_with_the_checkpoint_of_the_program() -> None:
     engine, stub = EngineInMemory(), ContextStub()
     task = await attempt(engine, stub)
