@@ -16,6 +16,7 @@ import msgspec
 
 from ..application.attempts.exception_reports import ReportedRemoteError
 from ..application.context import Context, GetContext
+from ..application.durable.refused_task_results import ResultRefused
 from ..application.durable.stream_chunks import invalidate_chunks
 from ..application.tasks import Task
 from ..clients.payloads import PayloadWithSecrets
@@ -158,6 +159,7 @@ class ProcessFunction(Executor):
                 context.logical_time,
                 context.find_public_id(),
                 context._feeds_job,
+                context._stops_for_result,
                 context._as_parent,
             )
         )
@@ -193,10 +195,12 @@ class ProcessFunction(Executor):
 
 
 def _result_of(
-    outcome: wire.Done | wire.Restarted | wire.Failed, context: Context
+    outcome: wire.Done | wire.Restarted | wire.Refused | wire.Failed, context: Context
 ) -> msgspec.Raw | None:
     if isinstance(outcome, wire.Restarted):
         raise BeginAgain(msgspec.Raw(outcome.payload))
+    if isinstance(outcome, wire.Refused):
+        raise ResultRefused(outcome.refusal)
     if isinstance(outcome, wire.Failed):
         raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
     if outcome.has_seen_stop:

@@ -15,6 +15,7 @@ import msgspec
 
 from ..application.context import StopReason
 from ..wire import decoders
+from ..wire.durable_values import RefusedResult
 from ..wire.schedule_logical_time import LogicalTime
 
 LENGTH_PREFIX = struct.Struct("!I")
@@ -60,6 +61,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     logical_time: LogicalTime | None = None
     public_id: str | None = None
     feeds_job: bool = True  # An external engine is not told, and must assume so.
+    stops_for_result: bool = False
     as_parent: str = ""
 
 
@@ -206,7 +208,13 @@ class Restarted(msgspec.Struct, array_like=True, tag="again"):
     payload: bytes
 
 
-Ended = Done | Failed | Halted | Restarted
+class Refused(msgspec.Struct, array_like=True, tag="refused"):
+    """The function has returned a result for which its job must stop."""
+
+    refusal: RefusedResult
+
+
+Ended = Done | Failed | Halted | Restarted | Refused
 ToProcess = Initialize | Run | Stop | ShutdownRequested | StoreResponse | CheckWaits
 ToWorker = (
     Ready

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context as Variables
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
 
 import msgspec
 from msgspec import Raw
@@ -206,6 +206,13 @@ class Run:
             runner.context.mark_stopped("cancelled")  # A plain function may be blocking the loop.
             runner.cancel_soon()
 
+    async def stop_with(self, problem: str) -> NoReturn:
+        """Stops the running function, whose called job has stopped. It is parked at once, because
+        another attempt would call a new job."""
+        assert self._context is not None
+        self._postponements = POSTPONED_MAX
+        await self._context.function().stop(problem)
+
     def end(self) -> None:
         """Records that the job is a dead letter. If it is retried, the failed step runs again."""
         self.is_away, self._postponements, self._is_dead_letter = False, 0, True
@@ -264,6 +271,7 @@ class Run:
         )
         context.logical_time = job.logical
         context._has_no_job = False
+        context._stops_for_result = job.fit is not None and job.fit.stops_for_result
         context.public_ids = self._public_id_secret or context.public_ids
         context.recorder.running_task = self._task
         context.recorder.non_retryable = self._task.non_retryable

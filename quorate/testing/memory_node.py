@@ -52,6 +52,7 @@ from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, wait_tim
 from cluster.settings import Settings
 
 from ..clients.connection.http1 import Response
+from ..wire.contracts import FitCheck
 from ..wire.durable import Move
 from ..wire.frames.from_node import Assignment
 from ..wire.shards import BUCKETS
@@ -296,9 +297,10 @@ class MemoryNode(SingleNode):
                     break
         return self.inbox.jobs.pop(0) if self.inbox.jobs else None
 
-    def feeds_job(self, job_id: int) -> bool:
-        """Returns whether another job receives the result of this job."""
-        return bool(ResultConsumers().consumed(self.state, [job_id]))
+    def result_check(self, job_id: int) -> FitCheck | None:
+        """Returns the check of this job's result, if other work depends on it."""
+        use = ResultConsumers().uses(self.state, [job_id]).get(job_id)
+        return None if use is None else use.added_to(None)
 
     async def _offer_slot(self, worker_id: int) -> None:
         await self._fire_due_timers()

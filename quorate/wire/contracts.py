@@ -111,10 +111,16 @@ class FitCheck(Struct, frozen=True, omit_defaults=True, gc=False):
     written for other parameters, and `contract` is the job's own, if it has one. With `may_refuse`,
     the worker refuses a job that does not fit. Otherwise no other worker will run the job. With
     `is_accepted`, a deploy has accepted that, so the job must not wait for newer workers. With
-    `feeds_job`, another job receives the result, so the worker refuses one that JSON changes."""
+    `feeds_job`, another job receives the result, so the worker refuses one that JSON changes. With
+    that or `starts_undos`, a refused result stops the job instead of failing it."""
 
     may_refuse: bool = False
     is_changed: bool = False
     contract: str = ""
     is_accepted: bool = False
     feeds_job: bool = False
+    starts_undos: bool = False
+
+    @property
+    def stops_for_result(self) -> bool:
+        return self.feeds_job or self.starts_undos

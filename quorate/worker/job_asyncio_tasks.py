@@ -19,13 +19,19 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, cast
 
+from msgspec import Raw
+
 from ..application.arguments.fixed_arguments import ArgumentFixer, Past
 from ..application.arguments.saved_arguments import fixed_payload, past_of, read_past
 from ..application.attempts import forked_child_exit
 from ..application.context import CURRENT, Context, GetContext
+from ..application.durable import refused_task_results
 from ..application.durable.asyncio_hooks import observed
+from ..application.durable.refused_task_results import ResultRefused, error_for
+from ..application.task_kind_validation import ENGINE_KINDS
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
+from ..errors import PayloadInvalid, QuorateError
 from ..executors.async_function import AsyncFunction
 from ..executors.base import NeverStarted
 from ..wire.parsing.encoded_attributes import split_traceparent
@@ -155,7 +161,7 @@ class AttemptTasks(JobPort):
         has ended."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
 
-    async def _run_attempt(  # noqa: PLR0912  (a helper would cost every job a call)
+    async def _run_attempt(  # noqa: PLR0912, PLR0915  (a helper would cost every job a call)
         self, run: RunningAttempt, get_context: GetContext | None = None
     ) -> None:
         """Runs one attempt and queues its report. A caller that passes `get_context` must already
@@ -180,13 +186,17 @@ class AttemptTasks(JobPort):
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
             if value is not None:
-                text = payloads.encode_result(value, is_of_task=True)
                 executor = definition.executor
-                if type(value) not in executor._safe_result_types and executor.task is not None:
-                    text = executor.task._checked_result(value, text, definition.feeds_job)
+                try:
+                    text = payloads.encode_result(value, is_of_task=True)
+                    is_safe = type(value) in executor._safe_result_types or run.saved_result
+                    if not is_safe and executor.task is not None:
+                        text = executor.task._checked_result(value, text, definition.feeds_job)
+                except PayloadInvalid as refused:
+                    raise error_for(run.context(), executor.task, refused, value)  # noqa: B904
                 output = text
                 if len(output) > SMALL_OUTPUT_BYTES:
-                    output = await self._store_or_check_size(run.key, output)
+                    output = await self._store_or_check_size(run, output)
         except BaseException as caught:  # sys.exit() in a task must not end the worker
             if self._is_garbage_collected(caught, run.task):
                 raise
@@ -217,7 +227,10 @@ class AttemptTasks(JobPort):
     ) -> BaseException | None:
         """Waits for the steps, processes and threads that the function has left. Returns the
         attempt's error."""
-        error = await self.finish_pending_steps(run, error)
+        if isinstance(error, ResultRefused):
+            error = await self.finish_pending_steps(run, None) or await _stop(run, error)
+        else:
+            error = await self.finish_pending_steps(run, error)
         processes = run.context().processes
         if processes is not None:
             error = await processes.finish(error)
@@ -241,10 +254,13 @@ class AttemptTasks(JobPort):
                 await asyncio.sleep(THREAD_POLL_SECONDS)
         self.awaited_calls.difference_update(calls)
 
-    async def _store_or_check_size(self, key: AttemptKey, output: bytes) -> bytes:
-        if self.store_large_output is None:
-            return check_output_size(output)
-        return await self.store_large_output(key, output)
+    async def _store_or_check_size(self, run: RunningAttempt, output: bytes) -> bytes:
+        try:
+            if self.store_large_output is None:
+                return check_output_size(output)
+            return await self.store_large_output(run.key, output)
+        except PayloadInvalid as error:
+            raise error_for(run.context(), run.definition.executor.task, error)  # noqa: B904
 
     def _end_with_error(
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None
@@ -259,6 +275,8 @@ class AttemptTasks(JobPort):
             self._reports.credit(1)
 
     def _start_prepared(self, run: RunningAttempt, payload: bytes) -> Awaitable[Any]:
+        if run.saved_result is not None:
+            return asyncio.sleep(0, Raw(run.saved_result))
         executor = run.definition.executor
         work = executor.start(payload, run.context)
         if run.has_steps and isinstance(executor, AsyncFunction):
@@ -271,6 +289,8 @@ class AttemptTasks(JobPort):
         fixer = None if task is None else task._fixer
         try:
             past = await self._prepare_replay(run, fixer) if run.has_steps else Past()
+            if run.saved_result is not None:
+                return payload
             if run.definition.has_references:
                 payload, run.origin = split_traceparent(payload)
                 if self.resolve_references is not None:
@@ -301,7 +321,15 @@ class AttemptTasks(JobPort):
             run.has_steps = True
         function = run.context().function()
         function.expects_past = True
-        # The timers of an async function must not run while its steps are fetched.
+        if is_async:  # Its timers must not run while its steps are fetched.
+            await function.read_journal()
+        task = run.definition.executor.task
+        may_be_refused = not is_async or refused_task_results.KEY in function.journal.refusals
+        if may_be_refused and task is not None and task.kind not in ENGINE_KINDS:
+            records = await refused_task_results.read_records(function.store)
+            if refused_task_results.replaces_function(records):
+                run.saved_result = await refused_task_results.saved_result(function, task)
+                return past
         await function.prepare_replay(reads_journal=is_async)
         if not function.has_read_journal:
             return past
@@ -313,6 +341,14 @@ class AttemptTasks(JobPort):
         if problem:
             self._outcomes.warn_of_misfit(run, problem)
         return payload
+
+
+async def _stop(run: RunningAttempt, refused: ResultRefused) -> BaseException:
+    """Stops the job for its refused result, and returns the attempt's error."""
+    try:
+        return await refused_task_results.stop(run.context().function(), refused.refusal)
+    except (asyncio.CancelledError, QuorateError) as error:
+        return error
 
 
 async def _start_after_yield(work: Coroutine[Any, Any, None]) -> None:

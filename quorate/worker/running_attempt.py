@@ -78,6 +78,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
     origin: str = ""  # the trace in which the job was submitted
     may_finish: bool = False  # It was asked to stop, but only its timeout interrupts it.
     has_undo: bool = False  # The cluster says so only when it asks the attempt to stop.
+    saved_result: bytes | None = None  # An earlier attempt's result, which was refused then.
     resolved_payload: bytes | None = None  # kept if the job may still be refused
 
     def context(self) -> Context:
@@ -103,7 +104,9 @@ class RunningAttempt(msgspec.Struct, eq=False):
             origin=self.origin,
         )
         context.logical_time = definition.logical
-        context._feeds_job = definition.feeds_job
+        if definition.fit is not None:
+            context._feeds_job = definition.fit.feeds_job
+            context._stops_for_result = definition.fit.stops_for_result
         context.public_ids = definition.public_ids
         if definition.has_locks:
             context._thread_calls = set()

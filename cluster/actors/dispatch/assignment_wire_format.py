@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.actors.dispatch.result_consumers import ResultUse
 from cluster.machine.shared_value_types import JobSpec
 from cluster.utils.scratch_files import read_all
 from quorate.wire.contracts import FitCheck
@@ -77,25 +78,29 @@ class FitChecks(NamedTuple):
     """Tells a worker how to check the arguments and the results of its jobs."""
 
     arguments: Callable[[JobSpec, Job | None], FitCheck | None]
-    consumed: Callable[[Sequence[int]], set[int]]  # selects the jobs whose results feed other jobs
+    uses: Callable[[Sequence[int]], dict[int, ResultUse]]  # See `ResultConsumers.uses`.
 
     def of_job(self, job: Job) -> FitCheck | None:
         fit = self.arguments(job.spec_row.spec, job)
-        return replace(fit or FitCheck(), feeds_job=True) if self.consumed((job.id,)) else fit
+        use = self.uses((job.id,)).get(job.id)
+        return fit if use is None else use.added_to(fit)
 
 
 def _checked(
     jobs: HomogeneousJobs, spec: JobSpec, checks: FitChecks | None
 ) -> list[HomogeneousJobs]:
-    """Add the check to a group. Split the group if only some of its results feed other jobs."""
+    """Add the check to a group. Split the group if its results have different uses."""
     if checks is None:
         return [jobs]
     plain = replace(jobs, fit=checks.arguments(spec, None))
-    if not (consumed := checks.consumed(jobs.job_ids)):
+    if not (uses := checks.uses(jobs.job_ids)):
         return [plain]
-    feeding = replace(jobs, fit=replace(plain.fit or FitCheck(), feeds_job=True))
-    others = {*jobs.job_ids} - consumed
-    return [_only(plain, others), _only(feeding, consumed)] if others else [feeding]
+    groups: dict[ResultUse, set[int]] = {}
+    for job_id in jobs.job_ids:
+        groups.setdefault(uses.get(job_id, ResultUse.NOTHING), set()).add(job_id)
+    return [
+        _only(replace(jobs, fit=use.added_to(plain.fit)), groups[use]) for use in sorted(groups)
+    ]
 
 
 def _only(jobs: HomogeneousJobs, job_ids: set[int]) -> HomogeneousJobs:

@@ -4,48 +4,70 @@ because the other job would compute with the changed value."""
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
+
+from msgspec.structs import replace
 
 from cluster.machine.durable.child_call_table import CALLS
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.state import State
 from cluster.machine.workflows.table import WORKFLOWS, Workflow
+from quorate.wire.contracts import FitCheck
 
 GRAPHS_CACHED = 256
+
+
+class ResultUse(IntEnum):
+    """What depends on a job's result."""
+
+    NOTHING = 0
+    STARTS_UNDOS = 1  # No job receives it, but its refusal would undo the steps of a workflow.
+    FEEDS_JOB = 2
+
+    def added_to(self, fit: FitCheck | None) -> FitCheck | None:
+        if self is ResultUse.NOTHING:
+            return fit
+        feeds_job = self is ResultUse.FEEDS_JOB
+        return replace(fit or FitCheck(), feeds_job=feeds_job, starts_undos=not feeds_job)
 
 
 class ResultConsumers:
     """A consumer is a later step, a calling function, an `on_success` job or a step's undo."""
 
     def __init__(self) -> None:
-        self._steps_by_graph: dict[tuple[int, int], set[int]] = {}
+        self._uses_by_graph: dict[tuple[int, int], dict[int, ResultUse]] = {}
 
-    def consumed(self, state: State, job_ids: Sequence[int]) -> set[int]:
-        """Return the ids of the jobs that have a consumer."""
+    def uses(self, state: State, job_ids: Sequence[int]) -> dict[int, ResultUse]:
+        """Return the jobs on whose results anything depends."""
         watched = state.tables.watched
         if not watched.has_any(job_ids):
-            return set()
-        return {
-            job_id
-            for job_id in job_ids
-            for watcher in watched.of(job_id)
-            if self._consumes(state, watcher)
-        }
+            return {}
+        uses: dict[int, ResultUse] = {}
+        for job_id in job_ids:
+            for watcher in watched.of(job_id):
+                if (use := self._use(state, watcher)) > uses.get(job_id, ResultUse.NOTHING):
+                    uses[job_id] = use
+        return uses
 
-    def _consumes(self, state: State, watcher: JobWatcher) -> bool:
-        if watcher.kind == CALLBACKS:
-            return state.tables.callbacks.get(watcher.id).on_success is not None
+    def _use(self, state: State, watcher: JobWatcher) -> ResultUse:
         if watcher.kind == WORKFLOWS:
             flow = state.tables.workflows.by_id.get(watcher.id)
-            return flow is not None and watcher.place in self._consumed_steps(flow)
-        return watcher.kind == CALLS
+            uses = {} if flow is None else self._uses_of_steps(flow)
+            return uses.get(watcher.place, ResultUse.NOTHING)
+        if watcher.kind == CALLBACKS:
+            feeds_job = state.tables.callbacks.get(watcher.id).on_success is not None
+        else:
+            feeds_job = watcher.kind == CALLS
+        return ResultUse.FEEDS_JOB if feeds_job else ResultUse.NOTHING
 
-    def _consumed_steps(self, flow: Workflow) -> set[int]:
+    def _uses_of_steps(self, flow: Workflow) -> dict[int, ResultUse]:
         graph = flow.id, flow.replaced_graphs
-        if graph not in self._steps_by_graph:
-            if len(self._steps_by_graph) >= GRAPHS_CACHED:
-                self._steps_by_graph.clear()
+        if graph not in self._uses_by_graph:
+            if len(self._uses_by_graph) >= GRAPHS_CACHED:
+                self._uses_by_graph.clear()
             steps = {index for index, plan in enumerate(flow.plans) if plan.undo}
+            uses = dict.fromkeys(range(len(flow.plans)) if steps else (), ResultUse.STARTS_UNDOS)
             steps.update(source for plan in flow.plans for source in plan.data_sources())
-            self._steps_by_graph[graph] = steps
-        return self._steps_by_graph[graph]
+            self._uses_by_graph[graph] = uses | dict.fromkeys(steps, ResultUse.FEEDS_JOB)
+        return self._uses_by_graph[graph]

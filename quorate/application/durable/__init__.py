@@ -28,7 +28,8 @@ Invariants:
 * The code gets one input at a time and in journal order, so a race always has the same winner.
 * New work starts only when no saved input can be delivered and all decisions are saved. If it would
   skip saved work, the replay stops (replay_rule.py).
-* A result that is refused after its step has run stops the job (refused_results.py).
+* A result that is refused after its step has run stops the job (refused_results.py). So does
+  the function's own result (refused_task_results.py).
 * A wait that the code has changed or removed consumes nothing (changed_waits.py).
 * The job's cancellation is raised after the saved work has been replayed (job_cancellation.py).
 * A function is suspended only while all its calls are waiting.

@@ -2,11 +2,12 @@
 
 Failing the step would start handlers and undos for work that has succeeded. So the attempt saves a
 `RefusedResult`, then the result's JSON if the cluster takes it, and stops the job. Every replay
-stops at that record too, until the code reads the JSON as the original value, or needs no result,
-or an operator accepts the loss.
+stops at that record too, until the code reads the JSON as the original value, or asks for the JSON
+form, or needs no result, or an operator accepts the loss.
 
 The record is saved as a step, not as a decision. A worker that does not know it therefore finds
-saved work that its code does not reach, and also stops.
+saved work that its code does not reach, and also stops. The exception is a worker of 0.7.0 whose
+application has no name. It skips such work, and so repeats a step whose result is lost.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from hashlib import blake2b
 from types import NoneType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Raw, json
 
 from ...clients import payloads
-from ...clients.values.codec import Codec
-from ...clients.values.comparison import SCALARS
+from ...clients.values.codec import Codec, names_only_json
+from ...clients.values.comparison import SCALARS, is_plain
 from ...errors import PayloadInvalid, QuorateError
 from ...wire.durable import StepView, decision_name, size_fault
 from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
@@ -37,40 +38,77 @@ COLLECTIONS = (list, tuple, set, frozenset)
 ACCEPT = "`quorate jobs retry ID --accept-changes`"
 
 
-def refusal_of(step: OpenCall, value: Any, error: StepRefused) -> tuple[RefusedResult, bytes]:
+class Producer(NamedTuple):
+    """The step or task that has returned a result. `key` is the name in its `RefusedResult`."""
+
+    key: bytes
+    noun: str
+    name: str
+
+    @classmethod
+    def of(cls, step: OpenCall) -> Producer:
+        return cls(step.key, "step", names.format_key(step.key))
+
+
+def refusal_of(
+    producer: Producer, codec: Codec | None, value: Any, error: QuorateError
+) -> tuple[RefusedResult, bytes]:
     """Returns the record for a refused value, and the JSON that can be saved of it, or b""."""
-    assert step.codec is not None
+    assert codec is not None
     try:
-        text, lost = step.codec.preserve(value, payloads.encode_result(value))
+        plain = payloads.encode_result(value)
+        text, lost = codec.preserve(value, plain)
     except (TypeError, ValueError, QuorateError):
-        return lost_result(step.key, error), b""
+        return lost_result(producer, error), b""
     if lost is None:  # The cluster has refused the JSON.
-        return lost_result(step.key, error), b""
+        return lost_result(producer, error), b""
     if fault := size_fault(len(text)):
-        return lost_result(step.key, StepRefused(fault)), b""
+        return lost_result(producer, StepRefused(fault)), b""
     layout = _layout(value) if _needs_only_annotation(value) else ""
-    if layout and layout != _layout_of_copy(step.codec, text):
+    if layout and layout != layout_of_copy(codec, text):
         annotation = _annotation_for(value)[:ANNOTATION_CHARS_MAX]
-        advice = f"Annotate the step's function with `-> {annotation}`, and the job continues"
+        advice = (
+            f"Annotate the {producer.noun}'s function with `-> {annotation}`, and the job continues"
+        )
     else:
         layout, advice = "", lost.fix
+    allows_json = text == plain and not (names_only_json(codec.kind) or is_plain(value))
+    if allows_json:
+        annotation = _json_annotation_for([json.decode(text)])[:ANNOTATION_CHARS_MAX]
+        advice += (
+            ". If your code expects the JSON form, such as a string for a datetime, annotate "
+            f"`-> {annotation}` instead, which also continues the job"
+        )
     place = f" at `${lost.path}`" if lost.path else ""
     problem = (
-        f"The step {names.format_key(step.key)!r} has run, but its result{place} {lost.problem}. "
+        f"The {producer.noun} {producer.name!r} has run, but its result{place} {lost.problem}. "
         f"{advice}. To continue with what the annotation makes of the saved JSON, use {ACCEPT}."
     )
-    return RefusedResult(json.decode(step.key), problem, layout=layout), text
+    of = json.decode(producer.key)
+    return RefusedResult(of, problem, layout=layout, allows_json=allows_json), text
 
 
-def lost_result(key: bytes, error: StepRefused) -> RefusedResult:
+def lost_result(producer: Producer, error: QuorateError) -> RefusedResult:
     """Returns the record for a value of which nothing can be saved."""
+    key, noun, name = producer
     problem = (
-        f"The step {names.format_key(key)!r} has run, but its result is lost: "
-        f"{str(error).rstrip('.')}. If the function needs no result, annotate the step's function "
-        f"with `-> None`, and the job continues. Otherwise fix the step, and use {ACCEPT} to run "
-        "it again with the same idempotency key."
+        f"The {noun} {name!r} has run, but its result is lost: {str(error).rstrip('.')}. If "
+        f"nothing needs the result, annotate the {noun}'s function with `-> None`, and the job "
+        f"continues. Otherwise fix the {noun}, and use {ACCEPT} to run it again with the same "
+        "idempotency key."
     )
     return RefusedResult(json.decode(key), problem, is_lost=True)
+
+
+def is_usable(refusal: RefusedResult, codec: Codec, text: bytes) -> bool:
+    """Returns whether the annotation restores the refused value, asks for its JSON form, or needs
+    no result."""
+    if refusal.is_lost:
+        return codec.kind in (None, NoneType)
+    layout = layout_of_copy(codec, text)
+    if refusal.allows_json and names_only_json(codec.kind) and layout == _layout(json.decode(text)):
+        return True
+    return layout == refusal.layout
 
 
 async def save(function: Function, refusal: RefusedResult, began: int) -> None:
@@ -91,19 +129,24 @@ async def require_usable(function: Function, step: OpenCall) -> None:
     record, refusal = found
     saved = journal.saved.get(step.key)
     if refusal.is_lost:
-        step.is_done_without_result = codec.kind in (None, NoneType)
-        is_usable = step.is_done_without_result
+        step.is_done_without_result = is_usable(refusal, codec, b"")
+        may_continue = step.is_done_without_result
     elif saved is not None and saved.status == "completed":
-        is_usable = refusal.layout == _layout_of_copy(codec, bytes(saved.result))
+        may_continue = is_usable(refusal, codec, bytes(saved.result))
     else:
         return  # The result was never saved, or a retry has dropped it.
-    if not (is_usable or journal.is_accepted(record)):
+    if not (may_continue or journal.is_accepted(record)):
         await function.stop_after_running_steps(refusal.problem)
     if not step.is_done_without_result:  # Otherwise the step's own record settles the refusal.
-        settled = function.decisions.add(ADDED, decision_name(step.key, REFUSED_RESULT))
-        settled.settles = json.decode(step.key)
-        settled.after = 0  # It is no work that could have followed a failure.
+        settle(function, step.key)
     del journal.refusals[step.key]
+
+
+def settle(function: Function, key: bytes) -> None:
+    """Records that the job has gone past the refusal."""
+    settled = function.decisions.add(ADDED, decision_name(key, REFUSED_RESULT))
+    settled.settles = json.decode(key)
+    settled.after = 0  # It is no work that could have followed a failure.
 
 
 def _parts(value: Any) -> Iterable[Any] | None:
@@ -138,7 +181,7 @@ def _layout(value: Any) -> str:
     return blake2b(json.encode([kind, layouts]), digest_size=16).hexdigest()
 
 
-def _layout_of_copy(codec: Codec, text: bytes) -> str | None:
+def layout_of_copy(codec: Codec, text: bytes) -> str | None:
     try:
         return _layout(codec.decode(text))
     except PayloadInvalid:
@@ -156,8 +199,23 @@ def _annotation_for(value: Any) -> str:
         return f"{name}[{_union_for(value)}]"
     fields = {key: _annotation_for(item) for key, item in value.items()}
     if len({*fields.values()}) > 1 and all(type(key) is str for key in fields):
-        return f"TypedDict({', '.join(f'{key}: {kind}' for key, kind in fields.items())})"
+        return "TypedDict('Result', {" + ", ".join(f"{k!r}: {v}" for k, v in fields.items()) + "})"
     return f"dict[{_union_for(value)}, {_union_for(value.values())}]"
+
+
+def _json_annotation_for(values: list[Any]) -> str:
+    """Returns an annotation that fits all these JSON values, and names a type for every leaf."""
+    items = [item for each in values if type(each) is list for item in each]
+    fields = [item for each in values if type(each) is dict for item in each.values()]
+    members = []
+    for kind in dict.fromkeys(map(type, values)):
+        if kind is list:
+            members.append(f"list[{_json_annotation_for(items)}]")
+        elif kind is dict:
+            members.append(f"dict[str, {_json_annotation_for(fields)}]")
+        else:
+            members.append("None" if kind is NoneType else kind.__name__)
+    return " | ".join(members) or "str"
 
 
 def _union_for(values: Iterable[Any]) -> str:

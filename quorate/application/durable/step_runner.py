@@ -26,6 +26,7 @@ from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
 from .interruptible_thread_call import is_thread_stopped
 from .open_call import WAITS
+from .refused_results import Producer
 from .step_result_encoding import StepRefused, encode_step_result
 from .step_retries import Options, StepRetries
 from .step_store_interface import DurableRequest, NullStepStorage, confirm_ownership
@@ -128,7 +129,9 @@ class StepRunner:
                     if not self._context.has_saved_step:
                         self._context.has_saved_step = not self._context.is_stopped
                 except StepRefused as error:
-                    refused = refused_results.refusal_of(step, value, error)
+                    refused = refused_results.refusal_of(
+                        Producer.of(step), step.codec, value, error
+                    )
                 else:
                     return text
             except asyncio.CancelledError:
@@ -234,7 +237,7 @@ class StepRunner:
                     await self._save_result(step, threads, tries, began, text)
                     return
                 except StepRefused as error:
-                    lost = refused_results.lost_result(step.key, error)
+                    lost = refused_results.lost_result(Producer.of(step), error)
                     await refused_results.save(function, lost, began)
             if (use := self._key_use(threads, began)) is not None:
                 await function.send_move(use)
@@ -338,9 +341,11 @@ class StepRunner:
             await self._save_result(step, threads, tries, began, text)
         except StepRefused as error:
             if text is None:
-                refusal, text = refused_results.refusal_of(step, value, error)
+                refusal, text = refused_results.refusal_of(
+                    Producer.of(step), step.codec, value, error
+                )
             else:
-                refusal = refused_results.lost_result(step.key, error)
+                refusal = refused_results.lost_result(Producer.of(step), error)
             if step.has_undo:
                 self._function.halt_after_running_steps(refusal.problem)
             await self._save_refused(step, threads, tries, began, refusal, text)

@@ -25,7 +25,8 @@ async def test_the_job_of_an_application_without_a_name_is_refused(tenants: Tena
     for path, body in (("/v1/jobs", INVOICE), ("/v1/events/paid", {})):
         refused = await post(tenants, "red; compatible", path, body)
         assert (refused.status, refused.code) == (403, "forbidden")
-        assert UPGRADE_STEPS in refused.json["detail"]
+        for part in UPGRADE_STEPS, "`command` job", "red.default":
+            assert part in refused.json["detail"]
     assert tenants.api.node.writes == writes
 
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from inspect import formatannotation
 from typing import Any, TypedDict
 from zoneinfo import ZoneInfo
 
@@ -18,6 +19,7 @@ from attempts import Attempts
 from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, StepRefused, SyncContext
+from quorate.deploys.plan import plan_deploy
 from quorate.errors import QuorateError, ReplayDiverged
 from quorate.testing import eager, run_task, survives_interruptions
 from quorate.testing.memory_step_store import MemoryStepStore
@@ -29,6 +31,7 @@ DEPARTURE = datetime(2030, 5, 1, 9, tzinfo=UTC)
 UNANNOTATED = object()
 REFUSED = {
     "inexact": (DEPARTURE, UNANNOTATED),
+    "inexact for a JSON type": (b"abc", str),
     "misfit": ("seven", int),
     "no JSON": (object(), UNANNOTATED),
     "NaN": (float("nan"), float),
@@ -113,7 +116,7 @@ async def test_a_refused_result_stops_the_job_in_every_attempt(shop: Shop, kind:
         ((1, "a"), tuple[int, str], "`-> tuple[int, str]`"),
         ({1: "a"}, dict[int, str], "`-> dict[int, str]`"),
         (Ticket(7, Decimal(3)), Ticket, "`-> Ticket`"),
-        ({"id": "b", "at": DEPARTURE}, Booking, "TypedDict(id: str, at: datetime)"),
+        ({"id": "b", "at": DEPARTURE}, Booking, "{'id': str, 'at': datetime})`"),
     ],
 )
 async def test_the_named_annotation_continues_the_job(
@@ -126,6 +129,42 @@ async def test_the_named_annotation_continues_the_job(
     await shop.deploy(trip(shop, value, returns))
     assert await finish(shop) == repr(value)
     assert shop.done == ["charge", "book", "unlock"]
+
+
+@pytest.mark.parametrize(
+    ("value", "returns", "copy"),
+    [
+        (DEPARTURE, str, "2030-05-01T09:00:00Z"),
+        ({"n": 1, "sum": Decimal(2)}, dict[str, int | str], {"n": 1, "sum": "2"}),
+        (([], [1]), list[list[int]], [[], [1]]),
+    ],
+)
+async def test_the_annotation_of_the_json_continues_the_job(
+    shop: Shop, value: Any, returns: Any, copy: Any
+) -> None:
+    await shop.begin(trip(shop, value))
+    assert f"`-> {formatannotation(returns)}`" in await stop_reason(shop)
+    await shop.deploy(trip(shop, value, returns))
+    assert await finish(shop) == repr(copy)
+    assert shop.done == ["charge", "book", "unlock"]
+
+
+async def test_a_stopped_job_that_would_fail_is_an_error_of_the_plan(shop: Shop) -> None:
+    def release(returns: Any) -> Any:
+        async def order(ctx: Context) -> None:
+            datetime.fromisoformat(await ctx.run("book", returning(shop, DEPARTURE, returns)))
+
+        return order
+
+    async def severities(returns: Any) -> list[str]:
+        plan = await plan_deploy(shop.app(release(returns)), shop.site.client)
+        return [each.severity for each in plan.findings if each.id == "function:order"]
+
+    shop.options = {"on_error": "fail"}
+    await shop.begin(release(UNANNOTATED))
+    assert await severities(UNANNOTATED) == ["info"]
+    assert await severities(datetime) == ["error"]
+    assert await severities(str) == []
 
 
 async def test_an_annotation_that_fits_the_saved_result_continues_the_job(shop: Shop) -> None:

@@ -1,0 +1,129 @@
+"""Stops a job whose function has returned a refused result, if its failure would affect other work.
+
+The attempt saves one `RefusedResult` about the name `TASK_RESULT`, with the result's JSON. A later
+attempt does not call the function. It completes the job with that JSON if the return annotation
+reads it (see refused_results.py), and otherwise stops again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Raw, json
+from msgspec.structs import replace
+
+from ...errors import PayloadInvalid, ReplayDiverged, RetryLater
+from ...wire.durable import StepView
+from ...wire.durable_values import ADDED, JOB_NOTES, REFUSED_RESULT, TASK_RESULT, RefusedResult
+from ..task_kind_validation import ENGINE_KINDS
+from . import refused_results
+from . import step_names as names
+from .refused_results import Producer
+from .step_result_encoding import StepRefused
+from .step_store_interface import DurableRequest, Store
+
+if TYPE_CHECKING:
+    from ..context import Context
+    from ..tasks import Task
+    from .function_attempt import Function
+
+KEY = names.read(TASK_RESULT)
+REFUSAL_NAME = [TASK_RESULT, REFUSED_RESULT]
+SETTLED_NAME = [TASK_RESULT, REFUSED_RESULT, ADDED]
+
+
+class ResultRefused(Exception):
+    """Carries a refusal from the end of the function to `stop`."""
+
+    def __init__(self, refusal: RefusedResult) -> None:
+        self.refusal = refusal
+
+
+def error_for(
+    context: Context, task: Task[Any] | None, error: PayloadInvalid, value: Any = None
+) -> Exception:
+    """Returns what to raise for a refused result. Without a `value`, the result is lost."""
+    if task is None or task.kind in ENGINE_KINDS:
+        return error
+    if not (context._stops_for_result or (context.has_steps and context.function().calls)):
+        return error
+    producer = _producer(task.name)
+    if value is None:
+        return ResultRefused(refused_results.lost_result(producer, error))
+    refusal, text = refused_results.refusal_of(producer, task.signature().result, value, error)
+    return ResultRefused(replace(refusal, result=text.decode()))
+
+
+async def stop(function: Function, refusal: RefusedResult) -> Exception:
+    """Saves the refusal, and returns the attempt's error. If the job has no room for the record, it
+    fails, because a stopped job without the record would run again."""
+    await function.read_journal()  # The cluster stops only a function that has declared itself.
+    try:
+        await _save(function, refusal)
+    except StepRefused as error:
+        refusal = refused_results.lost_result(_producer(function.context.name), error)
+        await _save(function, refusal)
+    return ReplayDiverged(refusal.problem)
+
+
+async def _save(function: Function, refusal: RefusedResult) -> None:
+    name, value = json.encode(REFUSAL_NAME), Raw(json.encode(refusal))
+    await function.send_move(DurableRequest("completed", name, value, function.known))
+
+
+def is_own_record(record: StepView) -> bool:
+    return record.name in (REFUSAL_NAME, SETTLED_NAME)
+
+
+def replaces_function(records: Sequence[StepView]) -> bool:
+    """Returns whether a refused result decides the next attempt, in place of the function. A
+    cancelled function is replayed all the same, because only a replay finds its undos."""
+    own = [each.name for each in records if is_own_record(each)]
+    if own[-1:] != [REFUSAL_NAME]:
+        return False
+    others = [each for each in records if not (is_own_record(each) or each.name in JOB_NOTES)]
+    kinds = {each.kind for each in others}
+    return "cancellation" not in kinds or kinds <= {"cancellation", "clean_up"}
+
+
+async def read_records(store: Store) -> list[StepView]:
+    """Reads the job's records beside its `Function`, because a pool process may replay them."""
+    records: list[StepView] = []
+    after: str | None = "0"
+    while after is not None:
+        page = await store.read(int(after))
+        records += page.items
+        after = page.next_cursor
+    return records
+
+
+async def saved_result(function: Function, task: Task[Any]) -> bytes:
+    """Returns the job's output, if the refusal `replaces_function`. Raises ReplayDiverged if this
+    code cannot use it, and RetryLater if an operator has asked to run the function again."""
+    journal, codec = function.journal, task.signature().result
+    function.is_replayed = False
+    await function.read_journal()
+    record, refusal = journal.refusals[KEY]
+    text = refusal.result.encode() or b"null"
+    if not journal.has_new_payload:
+        if refused_results.is_usable(refusal, codec, text):
+            return text
+        if not journal.is_accepted(record):
+            raise _halt(function, refusal)
+        if not refusal.is_lost:
+            if refused_results.layout_of_copy(codec, text) is None:
+                raise _halt(function, refusal)
+            return text
+    refused_results.settle(function, KEY)
+    await function.decisions.save()
+    raise RetryLater(0, "the task runs again, because its refused result was given up")
+
+
+def _halt(function: Function, refusal: RefusedResult) -> BaseException:
+    function.halted = ReplayDiverged(refusal.problem)
+    return function.halted
+
+
+def _producer(task_name: str) -> Producer:
+    return Producer(KEY, "task", task_name)

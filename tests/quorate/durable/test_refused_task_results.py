@@ -1,0 +1,242 @@
+"""A task whose result is refused stops instead of failing, if its failure would start undos. So
+does a function whose `ctx.call` has a refused argument. No effect is repeated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import Context, EndedJob, Scheduler
+from quorate.errors import PayloadInvalid, QuorateError
+from quorate.testing import eager, replay_jobs
+
+pytestmark = pytest.mark.slow
+
+NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
+NOON_TEXT = "2030-05-01T12:00:00Z"
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
+        yield found
+
+
+def new_app(shop: Shop) -> Scheduler:
+    app = Scheduler(shop.site.url, name="shop")
+    shop.site._stack.push_async_callback(app.close)
+    return app
+
+
+def charging(shop: Shop, value: Any, returns: Any, *, is_durable: bool = False) -> Any:
+    async def charge():
+        shop.done.append("charge")
+        return value
+
+    async def charge_after_step(ctx: Context):
+        await shop.step("authorise", "void")
+        return await charge()
+
+    function = charge_after_step if is_durable else charge
+    function.__annotations__["return"] = returns
+    return function
+
+
+def caller(shop: Shop, value: Any, returns: Any = Any, **options: Any) -> Scheduler:
+    app = new_app(shop)
+    charge = app.task(name="charge")(charging(shop, value, returns, **options))
+
+    @charge.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append("refund")
+
+    @app.task()
+    async def order(ctx: Context) -> str:
+        await shop.step("reserve", "release")
+        return repr(await ctx.call("charge", charge))
+
+    return app
+
+
+async def deploy(shop: Shop, app: Scheduler) -> Scheduler:
+    await shop.stop()
+    shop._releases += 1
+    await shop.site.start(app, release=str(shop._releases))
+    await asyncio.sleep(3)
+    return app
+
+
+async def begin(shop: Shop, app: Scheduler) -> None:
+    await deploy(shop, app)
+    shop.job = await app.submit("order")
+    await asyncio.sleep(30)  # The stopped job is tried again meanwhile.
+
+
+async def stopped(shop: Shop, name: str = "charge") -> Any:
+    (job,) = [each async for each in shop.jobs.iterate(name=name)]
+    assert (job.status, job.error_type, job.failures) == ("pending", "ReplayDiverged", 0)
+    return job
+
+
+@pytest.mark.parametrize(
+    ("value", "before", "after", "result"),
+    [
+        (NOON, Any, datetime, NOON),
+        (NOON, Any, str, NOON_TEXT),
+        ({"sum": Decimal(2)}, dict, dict[str, Decimal], {"sum": Decimal(2)}),
+        (object(), Any, None, None),
+        pytest.param("x" * (5 << 20), str, None, None, id="too large"),
+    ],
+)
+async def test_a_called_task_waits_for_its_annotation(
+    shop: Shop, value: Any, before: Any, after: Any, result: Any
+) -> None:
+    await begin(shop, caller(shop, value, before))
+    job = await stopped(shop)
+    assert f"`-> {getattr(after, '__name__', after)}" in job.error_message and job.attempt > 1
+    for returns, verdict in (before, "stops"), (after, "resumes"):
+        (replay,) = await replay_jobs(caller(shop, value, returns), name="charge")
+        assert replay.verdict == verdict
+    await deploy(shop, caller(shop, value, after))
+    assert await shop.job.result(timeout=60) == repr(result)
+    assert shop.done == ["reserve", "charge"]
+
+
+async def test_a_called_function_is_not_replayed_for_its_result(shop: Shop) -> None:
+    await begin(shop, caller(shop, NOON, is_durable=True))
+    await stopped(shop)
+    await deploy(shop, caller(shop, NOON, datetime, is_durable=True))
+    assert await shop.job.result(timeout=60) == repr(NOON)
+    assert shop.done == ["reserve", "authorise", "charge"]
+
+
+async def test_an_operator_accepts_the_json(shop: Shop) -> None:
+    await begin(shop, caller(shop, NOON))
+    await shop.jobs.retry((await stopped(shop)).job_id, accept_changes=True)
+    assert await shop.job.result(timeout=60) == repr(NOON_TEXT)
+    assert shop.done == ["reserve", "charge"]
+
+
+async def test_only_an_operator_repeats_a_task_whose_result_is_lost(shop: Shop) -> None:
+    await begin(shop, caller(shop, object()))
+    await deploy(shop, caller(shop, "c-1", str))
+    assert shop.done == ["reserve", "charge"]
+    await shop.jobs.retry((await stopped(shop)).job_id, accept_changes=True)
+    assert await shop.job.result(timeout=60) == "'c-1'"
+    assert shop.done == ["reserve", "charge", "charge"]
+
+
+async def test_the_plan_does_not_run_a_task_that_runs_again(shop: Shop) -> None:
+    await begin(shop, caller(shop, object()))
+    job = await stopped(shop)
+    await shop.stop()
+    await shop.jobs.retry(job.job_id, accept_changes=True)
+    (replay,) = await replay_jobs(caller(shop, "c-1", str), name="charge")
+    assert (replay.verdict, shop.done) == ("resumes", ["reserve", "charge"])
+
+
+async def test_a_cancelled_caller_undoes_the_stopped_task_after_the_fix(shop: Shop) -> None:
+    await begin(shop, caller(shop, NOON))
+    await shop.job.cancel()
+    await asyncio.sleep(3)
+    await deploy(shop, caller(shop, NOON, datetime))
+    await asyncio.sleep(30)
+    assert sorted(shop.done) == ["charge", "refund", "release", "reserve"]
+
+
+async def test_a_cancelled_function_with_a_refused_result_runs_its_undos(shop: Shop) -> None:
+    async def order(ctx: Context) -> Any:
+        await shop.step("reserve", "release")
+        return object()
+
+    await shop.begin(order)
+    await stopped(shop, "order")
+    assert shop.done == ["reserve"]
+    await shop.job.cancel()
+    await asyncio.sleep(30)
+    assert (shop.done, await shop.job.status()) == (["reserve", "release"], "cancelled")
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+async def test_a_workflow_step_waits_for_its_annotation(shop: Shop, is_last: bool) -> None:
+    def release(returns: Any) -> Any:
+        app = new_app(shop)
+        flow = app.workflow("trip")
+
+        @flow.task()
+        async def reserve() -> None:
+            shop.done.append("reserve")
+
+        @reserve.undo
+        async def release(job: EndedJob) -> None:
+            shop.done.append("release")
+
+        flow.task(name="charge", after=reserve)(charging(shop, NOON, returns))
+        if not is_last:
+
+            @flow.task()
+            async def ship(charge: datetime) -> None:
+                assert charge == NOON
+
+        return app, flow
+
+    app, flow = release(int if is_last else Any)
+    await deploy(shop, app)
+    run = await flow.submit()
+    await asyncio.sleep(30)
+    assert shop.done == ["reserve", "charge"]
+    await deploy(shop, release(datetime)[0])
+    await asyncio.sleep(30)
+    assert (await shop.site.client.workflows.get(run.id)).status == "completed"
+    assert shop.done == ["reserve", "charge"]
+
+
+async def test_the_kit_reports_the_stop_of_a_called_task(shop: Shop) -> None:
+    with eager(app := caller(shop, NOON)), pytest.raises((QuorateError, AssertionError)) as raised:
+        await (await app.submit("order")).result()
+    assert "`-> datetime`" in str(raised.value)
+    assert shop.done == ["reserve", "charge"]
+
+
+def sender(shop: Shop, annotation: Any) -> Scheduler:
+    async def book(at):
+        shop.done.append(at)
+
+    book.__annotations__["at"] = annotation
+    app = new_app(shop)
+    task = app.task(name="book")(book)
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await shop.step("reserve", "release")
+        try:
+            await ctx.call("book", task, NOON)
+        except PayloadInvalid:
+            await shop.step("apologise")
+            await shop.wait()
+            raise
+
+    return app
+
+
+async def test_a_refused_argument_stops_the_caller(shop: Shop) -> None:
+    await begin(shop, sender(shop, Any))
+    assert "the argument of task book" in (await stopped(shop, "order")).error_message
+    await deploy(shop, sender(shop, datetime))
+    await shop.job.result(timeout=60)
+    assert shop.done == ["reserve", NOON]
+
+
+async def test_an_operator_lets_a_call_with_a_refused_argument_fail(shop: Shop) -> None:
+    await begin(shop, sender(shop, Any))
+    await shop.retry(accept_changes=True)
+    await deploy(shop, sender(shop, Any))
+    await shop.send()
+    assert shop.done == ["reserve", "apologise", "release"]
+    assert await shop.job.status() == "failed"
