@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable
 from ...clients.values.codec import Unusable
-from ...errors import NonRetryable
+from ...errors import NonRetryable, PayloadInvalid
 from ...utils.coroutine_marks import MaybeAsync
 from ...utils.lazy_annotations import return_type_of
 from . import step_names as names

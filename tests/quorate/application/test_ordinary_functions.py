@@ -320,7 +320,7 @@ def test_a_result_without_a_type_arrives_as_its_json(kind: Any, value: Any, expe
 
 
 @pytest.mark.parametrize("value", [{7: 20}, PRICE, b"a", (1, 2)])
-def test_eager_refuses_a_changed_result_that_feeds_another_job(value: Any) -> None:
+def test_eager_stops_for_a_changed_result_that_feeds_another_job(value: Any) -> None:
     first = task_of(lambda: value)
     app = first.app
 
@@ -332,7 +332,8 @@ def test_eager_refuses_a_changed_result_that_feeds_another_job(value: Any) -> No
         app.chain(first, app.task("second")(lambda got: None)).submit_sync()
         parent.submit_sync()
         first.submit_sync()
-        assert [job.status for job in jobs if job.name == "task"] == ["failed"] * 2 + ["completed"]
+        statuses = [job.status for job in jobs if job.name == "task"]
+        assert statuses == ["pending", "pending", "completed"]
 
 
 @dataclass

@@ -387,8 +387,11 @@ async def test_a_step_gets_what_is_larger_than_the_results_of_jobs() -> None:
 
         async with Worker(app):
             assert await (await flow.submit(1_000_000)).result("1min") == 1_000_000
-            with pytest.raises(WorkflowFailed, match="at most 4194304 are kept"):
-                await (await flow.submit(5_000_000)).result("1min")
+            await flow.submit(5_000_000)
+            await asyncio.sleep(5)
+            (job,) = [each async for each in app.client.jobs.iterate(status="pending")]
+            assert job.error_type == "ReplayDiverged"
+            assert "at most 4194304 are kept" in (job.error_message or "")
         await app.close()
 
 
