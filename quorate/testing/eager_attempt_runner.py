@@ -23,7 +23,7 @@ from ..application.durable.calls_from_sync_functions import finish_from_thread
 from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.task_scope import call_unowned
 from ..clients import payloads
-from ..errors import BeginAgain
+from ..errors import BeginAgain, ReplayDiverged
 from ..executors import Tools, executor_in_process
 from ..wire.durable import REPLAY_DIVERGED, MoveAnswer
 from ..wire.parsing.encoded_attributes import mark_explicit_null
@@ -211,7 +211,9 @@ class Run:
         another attempt would call a new job."""
         assert self._context is not None
         self._postponements = POSTPONED_MAX
-        await self._context.function().stop(problem)
+        self._context.function().halt(ReplayDiverged(problem))
+        await asyncio.sleep(0)  # Receives the cancellation from `halt`.
+        raise asyncio.CancelledError
 
     def end(self) -> None:
         """Records that the job is a dead letter. If it is retried, the failed step runs again."""
