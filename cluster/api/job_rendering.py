@@ -38,7 +38,7 @@ EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
 DAY_S = 86_400
 KILLED_CHILDREN = (
     "The function returned, but its child processes were killed, so their work may be incomplete. "
-    "To run such a job again, declare its task with children_must_finish=True."
+    "Such a job runs again if its task has children_must_finish=True."
 )
 # A response may have tens of thousands of timestamps. Building them from these tables is ten times
 # faster than `datetime`.

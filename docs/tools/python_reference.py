@@ -50,7 +50,7 @@ PUBLIC_MODULES = (
 
 # The members that `Context` defines for tasks and extensions. Its other members serve the worker.
 CONTEXT_MEMBERS = """
-    attempt cancelled checkpoint data_interval deadline failures fence hurry_checkpoint is_cut_short
+    attempt cancelled checkpoint data_interval deadline failures fence hurry_checkpoint
     job_id last_checkpoint log logger max_retries name nominal_at origin progress public_id queue
     run_date schedule_id send shutdown_requested step stop_at stop_reason traceparent used
     wait_cancelled worker_id

@@ -128,7 +128,7 @@ def _watch_attempt(task: Task[Any]) -> Iterator[None]:
 def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -> Outcome:
     """Returns the outcome of an attempt whose function has returned, or has raised `error`."""
     if error is None:
-        return "stopped" if context._is_cut_short() else "completed"
+        return "completed"
     if context._stop_reason not in (None, "timeout"):
         return "stopped"
     if isinstance(error, RetryLater):

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from ..errors import ClientClosed, QuorateError
 from .connection.sync_async_bridge import RUNNER
-from .current_job import CURRENT, RunningJob, calling_job, note_submitted
+from .current_job import CURRENT, RunningJob
 from .job_request_builder import JobRequest
 from .job_tenant import outside_tenant
 from .submission_batching import is_new, submit_all
@@ -112,12 +112,7 @@ async def register_child_jobs(
 ) -> list[str]:
     """Records submitted jobs as children of the current job, and returns their ids. If the current
     job is a retry, jobs that were found by key and had failed are submitted again."""
-    if (job := calling_job()) is None:
-        return ids
-    own_id = job.job_id  # A submission with the job's own key creates no job.
-    submitted = zip(requests, ids, strict=True)
-    note_submitted(request.name for request, job_id in submitted if job_id != own_id)
-    if CURRENT.get(None) is None:  # A thread pool's submissions are not children.
+    if CURRENT.get(None) is None:
         return ids
     existing_positions: dict[str, int] = {
         job_id: position

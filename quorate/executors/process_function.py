@@ -120,8 +120,6 @@ class ProcessFunction(Executor):
             await kill_with_descendants(awaited)
         pool.release(process)
         if isinstance(outcome, wire.Halted):
-            if outcome.has_saved_after_stop:
-                context._seen_stop().has_saved_result = True
             if not context._cancelled:  # Only the function knew that its job is cancelled.
                 context.begin_clean_up()
             raise asyncio.CancelledError from (
@@ -175,7 +173,7 @@ class ProcessFunction(Executor):
                 if isinstance(message, wire.TimeoutStack):
                     timeout_stacks += [message.text] if message.text else []
                 elif isinstance(message, wire.Returned):
-                    context.has_returned = True
+                    context.has_returned = context._is_after_return = True
                     returned.append(message)
                 elif isinstance(message, wire.ChildWait):
                     (awaited.add if message.is_awaited else awaited.discard)(message.pid)
@@ -203,8 +201,7 @@ def _result_of(
         raise ResultRefused(outcome.refusal)
     if isinstance(outcome, wire.Failed):
         raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
-    if outcome.has_seen_stop:
-        context._seen_stop().was_seen_in_process = True
+    context._has_seen_stop = outcome.has_seen_stop
     return _output_of(outcome)
 
 

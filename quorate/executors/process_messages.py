@@ -199,8 +199,6 @@ class Failed(msgspec.Struct, array_like=True, tag="failed"):
 class Halted(msgspec.Struct, array_like=True, tag="halted"):
     """The job was stopped during a durable call, or has finished its clean-up."""
 
-    has_saved_after_stop: bool = False
-
 
 class Restarted(msgspec.Struct, array_like=True, tag="again"):
     """The function has raised `BeginAgain` with this payload."""

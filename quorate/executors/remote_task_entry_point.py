@@ -90,7 +90,7 @@ class InProcessWorker:
             self.send(wire.StoreResponse(message.number, b"", NO_STEPS))
 
     def _report_outcome(self, outcome: wire.Ended) -> None:
-        if isinstance(outcome, wire.Done):
+        if isinstance(outcome, wire.Done) and not outcome.has_seen_stop:
             output = None if outcome.output is None else json.loads(outcome.output)
             self._job.result(output)
             self.exit_code = 0

@@ -8,6 +8,7 @@ from collections.abc import Coroutine
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
+from ..application.attempts.seen_stop import end_task_call
 from ..application.context import CURRENT
 from ..application.durable.asyncio_hooks import observed
 from ..application.durable.calls_from_sync_functions import run_to_end
@@ -76,6 +77,7 @@ async def _run(task: Task[Any], payload: bytes, stub: ContextStub) -> Any:
 async def _call(executor: Executor, payload: bytes, stub: ContextStub) -> Any:
     work = executor.start(payload, lambda: stub)
     value = await (observed(stub, work) if isinstance(executor, AsyncFunction) else work)
+    end_task_call(stub)
     if stub.unawaited is not None:
         stub.unawaited.check()
     return value

@@ -319,7 +319,7 @@ class Progress(Answer):
 
 RETURNED_AFTER_STOP = (
     "The function returned after it saw that it must stop, so its work may be incomplete. "
-    "Unless another job continues the work, raise ThreadStopped instead of returning."
+    "Raise ThreadStopped instead of returning."
 )
 
 Warnings = Annotated[

@@ -28,7 +28,7 @@ from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, n
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverStarted, ProcessCrashed
 from ..wire.contracts import ARGUMENTS_DO_NOT_FIT
-from ..wire.durable import HANDED_BACK, REPLAY_DIVERGED
+from ..wire.durable import REPLAY_DIVERGED
 from ..wire.jobs import RETURNED_AFTER_STOP
 from .argument_checks import refusal_of
 from .frame_decoding import AttemptKey
@@ -107,8 +107,7 @@ class OutcomeReporter:
             self._fail(run, error)
 
     def _warn_if_stop_was_seen(self, run: RunningAttempt) -> None:
-        seen = run.context()._seen
-        if seen is not None and (seen.has_seen_stop or seen.was_seen_in_process):
+        if run.stop_reason == STOPPED and run.context()._has_seen_stop:
             logger.warning("job %d (%s): %s", run.key[0], run.definition.name, RETURNED_AFTER_STOP)
             self._reports.measures.put_seen_stop(run.key)
 
@@ -136,7 +135,7 @@ class OutcomeReporter:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
         has_started = run.started and not isinstance(error, NeverStarted)
         if not has_started or "shutdown" in run.definition.executor.repeats:
-            self._release(run)
+            self._reports.released(run.key)
             return
         message = (
             "the worker shut down before the job had ended, and the job is not retried "
@@ -146,17 +145,6 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         self._log(run, "worker_stopped", message, None, is_final=True)
         self._reports.add_failure(run.key, "worker_stopped", message, False, run.log_text())
-
-    def _release(self, run: RunningAttempt) -> None:
-        """A release carries no log. If the log has the notice that a step's result may be partial,
-        the worker sends a postponement instead."""
-        if run.created_context is None or not run.created_context._has_saved_after_stop():
-            self._reports.released(run.key)
-            return
-        message = "the worker shut down"
-        self._reports.add_failure(
-            run.key, HANDED_BACK, message, True, run.log_text(), 0, postpones=True
-        )
 
     def _fail(self, run: RunningAttempt, error: BaseException) -> None:
         error = cause_of(run.created_context, error)

@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any
 
 from ..application.attempts.exception_reports import exception_message
+from ..application.attempts.seen_stop import end_task_call
 from ..application.context import MANY_WAITING_JOBS, WAITING_MAX, Context
-from ..application.durable.interruptible_thread_call import is_thread_stopped
+from ..application.durable.interruptible_thread_call import ThreadStopped, is_thread_stopped
 from ..application.durable.step_store_interface import (
     IN_THREAD,
     JOB_LOST_CODES,
@@ -202,13 +203,14 @@ class JobPort:
         """Waits for the steps that the function has left running. Returns the attempt's error."""
         context = run.context()
         error = context.refusal or error
+        if error is None:
+            try:
+                end_task_call(context)
+            except ThreadStopped as stop:
+                error = stop
         if context._cancelled and is_thread_stopped(error):
             stopped, error = error, asyncio.CancelledError()
             error.__cause__ = stopped
-        if error is None and context._seen is not None:
-            context._log_return_in_shutdown()
-            if context._is_cut_short():
-                error = asyncio.CancelledError()
         if not context.has_steps:
             task = None if error is None else run.definition.executor.task
             if task is None or task.on_error != "stop":

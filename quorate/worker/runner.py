@@ -280,6 +280,7 @@ class Runner(AttemptTasks):
         """
         if run.task is not None and run.started and not run.interrupted:
             run.interrupted = True
+            run.context()._note_interruption()
             run.task.cancel()
 
     def abandon(self, run: RunningAttempt) -> None:

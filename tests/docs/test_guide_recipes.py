@@ -121,11 +121,17 @@ async def test_a_stopped_job_continues_elsewhere(capsys: pytest.CaptureFixture[s
     assert capsys.readouterr().out.splitlines() == [f"rendered {frame}" for frame in range(10)]
 
 
-@pytest.mark.parametrize("task", ["import_names", "import_at_once"])
-async def test_a_long_job_writes_each_row_once_through_a_deploy(task: str, tmp_path: Path) -> None:
+async def test_a_long_job_writes_each_row_once_through_deploy_and_error(
+    tmp_path: Path,
+) -> None:
+    failing_rows = {"user 20"}
+
     class SlowDatabase(sqlite3.Connection):
         def execute(self, *statement: Any) -> sqlite3.Cursor:
             time.sleep(0.5)
+            if (name := statement[1][0]) in failing_rows:
+                failing_rows.remove(name)
+                raise ConnectionError
             return super().execute(*statement)
 
     page = ModuleType("guide")
@@ -141,10 +147,10 @@ async def test_a_long_job_writes_each_row_once_through_a_deploy(task: str, tmp_p
             async with worker(world, page) as first:
                 await first.registered.wait()
                 path = str(tmp_path / "ledger")
-                job = await page.app.tasks[task].submit(path, names, prefers={"zone": "eu"})
+                job = await page.import_names.submit(path, names, prefers={"zone": "eu"})
                 await asyncio.sleep(2.2)
             ended = await job.wait()
-        assert (ended.status, ended.attempt, ended.failures) == ("completed", 2, 0)
+        assert (ended.status, ended.attempt, ended.failures) == ("completed", 3, 1)
         assert [name for (name,) in ledger.execute("SELECT name FROM people")] == names
 
 

@@ -1,48 +1,60 @@
-"""Records what a task's own code has learned about the stop of its attempt.
+"""The rule for code that returns after it has seen the stop of its attempt.
 
-A function that returns after it has seen the stop may have left its loop early, so its return is
-no success. The public members of `Context` record what they reveal. Quorate's own code reads the
-private members instead.
+Such code may have left its loop early, so its return counts as `ThreadStopped`. The public members
+of `Context` record what they reveal. Quorate's own code reads the private members instead.
 """
 
 from __future__ import annotations
 
+import threading
+from typing import TYPE_CHECKING, NoReturn
+
 from ...clients.current_job import CURRENT
 from ..durable.step_threads import STEP
 
-COMPLETED_NOTICE = (
-    "The function returned after it saw ctx.shutdown_requested, so the job is completed. To hand "
-    "unfinished work back, save a checkpoint and raise ThreadStopped once ctx.cancelled is true."
-)
-HANDED_OVER_NOTICE = (
-    "The function saw the shutdown and then submitted other work, which counts as its "
-    "continuation. If that work does not do the rest, raise ThreadStopped instead of "
-    "returning, or put `if ctx.is_cut_short: return` before the submission."
-)
+if TYPE_CHECKING:
+    from ..context import Context
 
 
-class SeenStop:
-    """The record of one attempt."""
+def has_seen_stop() -> bool:
+    """Returns whether the caller runs in a job whose code has seen its stop."""
+    get_context = CURRENT.get(None)
+    return get_context is not None and get_context()._has_seen_stop
 
-    def __init__(self) -> None:
-        self.has_seen_stop = False
-        # A pool process has seen the stop, and has decided that its return completes the job.
-        self.was_seen_in_process = False
-        self.has_seen_shutdown_request = False
-        self.continuations: set[str] = set()  # what the job has submitted after the stop
-        self.has_saved_result = False  # A step that has seen the stop was saved.
-        self._steps: set[bytes] = set()  # the durable steps that have seen the stop
-        self._is_step_unknown = False
 
-    def note_stop(self) -> None:
-        self.has_seen_stop = True
-        if (step := STEP.get()) is not None:
-            self._steps.add(step.key)
-        elif CURRENT.get(None) is None:  # Any running step may have started this thread.
-            self._is_step_unknown = True
+def end_task_call(context: Context) -> None:
+    """Records that a task's function has returned, so that later reads of the stop do not count.
 
-    def is_unfinished(self, step: bytes | None = None) -> bool:
-        """Returns whether the function, or this step, may have returned with work left."""
-        if not self.has_seen_stop or self.continuations:
-            return False
-        return step is None or step in self._steps or self._is_step_unknown
+    Raises:
+        ThreadStopped: The function has seen the stop of a shutdown.
+    """
+    context._is_after_return = True
+    if context._has_seen_stop and context._stop_reason == "shutdown":
+        _raise_thread_stopped()
+
+
+def end_step_call(context: Context, *, was_interrupted: bool) -> None:
+    """Raises ThreadStopped if the step that has just returned has seen a shutdown's stop or a
+    timeout. A step that was interrupted has caught the stop's exception, and so has seen it."""
+    step = STEP.get()
+    if step is None or step.began_after_stop or context._stop_reason not in ("shutdown", "timeout"):
+        return
+    if not (was_interrupted or step.has_seen_stop or context._may_any_step_have_seen_stop):
+        return
+    if context.will_resume or not step.has_undo:
+        _raise_thread_stopped()
+    step.is_saved_for_undo = True
+
+
+def is_thread_interrupted() -> bool:
+    """Returns whether the worker has raised an exception in the call that this thread runs."""
+    from ..durable.interruptible_thread_call import RUNNING
+
+    call = RUNNING.get(threading.get_ident())
+    return call is not None and call._stopped
+
+
+def _raise_thread_stopped() -> NoReturn:
+    from ..durable.interruptible_thread_call import ThreadStopped  # It imports `context`.
+
+    raise ThreadStopped

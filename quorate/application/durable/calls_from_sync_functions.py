@@ -144,6 +144,8 @@ class ThreadWait:
         finally:
             self.handled = self.frame = None
         if self._outcome is None:
+            if self._context._cancelled:
+                self._context._note_interruption()
             raise ThreadStopped
         value, raised = self._outcome
         self._outcome = None
@@ -221,8 +223,8 @@ class ThreadWait:
             self._loop.call_soon_threadsafe(self._stop)
 
     def _stop(self) -> None:
-        """Cancels the call, unless a step is running in the thread. That step sees `ctx.cancelled`,
-        and its result is still saved, unless it gives up: see `StepRunner._has_given_up`."""
+        """Cancels the call, unless a step is running in the thread. Its result is still saved,
+        unless it sees the stop: see `end_step_call`."""
         if self._is_running_step:
             self._is_stopped = True
             if self._context.is_cleaning_up:  # The worker does not interrupt a clean-up.

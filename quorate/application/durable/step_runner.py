@@ -71,7 +71,7 @@ class StepRunner:
         while True:
             if journal.room_pause_seconds or known >= STEPS_MAX or not self._store.is_held():
                 await self._await_ownership_and_capacity(step)
-            threads, text = StepThreads(key, self._context._cancelled), None
+            threads, text = StepThreads(key, self._context.is_stopped, step.has_undo), None
             token = STEP.set(threads)
             try:
                 try:
@@ -87,8 +87,8 @@ class StepRunner:
                         raise
                     finally:
                         STEP.reset(token)
-                    if self._context._cancelled and self._has_given_up(step, threads, value):
-                        raise asyncio.CancelledError
+                    if threads.is_saved_for_undo:  # The function must not get the result.
+                        deferred = deferred or asyncio.CancelledError()
                 except Exception as error:
                     if (move := tries.failed(error, began)) is None:
                         raise
@@ -102,8 +102,6 @@ class StepRunner:
                     continue
                 try:
                     text = encode_step_result(value, key, step.codec)
-                    if self._context._cancelled:
-                        self._log_saved_after_stop(key)
                     if step.has_undo:
                         function.undos.note_result(key, function.known + 1, text)
                         if deferred is not None:
@@ -146,27 +144,6 @@ class StepRunner:
             function.keep_in_background(key, saving)
             step.state = "held"
             await function.stop_after_running_steps(refused[0].problem)
-
-    def _has_given_up(self, step: OpenCall, threads: StepThreads, value: Any) -> bool:
-        """Returns whether a step has seen a shutdown's stop or a timeout, and has returned nothing,
-        not even a cursor, with which the function could continue."""
-        context = self._context
-        if value is not None:
-            return False
-        if context._stop_reason != "timeout":
-            return context._is_cut_short(step.key)
-        if step.has_undo and not context.will_resume:
-            return False  # The job fails, and only a saved step is undone.
-        return not threads.began_after_stop and context._seen_stop().is_unfinished(step.key)
-
-    def _log_saved_after_stop(self, key: bytes) -> None:
-        """Call this before sending the result, because the stop cancels the wait for an answer."""
-        if self._context._is_cut_short(key):
-            self._context._seen_stop().has_saved_result = True
-            self._context.log(
-                f"The result of step {names.format_key(key)} was saved after the stop, so the step "
-                "does not run again."
-            )
 
     def _completion(
         self, step: OpenCall, threads: StepThreads, text: bytes, began: int, seconds: float
@@ -329,15 +306,12 @@ class StepRunner:
         finally:
             self._threads.discard(threads)
         if text is None:
-            if (returned := threads.result()) is None or self._has_given_up(
-                step, threads, returned[0]
-            ):
+            if (returned := threads.result()) is None:
                 return
             value = returned[0]
         try:
             if text is None:
                 text = encode_step_result(value, step.key, step.codec)
-                self._log_saved_after_stop(step.key)
             await self._save_result(step, threads, tries, began, text)
         except StepRefused as error:
             if text is None:

@@ -55,6 +55,10 @@ class StepThreads(Struct, eq=False):
 
     key: bytes
     began_after_stop: bool = False  # The try cleans up, as an undo does.
+    has_undo: bool = False
+    has_seen_stop: bool = False
+    # The step has returned after it saw the stop. No attempt follows, and only a result is undone.
+    is_saved_for_undo: bool = False
     left: tuple[StepThread, ...] = ()
     has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
     has_read_key: bool = False

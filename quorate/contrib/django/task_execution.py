@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from ...application.context import Context
 from ...errors import NonRetryable, QuorateError, RetryLater
-from ...extend import short_traceback
+from ...extend import end_task_call, short_traceback
 from ...wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 from .django_tasks_imports import (
     TaskContext,
@@ -45,6 +45,7 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
             if attempt.has_failed(error):
                 attempt.send_signal("task_finished")
             raise
+        end_task_call(ctx)
         attempt.has_returned(value)
         return value
 
@@ -63,6 +64,7 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
             if attempt.has_failed(error):
                 await sync_to_async(attempt.send_signal)("task_finished")
             raise
+        end_task_call(ctx)
         await sync_to_async(attempt.has_returned)(value)
         return value
 
@@ -88,7 +90,6 @@ class Attempt:
         if task.takes_context:
             self.arguments.insert(0, TaskContext(task_result=self.result))
         self._non_retryable: tuple[type[BaseException], ...] = (NonRetryable, *non_retryable)
-        self._context = ctx
         self._is_last_attempt = ctx.failures >= ctx.max_retries
 
     def send_signal(self, name: str) -> None:
@@ -97,8 +98,6 @@ class Attempt:
         signal(name).send_robust(type(backend), task_result=self.result)
 
     def has_returned(self, value: Any) -> None:
-        if self._context.is_cut_short:
-            return  # As after an interruption, the task has not finished.
         object.__setattr__(self.result, "_return_value", value)
         self._end(TaskResultStatus.SUCCESSFUL)
         self.send_signal("task_finished")

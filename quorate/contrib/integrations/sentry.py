@@ -19,9 +19,10 @@ from sentry_sdk.integrations import DidNotEnable, Integration
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
+from ... import ThreadStopped
 from ...application.context import Context, current
 from ...errors import QuorateError, RetryLater
-from ...extend import Outcome, Watcher, app_of, mask_secrets, watch
+from ...extend import Outcome, Watcher, app_of, has_seen_stop, mask_secrets, watch
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -120,15 +121,14 @@ def _check_in(
     report(status="in_progress")
     try:
         yield
+        if has_seen_stop() and context.stop_reason == "shutdown":
+            raise ThreadStopped
     except BaseException as error:
         is_interrupted = context.will_resume and context.stop_reason != "timeout"
         if not (is_interrupted or isinstance(error, RetryLater)):
             report(status="error")
         raise
-    if not context.is_cut_short:
-        report(status="ok")
-    elif not context.will_resume:
-        report(status="error")
+    report(status="ok")
 
 
 def _integration() -> QuorateIntegration | None:

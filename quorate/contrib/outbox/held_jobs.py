@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...clients.job_request_builder import JobRequest
 from ...errors import BatchRefused, QuorateError, Unavailable
-from ...extend import has_seen_stop, sending_held_jobs
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -59,7 +58,6 @@ class HeldJobs:
         self.app = app
         self.requests = requests
         self.on_accepted = on_accepted
-        self.follows_stop = has_seen_stop()  # Only then may the jobs continue the calling job.
         self.commits_missing = 0
         self.has_several_databases = False
         self.has_known_write = False  # in any of those databases
@@ -119,15 +117,14 @@ def submit_committed(
 ) -> None:
     """Records one commit, and submits the jobs that wait for no other, in one request for each
     application. Logs each failed submission, and then raises the first error."""
-    groups: dict[tuple[Scheduler, bool], list[HeldJobs]] = {}
+    groups: dict[Scheduler, list[HeldJobs]] = {}
     for held in committed:
         held.commits_missing -= 1
         if not held.commits_missing and held.settle():
-            groups.setdefault((held.app, held.follows_stop), []).append(held)
+            groups.setdefault(held.app, []).append(held)
     errors: dict[HeldJobs, BaseException] = {}
-    for (app, follows_stop), group in groups.items():
-        with sending_held_jobs(follow_stop=follows_stop):
-            errors |= _submit_together(sender(app), group)
+    for app, group in groups.items():
+        errors |= _submit_together(sender(app), group)
     ready = [held for group in groups.values() for held in group]
     for held, error in errors.items():
         held.log_failure(error)

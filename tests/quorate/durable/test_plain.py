@@ -168,7 +168,7 @@ async def test_a_stop_reaches_a_thread_that_waits_at_once(app: Scheduler) -> Non
 @pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None:
-    """A step's own timeout interrupts it. After the job's timeout, its result is still saved."""
+    """A step's own timeout interrupts it. A step that sees the job's timeout runs again."""
     ended = list[int]()
 
     @app.task(max_retries=1, retry={"strategy": "fixed", "base_seconds": 0.01, "jitter": False})
@@ -178,7 +178,7 @@ async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None
                 time.sleep(0.001)
 
         def looks() -> int:
-            while not ctx.cancelled:
+            while ctx.attempt == 1 and not ctx.cancelled:
                 time.sleep(0.001)
             ended.append(ctx.attempt)
             return ctx.attempt
@@ -190,8 +190,8 @@ async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None
         return []
 
     async with Worker(app, slots=1):
-        assert await (await order.submit(timeout=1)).result(60) == ["TimeoutError", 1, 2]
-    assert ended == [1]
+        assert await (await order.submit(timeout=1)).result(60) == ["TimeoutError", 2, 2]
+    assert ended == [1, 2]
 
 
 async def test_tasks_can_be_called_where_a_loop_runs() -> None:

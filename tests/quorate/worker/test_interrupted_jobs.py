@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import re
-import sqlite3
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,6 @@ from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, s
 
 import quorate
 from quorate import Batch, Context, Handle, SyncContext, ThreadStopped, current
-from quorate.outbox import table_sql
 from quorate.wire.jobs import RETURNED_AFTER_STOP
 
 MAILS = [*range(20)]
@@ -73,9 +71,9 @@ async def test_a_job_that_sees_the_stop_continues_from_its_checkpoint(
     assert (outcome(job), sent) == (("completed", 2, 0), MAILS)
 
 
-@pytest.mark.parametrize("look", ["wait_cancelled", "after the interruption", "never"])
+@pytest.mark.parametrize("look", ["wait_cancelled", "catches the interruption"])
 @simulation()
-async def test_an_async_job_returns_to_its_queue_only_if_it_has_looked(
+async def test_an_async_job_that_sees_the_stop_returns_to_its_queue(
     cluster: ObservedCluster, look: str
 ) -> None:
     starts: list[int] = []
@@ -85,13 +83,11 @@ async def test_an_async_job_returns_to_its_queue_only_if_it_has_looked(
         starts.append(ctx.attempt)
         if ctx.attempt > 1:
             return
-        try:
+        with suppress(asyncio.CancelledError):
             await (ctx.wait_cancelled() if look == "wait_cancelled" else asyncio.sleep(60))
-        except asyncio.CancelledError:
-            assert look == "never" or ctx.cancelled
 
     job = await restart(cluster, await listen.submit(), starts)
-    assert outcome(job) == ("completed", 1 if look == "never" else 2, 0)
+    assert outcome(job) == ("completed", 2, 0)
 
 
 @simulation()
@@ -114,155 +110,10 @@ async def test_an_early_look_and_the_looks_of_hooks_do_not_count(cluster: Observ
     assert "warnings" not in job
 
 
-@pytest.mark.parametrize(
-    ("submits", "attempts"), [("itself", 1), ("its own key", 2), ("another task", 1)]
-)
+@pytest.mark.parametrize("submits", ["a report", "itself"])
 @simulation()
-async def test_a_job_that_submits_its_continuation_completes(
-    cluster: ObservedCluster, submits: str, attempts: int
-) -> None:
-    sent: list[int] = []
-
-    @cluster.app.task()
-    def finish() -> None:
-        send_rest(sent, lambda: False)
-
-    @cluster.app.task()
-    def newsletter(ctx: Context) -> None:
-        if send_rest(sent, lambda: ctx.cancelled) == len(MAILS):
-            return
-        if submits == "another task":
-            finish.submit_sync()
-        else:
-            newsletter.submit_sync(key="may" if submits == "its own key" else "rest")
-
-    job = await restart(cluster, await newsletter.submit(key="may"), sent)
-    assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
-    assert ("ctx.is_cut_short" in (job["log"] or "")) == (submits == "another task")
-    assert ("warnings" in job) == (attempts == 1)
-
-
-@pytest.mark.parametrize("kind", ["chain", "event"])
-@simulation()
-async def test_a_workflow_or_an_event_may_continue(cluster: ObservedCluster, kind: str) -> None:
-    sent: list[int] = []
-
-    @cluster.app.task()
-    async def finish() -> None: ...
-
-    @cluster.app.task()
-    def newsletter(ctx: Context) -> None:
-        send_rest(sent, lambda: ctx.cancelled)
-        if kind == "chain":
-            cluster.app.chain(finish).submit_sync()
-        else:
-            client, thread = cluster.app.sync_parts()
-            thread.call(client.events.send("interrupted"))
-
-    assert outcome(await restart(cluster, await newsletter.submit(), sent)) == ("completed", 1, 0)
-
-
-@simulation()
-async def test_a_hook_that_submits_another_task_is_no_continuation(
-    cluster: ObservedCluster,
-) -> None:
-    sent: list[int] = []
-
-    @cluster.app.task()
-    async def notify() -> None: ...
-
-    @cluster.app.hooks.after_job
-    def report(ctx: Context, error: BaseException | None) -> None:
-        if ctx.name == "newsletter":
-            notify.submit_sync()
-
-    @cluster.app.task()
-    def newsletter(ctx: Context) -> None:
-        send_rest(sent, lambda: ctx.cancelled)
-
-    job = await restart(cluster, await newsletter.submit(), sent)
-    assert (outcome(job), sent) == (("completed", 2, 0), MAILS)
-
-
-@simulation()
-async def test_a_continuation_may_go_through_an_outbox(cluster: ObservedCluster) -> None:
-    sent: list[int] = []
-
-    @cluster.app.task()
-    def newsletter(ctx: Context) -> None:
-        send_rest(sent, lambda: ctx.cancelled)
-        with closing(sqlite3.connect(":memory:")) as database, database:
-            database.executescript(table_sql("sqlite"))
-            database.execute("BEGIN")
-            newsletter.submit_sync(outbox=database)
-
-    assert outcome(await restart(cluster, await newsletter.submit(), sent)) == ("completed", 1, 0)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("end", "attempts"), [("commit", 1), ("rollback", 2)])
-@simulation()
-async def test_a_continuation_after_a_commit_needs_the_commit(
-    cluster: ObservedCluster, end: str, attempts: int
-) -> None:
-    from sqlalchemy.orm import Session
-
-    sent: list[int] = []
-
-    @cluster.app.task()
-    def newsletter(ctx: Context) -> None:
-        if send_rest(sent, lambda: ctx.cancelled) < len(MAILS):
-            session = Session()
-            session.begin()
-            newsletter.after_commit(session).submit_sync()
-            getattr(session, end)()
-
-    job = await restart(cluster, await newsletter.submit(), sent)
-    assert (outcome(job), sent) == (("completed", attempts, 0), MAILS)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("commits", ["the function", "a job scope"])
-@pytest.mark.parametrize("task", ["notify", "newsletter"])
-@simulation()
-async def test_a_request_from_before_the_stop_is_no_continuation(
-    cluster: ObservedCluster, task: str, commits: str
-) -> None:
-    from sqlalchemy.orm import Session
-
-    sent: list[int] = []
-    notified: list[int] = []
-    session = Session()
-
-    @cluster.app.task()
-    def notify(mail: int) -> None:
-        notified.append(mail)
-
-    @cluster.app.task()
-    def newsletter(mail: int, ctx: Context) -> None:
-        if mail >= 0:
-            notified.append(mail)
-            return
-        with session.begin() if commits == "the function" else nullcontext():
-            for each in MAILS[len(sent) :]:
-                if ctx.cancelled:
-                    return
-                sent.append(each)
-                cluster.app.tasks[task].after_commit(session).submit_sync(each)
-                time.sleep(0.1)
-
-    if commits == "a job scope":
-        cluster.app.hooks.job_scope(
-            lambda: session.begin() if current().job_id == "1" else nullcontext()
-        )
-    job = await restart(cluster, await newsletter.submit(-1), sent)
-    assert (outcome(job), sent, sorted(notified)) == (("completed", 2, 0), MAILS, MAILS)
-
-
-@pytest.mark.parametrize("protocol", ["stream", "poll"])
-@simulation()
-async def test_a_completion_after_the_stop_gets_a_warning(
-    cluster: ObservedCluster, protocol: str, caplog: pytest.LogCaptureFixture
+async def test_a_submission_after_the_stop_does_not_complete_the_job(
+    cluster: ObservedCluster, submits: str
 ) -> None:
     sent: list[int] = []
 
@@ -271,15 +122,151 @@ async def test_a_completion_after_the_stop_gets_a_warning(
 
     @cluster.app.task()
     def newsletter(ctx: Context) -> None:
-        try:
-            send_rest(sent, lambda: ctx.cancelled)
-        finally:
-            report.submit_sync()
+        if send_rest(sent, lambda: ctx.cancelled) < len(MAILS):
+            (report if submits == "a report" else newsletter).submit_sync()
 
-    job = await restart(cluster, await newsletter.submit(), sent, protocol=protocol)
-    assert (outcome(job), job["cost"]) == (("completed", 1, 0), None)
-    assert job["warnings"] == [RETURNED_AFTER_STOP]
-    assert caplog.messages.count(f"job 1 (newsletter): {RETURNED_AFTER_STOP}") == 1
+    job = await restart(cluster, await newsletter.submit(), sent)
+    assert outcome(job) == ("completed", 2, 0)
+
+
+@pytest.mark.parametrize("kind", ["plain", "async", "plain step", "async step"])
+@simulation()
+async def test_hooks_and_scopes_get_thread_stopped_for_a_return(
+    cluster: ObservedCluster, kind: str
+) -> None:
+    sent: list[int] = []
+    ends: list[str] = []
+    errors: list[BaseException | None] = []
+
+    @contextmanager
+    def transaction() -> Iterator[None]:
+        try:
+            yield
+        except ThreadStopped:
+            ends.append("rollback")
+            raise
+        ends.append("commit")
+
+    def send(ctx: Context) -> int:
+        return send_rest(sent, lambda: ctx.cancelled)
+
+    async def send_async(ctx: Context) -> int:
+        with suppress(asyncio.CancelledError):
+            for mail in MAILS[len(sent) :]:
+                sent.append(mail)
+                await asyncio.sleep(0.1)
+        return len(sent)
+
+    cluster.app.task("plain")(send)
+    cluster.app.task("async")(send_async)
+
+    @cluster.app.task("plain step")
+    def plain_step(ctx: SyncContext) -> int:
+        return ctx.run("send", send, ctx)
+
+    @cluster.app.task("async step")
+    async def async_step(ctx: Context) -> int:
+        return await ctx.run("send", send_async, ctx)
+
+    hooks = cluster.app.hooks
+    (hooks.step_scope if "step" in kind else hooks.job_scope)(transaction)
+    hooks.after_job(lambda ctx, error: errors.append(error))
+    job = await restart(cluster, await cluster.app.submit(kind), sent)
+    assert (outcome(job), job["output"], sent) == (("completed", 2, 0), len(MAILS), MAILS)
+    assert ends == ["rollback", "commit"]
+    assert [error is None for error in errors] == [False, True]
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_plain_step_that_catches_its_interruption_runs_again(
+    cluster: ObservedCluster, kind: str
+) -> None:
+    sent: list[int] = []
+
+    def send() -> int:
+        with suppress(BaseException):
+            while len(sent) < 100:
+                sent.append(len(sent))
+                time.sleep(0.1)
+        return len(sent)
+
+    @cluster.app.task("plain")
+    def plain(ctx: SyncContext) -> int:
+        return ctx.run("send", send)
+
+    @cluster.app.task("async")
+    async def coroutine(ctx: Context) -> int:
+        return await ctx.run("send", send)
+
+    job = await restart(cluster, await cluster.app.submit(kind), sent)
+    assert (outcome(job), job["output"]) == (("completed", 2, 0), 100)
+
+
+@pytest.mark.parametrize("then", ["no attempt follows", "the job is cancelled"])
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_step_that_sees_the_stop_keeps_its_undo(
+    cluster: ObservedCluster, kind: str, then: str
+) -> None:
+    sent: list[int] = []
+    undone: list[int] = []
+    went_on: list[int] = []
+    on_shutdown: Any = "fail" if then == "no attempt follows" else "requeue"
+
+    def send(ctx: Context) -> int:
+        return send_rest(sent, lambda: ctx.stop_reason == "shutdown")
+
+    async def send_async(ctx: Context) -> int:
+        sent.append(0)
+        if ctx.attempt == 1:
+            await ctx.wait_cancelled()
+        return len(sent)
+
+    def undo(count: int) -> None:
+        assert current().cancelled
+        undone.append(count)
+
+    @cluster.app.task("plain", on_shutdown=on_shutdown)
+    def plain(ctx: SyncContext) -> None:
+        went_on.append(ctx.with_options(undo=undo).run("send", send, ctx))
+        ctx.sleep("pause", 60)
+
+    @cluster.app.task("async", on_shutdown=on_shutdown)
+    async def coroutine(ctx: Context) -> None:
+        went_on.append(await ctx.with_options(undo=undo).run("send", send_async, ctx))
+        await ctx.sleep("pause", 60)
+
+    handle = await cluster.app.submit(kind)
+    worker = await cluster.start_worker(grace=0.25)
+    await cluster.until(lambda: sent)
+    worker.stop()
+    await worker.task
+    assert not went_on
+    if then == "the job is cancelled":
+        await handle.cancel()
+        await cluster.start_worker()
+    job = await handle.wait()
+    assert job.status == ("cancelled" if then == "the job is cancelled" else "failed")
+    assert undone == [len(sent)]
+
+
+@simulation()
+async def test_a_cancelled_job_that_completes_after_its_stop_gets_a_warning(
+    cluster: ObservedCluster,
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    def newsletter(ctx: Context) -> None:
+        send_rest(sent, lambda: ctx.cancelled)
+
+    worker = await cluster.start_worker()
+    handle = await newsletter.submit()
+    await cluster.until(lambda: sent)
+    worker._runner.stop([*worker._runner.running])
+    await handle.wait()
+    assert cluster.job(handle.id)["warnings"] == [RETURNED_AFTER_STOP]
 
 
 @pytest.mark.parametrize("where", ["plain", "async", "task group", "async step"])
@@ -367,13 +354,11 @@ async def test_a_worker_that_interrupts_jobs_names_their_tasks(
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @simulation()
-async def test_a_step_without_a_result_runs_again_after_a_timeout(
-    cluster: ObservedCluster, kind: str
-) -> None:
+async def test_a_step_that_sees_the_timeout_runs_again(cluster: ObservedCluster, kind: str) -> None:
     sent: list[int] = []
 
-    def send(ctx: Context) -> None:
-        send_rest(sent, lambda: ctx.cancelled)
+    def send(ctx: Context) -> int:
+        return send_rest(sent, lambda: ctx.cancelled)
 
     @cluster.app.task("plain", timeout=1.5)
     def plain(ctx: SyncContext) -> None:
@@ -405,20 +390,6 @@ async def test_a_step_that_sees_the_last_timeout_is_undone_once(cluster: Observe
 
 
 @simulation()
-async def test_a_submission_before_the_stop_is_no_continuation(cluster: ObservedCluster) -> None:
-    sent: list[int] = []
-
-    @cluster.app.task()
-    def crawl(depth: int, ctx: Context) -> None:
-        if depth == 0:
-            crawl.submit_sync(1)
-            send_rest(sent, lambda: ctx.cancelled)
-
-    job = await restart(cluster, await crawl.submit(0), sent)
-    assert (outcome(job), sent) == (("completed", 2, 0), MAILS)
-
-
-@simulation()
 async def test_a_return_after_shutdown_requested_completes(cluster: ObservedCluster) -> None:
     sent: list[int] = []
 
@@ -428,7 +399,6 @@ async def test_a_return_after_shutdown_requested_completes(cluster: ObservedClus
 
     job = await restart(cluster, await newsletter.submit(), sent)
     assert outcome(job) == ("completed", 1, 0)
-    assert "returned after it saw ctx.shutdown_requested" in job["log"]
 
 
 @pytest.mark.parametrize("timeout", [1.05, 60])
@@ -454,19 +424,20 @@ async def test_a_block_that_sees_the_stop_is_not_done(
 @pytest.mark.parametrize("look", ["in the step", "in its own thread", "never"])
 @pytest.mark.parametrize("kind", ["plain", "async"])
 @simulation()
-async def test_a_step_without_a_result_runs_again_if_it_has_seen_the_stop(
+async def test_a_step_runs_again_if_it_has_seen_the_stop(
     cluster: ObservedCluster, kind: str, look: str
 ) -> None:
     sent: list[int] = []
     tries: list[int] = []
 
-    def send(ctx: Context) -> None:
+    def send(ctx: Context) -> int:
         tries.append(ctx.attempt)
         if look == "in its own thread":
             with ThreadPoolExecutor() as pool:
                 pool.submit(send_rest, sent, lambda: ctx.cancelled).result()
         else:
             send_rest(sent, lambda: look != "never" and ctx.cancelled)
+        return len(sent)
 
     @cluster.app.task("plain")
     def plain(ctx: SyncContext) -> None:
@@ -482,42 +453,6 @@ async def test_a_step_without_a_result_runs_again_if_it_has_seen_the_stop(
     job = await restart(cluster, await cluster.app.submit(kind), sent)
     assert (job["status"], job["failures"], sent) == ("completed", 0, MAILS)
     assert tries == ([1] if look == "never" else [1, 2])
-
-
-@pytest.mark.parametrize("gives_up", [False, True])
-@pytest.mark.parametrize("kind", ["plain", "async"])
-@simulation()
-async def test_the_result_of_a_step_is_saved_after_the_stop(
-    cluster: ObservedCluster, kind: str, gives_up: bool
-) -> None:
-    sent: list[int] = []
-
-    def send(ctx: Context, first: int) -> int:
-        for mail in MAILS[first:]:
-            if ctx.cancelled:
-                if gives_up:
-                    raise ThreadStopped
-                return mail
-            sent.append(mail)
-            time.sleep(0.1)
-        return len(MAILS)
-
-    @cluster.app.task("plain", max_retries=0)
-    def plain(ctx: SyncContext) -> None:
-        cursor = ctx.run("send", send, ctx, 0)
-        ctx.run("rest", send, ctx, cursor)
-
-    @cluster.app.task("async", max_retries=0)
-    async def coroutine(ctx: Context) -> None:
-        cursor = await ctx.run("send", send, ctx, 0)
-        await ctx.run("rest", send, ctx, cursor)
-
-    handle = await cluster.app.submit(kind)
-    assert outcome(await restart(cluster, handle, sent)) == ("completed", 2, 0)
-    assert sent[-len(MAILS) :] == MAILS
-    assert sent.count(0) == (2 if gives_up else 1)
-    log = "".join(each.text for each in await cluster.app.client.jobs.logs(handle.id))
-    assert log.count("step send was saved after the stop") == (0 if gives_up else 1)
 
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
@@ -575,8 +510,8 @@ def work(ctx: SyncContext, how: str, path: str) -> None:
 async def test_the_same_holds_in_a_process(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    expected = dict.fromkeys(("looks", "step", "cursor"), "pending")
-    expected |= dict.fromkeys(("never", "requested", "continues"), "completed")
+    expected = dict.fromkeys(("looks", "step", "cursor", "continues"), "pending")
+    expected |= dict.fromkeys(("never", "requested"), "completed")
     worker = await start_process(PROCESS_APP, "--grace-seconds", "0.1")
     jobs = {
         how: await observed.add("work", {"how": how, "path": str(tmp_path / how)})
@@ -586,111 +521,8 @@ async def test_the_same_holds_in_a_process(
     worker.terminate()
     await ended(worker)
     assert {how: observed.status(job) for how, job in jobs.items()} == expected
-    assert [how for how, job in jobs.items() if "warnings" in observed.job(job)] == ["continues"]
-    assert "ctx.shutdown_requested" in observed.job(jobs["requested"])["log"]
-    assert "'completed'" not in str(await observed.api.get(f"/v1/jobs/{jobs['step']}/steps"))
-    assert "saved after the stop" in str(await observed.api.get(f"/v1/jobs/{jobs['cursor']}/logs"))
-
-
-POOL_APP = """
-import asyncio, time
-from concurrent.futures import ThreadPoolExecutor
-from multiprocessing.pool import ThreadPool
-from pathlib import Path
-from quorate import Context, Scheduler
-
-app = Scheduler(name="shop")
-shared = ThreadPoolExecutor(8)
-
-def hand_over(ctx, how):
-    Path(how).touch()
-    while not ctx.cancelled:
-        time.sleep(0.01)
-    if how != "returns":
-        app.submit_sync(ctx.name, how, key=how if how == "own key" else None)
-
-@app.task()
-def plain(how: str, ctx: Context) -> None:
-    if how == "multiprocessing":
-        with ThreadPool(1) as pool:
-            pool.apply(hand_over, (ctx, how))
-    elif how == "nested":
-        shared.submit(shared.submit, hand_over, ctx, how).result().result()
-    else:
-        shared.submit(hand_over, ctx, how).result()
-
-@app.task()
-async def coroutine(how: str, ctx: Context) -> None:
-    work = asyncio.get_running_loop().run_in_executor(None, hand_over, ctx, how)
-    try:
-        await asyncio.shield(work)
-    except asyncio.CancelledError:
-        await work
-"""
-
-
-@pytest.mark.real
-@pytest.mark.counts_work
-async def test_a_thread_pool_may_submit_the_continuation(
-    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
-) -> None:
-    expected = dict.fromkeys(("returns", "own key"), "pending")
-    expected |= dict.fromkeys(("shared", "nested", "multiprocessing", "loop"), "completed")
-    worker = await start_process(POOL_APP, "--grace-seconds", "0.1", "--slots", "8", cwd=tmp_path)
-    jobs = {
-        how: await observed.add("coroutine" if how == "loop" else "plain", how, unique_key=how)
-        for how in expected
-    }
-    await observed.until(lambda: all((tmp_path / how).exists() for how in jobs))
-    worker.terminate()
-    await ended(worker)
-    assert {how: observed.status(job) for how, job in jobs.items()} == expected
-
-
-DJANGO_APP = """
-import time
-from pathlib import Path
-import django
-from django.conf import settings
-from django.db import connection, transaction
-from quorate import Context, Scheduler
-
-settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}})
-django.setup()
-app = Scheduler(name="shop")
-
-@app.task()
-def loop(how: str, ctx: Context) -> None:
-    with transaction.atomic():
-        if how == "on_commit":
-            transaction.on_commit(lambda: notify.submit_sync())
-        else:
-            notify.after_commit().submit_sync()
-        Path(how).touch()
-        while not ctx.cancelled:
-            time.sleep(0.01)
-        if how == "continues":
-            notify.after_commit().submit_sync()
-
-@app.task()
-def notify() -> None: ...
-"""
-
-
-@pytest.mark.real
-@pytest.mark.counts_work
-async def test_a_commit_of_django_continues_a_job_only_with_later_requests(
-    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
-) -> None:
-    pytest.importorskip("django")
-    expected = {"after_commit": "pending", "continues": "completed", "on_commit": "completed"}
-    worker = await start_process(DJANGO_APP, "--grace-seconds", "0.1", cwd=tmp_path)
-    jobs = {how: await observed.add("loop", how) for how in expected}
-    await observed.until(lambda: all((tmp_path / how).exists() for how in jobs))
-    worker.terminate()
-    await ended(worker)
-    assert {how: observed.status(job) for how, job in jobs.items()} == expected
-    assert observed.job(jobs["on_commit"])["warnings"] == [RETURNED_AFTER_STOP]
+    for how in ("step", "cursor"):
+        assert "'completed'" not in str(await observed.api.get(f"/v1/jobs/{jobs[how]}/steps"))
 
 
 def test_quorate_reads_the_stop_without_seeing_it() -> None:

@@ -206,15 +206,6 @@ async def test_a_program_whose_pipes_nobody_holds_is_awaited(trial: Trial, tmp_p
         assert await trial.run(task, "dropped input", "return", "exec cat") == ("returned", False)
 
 
-@pytest.mark.parametrize("limit", ["timeout_seconds", "total_timeout_seconds"])
-async def test_a_leftover_process_does_not_cause_a_timeout(trial: Trial, limit: str) -> None:
-    runs = [
-        trial.run(task, "plain", "return", STUBBORN, **{limit: 3})
-        for task in ("thread", "process", "async")
-    ]
-    assert await asyncio.gather(*runs) == [("returned", False)] * 3
-
-
 async def test_a_stopped_job_ends_the_programs_that_it_waits_for(trial: Trial) -> None:
     ways = ("read", "read line", "write", "popen", "local", "fork", "waitpid", "spawn")
     cases = [*(("thread", how) for how in ways), ("async", "read"), ("async", "local")]
@@ -250,10 +241,11 @@ async def test_a_job_in_a_process_ends_only_after_its_killed_program(
 
 
 @pytest.mark.parametrize("flags", [(), ("--protocol", "poll")])
-async def test_a_stopping_worker_completes_a_job_whose_function_has_returned(
+async def test_a_stopping_worker_completes_a_job_whose_children_need_not_finish(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
-    worker = await start_process(APP, "--grace-seconds", "3", *flags)
+    source = APP.replace('name="shop"', 'name="shop", children_must_finish=False')
+    worker = await start_process(source, "--grace-seconds", "3", *flags)
     trial = Trial(observed, tmp_path)
     jobs = [await trial.add(task, "plain", "return", STUBBORN) for task in ("process", "thread")]
     worker.terminate()
@@ -278,8 +270,7 @@ def batch(lines: list[str]) -> None:
 async def test_a_job_completes_only_with_children_that_must_finish(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    source = APP.replace('name="shop"', 'name="shop", children_must_finish=True')
-    worker = await start_process(source + BATCH_TASK, "--grace-seconds", "1")
+    worker = await start_process(APP + BATCH_TASK, "--grace-seconds", "1")
     trial = Trial(observed, tmp_path)
     tasks = ("process", "thread", "async")
     for task in tasks:
@@ -303,8 +294,7 @@ async def test_a_job_completes_only_with_children_that_must_finish(
 async def test_a_task_overrides_whether_children_must_finish(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    source = APP.replace('name="shop"', 'name="shop", children_must_finish=True')
-    await start_process(source + 'app.task("lenient", children_must_finish=False)(start)')
+    await start_process(APP + 'app.task("lenient", children_must_finish=False)(start)')
     trial = Trial(observed, tmp_path)
     job_id, _ = await trial.add("lenient", "plain", "return", FOREVER, timeout_seconds=3)
     job = await observed.finished(job_id)
