@@ -50,11 +50,11 @@ def _in_value(
         return
     if types.is_root_model(type(received)):
         received, kind = received.root, types.item_type(type(received), "root")
-    kind = _container_type(kind, received)
+    kind = container_type(kind, received)
     if isinstance(sent, list):
         yield from _in_array(sent, received, kind, contract, shapes, path)
         return
-    kept = _fields_by_key(sent, received)
+    kept = fields_by_key(sent, received)
     shapes = object_shapes(shapes, type(received))
     computed = getattr(type(received), "model_computed_fields", ())
     # The fields of a sender's class or TypedDict count even if the receiver has a plain dict.
@@ -67,13 +67,11 @@ def _in_value(
         if key in computed and (not shapes or getattr(received, key) == value):
             continue
         if key in kept:
-            part = _field_type(kind, key)
+            part = field_type(kind, key)
             yield from _in_value(
                 value, kept[key], part, contract, part_shapes(shapes, key), f"{path}.{key}"
             )
-        elif (
-            not is_plain and _is_set(sent, key, contract) and not _is_migrated(sent, key, received)
-        ):
+        elif not is_plain and _is_set(sent, key, contract) and not is_migrated(sent, key, received):
             yield f"{path}.{key}"
 
 
@@ -94,7 +92,7 @@ def _in_array(
         yield from _in_value(item, value, part, contract, part_shapes(shapes, index), f"{path}[]")
 
 
-def _container_type(kind: Any, received: Any) -> Any:
+def container_type(kind: Any, received: Any) -> Any:
     """Returns the only member of the annotation that describes `received`, or else Any."""
     if types.is_record(type(received)):
         return type(received)
@@ -105,7 +103,7 @@ def _container_type(kind: Any, received: Any) -> Any:
     return members[0] if len(members) == 1 else Any
 
 
-def _field_type(kind: Any, key: str) -> Any:
+def field_type(kind: Any, key: str) -> Any:
     if not types.is_record(kind):
         return types.item_type(kind, key) if types.is_mapping(kind) else Any
     for name, field in types.pydantic_fields_of(kind).items():
@@ -118,7 +116,7 @@ def _tag_field(record: Any) -> str | None:
     return getattr(getattr(record, "__struct_config__", None), "tag_field", None)
 
 
-def _fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
+def fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
     """Returns the parts of a decoded object by their keys in JSON."""
     kind: Any = type(received)
     if isinstance(received, Mapping):
@@ -136,7 +134,7 @@ def _fields_by_key(sent: dict[str, Any], received: Any) -> Mapping[str, Any]:
     return kept
 
 
-def _is_migrated(sent: dict[str, Any], key: str, received: Any) -> bool:
+def is_migrated(sent: dict[str, Any], key: str, received: Any) -> bool:
     """Returns whether a model's validator reads the field: the model differs without it."""
     model = type(received)
     if not (is_pydantic_model(model) and model.__pydantic_decorators__.model_validators):

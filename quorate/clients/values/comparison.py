@@ -220,7 +220,7 @@ _OVERLAP_FIX = "Members of its union have the same JSON. Remove one, or wrap eac
 _TO_JSON_TYPE: dict[str, tuple[type, ...]] = {
     "value.value": (Enum,),
     "list(value)": _COLLECTIONS,
-    "dict(value)": (Mapping,),
+    "dict(value.items())": (Mapping,),
     "value.isoformat()": (date, time),
     "str(value)": (Decimal, UUID, PurePath),
 }

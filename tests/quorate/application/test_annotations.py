@@ -488,9 +488,8 @@ def test_a_model_does_not_get_bytes_as_base64(route: str, kind: Any, value: Any)
         send(route, kind, value)
 
 
-def test_a_model_may_read_base64_or_drop_the_bytes() -> None:
+def test_a_model_may_read_base64() -> None:
     assert pass_argument(Blob, {"data": b"\xff"}).data == b"\xff"
-    assert pass_argument(Mail, {"attachment": "test", "other": b"a"}).attachment == b"test"
 
 
 @pytest.mark.parametrize(
@@ -502,7 +501,7 @@ def test_a_model_may_read_base64_or_drop_the_bytes() -> None:
         (tuple[UUID, bytes], [str(KEY), bytearray(b"a")], (KEY, b"a")),
         (set[Decimal], (1, "2"), {Decimal(1), Decimal(2)}),
         (dict[str, float], {1: 2}, {"1": 2.0}),
-        (Upload, {"content": b"a", "name": "a", "other": 1}, Upload(b"a", "a")),
+        (Upload, {"content": b"a", "name": "a"}, Upload(b"a", "a")),
         (dict[str, str], Lookup("a"), {"key": "a"}),
     ],
 )
@@ -524,7 +523,8 @@ def test_a_mapping_arrives_as_its_items_show_it(form: Any) -> None:
     assert pass_argument(dict, form) == pass_argument(dict[str, str], form, is_alone=False) == items
     assert pass_argument(list[Packed], [Packed(1, form)]) == [Packed(1, items)]
     text = payloads.encode_payload([form])
-    assert checked_message([form], text) == b'[{"status":"paid"}]'
+    with pytest.raises(PayloadInvalid, match=r"Send dict\(value.items\(\)\)"):
+        checked_message([form], text)
 
 
 async def test_a_job_of_another_program_gets_the_items_of_a_form(observed: ObservedNode) -> None:

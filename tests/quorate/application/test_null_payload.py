@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 from msgspec import Raw
 
-from quorate import Context, Scheduler, Worker
+from quorate import Batch, Context, Scheduler, Worker
 from quorate.cli.command_line import build_parser
 from quorate.cli.jobs import submit
 from quorate.cli.schedules import flags
@@ -93,6 +93,10 @@ async def test_none_from_python_never_selects_the_default() -> None:
     async def call(ctx: Context) -> Any:
         return await ctx.call("export", export, None)
 
+    @app.task(batch=Batch(10, 1))
+    async def batched(limits: list[int | None]) -> None: ...
+
+    assert batched.job(None).payload == Raw(b"null")
     with eager(app):
         jobs = [
             await export.submit(None),

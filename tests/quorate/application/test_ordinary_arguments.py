@@ -36,7 +36,7 @@ async def connected() -> AsyncIterator[Scheduler]:
 
 
 @pytest.mark.slow
-async def test_none_by_keyword_reaches_an_unannotated_parameter(connected: Scheduler) -> None:
+async def test_none_reaches_an_unannotated_parameter(connected: Scheduler) -> None:
     seen = []
 
     @connected.task(keys={"size": lambda limit: str(limit).lower()})
@@ -58,9 +58,8 @@ async def test_none_by_keyword_reaches_an_unannotated_parameter(connected: Sched
             (await export.submit(limit=None), None),
             (await caller.submit(), None),
             (await export.submit(), 100),
-            (await export.submit(None), 100),
-            (await export.submit(payload=None), 100),
-            (await annotated.submit(limit=None), 100),
+            (await export.submit(None), None),
+            (await export.submit(payload=None), None),
         ]:
             assert await job.result(10) == [expected]
         seen.clear()

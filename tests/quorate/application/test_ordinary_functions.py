@@ -2,19 +2,29 @@
 
 import copy
 import pickle
-from dataclasses import dataclass
+import re
+from contextlib import nullcontext
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Any, Unpack
+from uuid import uuid4
 
 import msgspec
 import pytest
 from typing_extensions import TypedDict
 
-from quorate import Context, JobFailed, PayloadInvalid, Scheduler, TaskDefinitionError
+from quorate import (
+    Batch,
+    Context,
+    JobFailed,
+    PayloadInvalid,
+    Results,
+    Scheduler,
+    TaskDefinitionError,
+)
 from quorate.application.arguments.argument_fit import argument_problem, fit_of
-from quorate.clients import one_time_warnings
 from quorate.testing import eager
 from quorate.wire.jobs import JobView, Progress
 
@@ -362,58 +372,107 @@ class Bill:
         (list[dict], [{"a": 1}], Any, None),
     ],
 )
-def test_a_parameter_that_does_not_restore_a_result_gets_a_warning(
-    returns: Any, value: Any, kind: Any, advice: str | None, caplog: Any, monkeypatch: Any
+def test_a_parameter_that_does_not_restore_a_result_is_refused_before_any_effect(
+    returns: Any, value: Any, kind: Any, advice: str | None
 ) -> None:
-    monkeypatch.setattr(one_time_warnings, "_warned", set())
-    app = Scheduler(NOWHERE, name="shop")
+    app, calls = Scheduler(NOWHERE, name="shop"), []
 
+    @app.task()
     def first() -> returns:
+        calls.append("first")
         return value
 
+    @app.task()
     def first_ones() -> list[returns]:
-        return [value]
+        return [first()]
 
+    @app.task()
     def alone(got: kind) -> None: ...
-    def item(got: kind) -> None: ...
+    @app.task()
     def gathered(got: list[kind]) -> None: ...
+    @app.task()
+    def streamed(got: Results[kind]) -> None: ...
+    @app.task()
+    def joined(got: dict[str, kind]) -> None: ...
+    @app.task(batch=Batch(1, 0.1))
+    def batched(got: list[kind]) -> None: ...
 
-    flow = app.workflow("flow")
-    flow.task(after=flow.task()(first))(alone)
-    flow.task(each=flow.task()(first_ones))(item)
-    source = app.task()(first)
-    chain = app.chain(source, app.task("linked")(alone))
-    chord = app.chain(app.group(source, source), app.task()(gathered))
+    def workflow(source: Any, consumer: Any, link: str, **options: Any) -> Any:
+        flow = app.workflow(uuid4().hex)
+        step = flow.add(source, "first", each=[1] if consumer is streamed else None)
+        earlier = [step, flow.add(source, "second")] if consumer is joined else step
+        flow.add(consumer, **{link: earlier}, **options)
+        return flow
+
+    runs = [
+        lambda: workflow(first, alone, "after"),
+        lambda: workflow(first, alone, "after", payload={"$output": "first"}),
+        lambda: workflow(first, batched, "after"),
+        lambda: workflow(first, streamed, "after"),
+        lambda: workflow(first, joined, "after"),
+        lambda: workflow(first_ones, alone, "each"),
+        lambda: app.chain(first, alone),
+        lambda: app.chain(app.group(first, first), gathered),
+    ]
     with eager(app):
-        for each in (flow, chain, chord, chain):
-            each.submit_sync().result()
-    warnings = [text for text in caplog.messages if "does not restore" in text]
-    assert len(warnings) == (4 if advice else 0)
-    for text, consumer in zip(warnings, ("alone", "item", "linked", "gathered"), strict=False):
-        assert all(part in text for part in ("first", consumer, advice))
+        for run in runs:
+            if advice is None:
+                run().submit_sync().result()
+                continue
+            with pytest.raises(TaskDefinitionError, match=f"first.*`got: .*{re.escape(advice)}"):
+                run().submit_sync()
+    assert bool(calls) == (advice is None)
 
 
-def test_the_fields_of_a_result_are_compared_with_the_parameters(caplog: Any) -> None:
+def test_the_fields_of_a_result_are_compared_with_the_parameters() -> None:
     def bill() -> Bill:
         return Bill(PRICE, 1)
 
     first = task_of(bill)
     spread = first.app.task("spread")(lambda count, total: total)
-    with eager(first.app):
-        assert first.app.chain(first, spread).submit_sync().result() == str(PRICE)
-    assert "`total: decimal.Decimal`" in caplog.text
-    assert "`count:" not in caplog.text
+    with eager(first.app), pytest.raises(TaskDefinitionError, match=r"`total: decimal\.Decimal`"):
+        first.app.chain(first, spread).submit_sync()
 
 
-def test_a_request_without_a_payload_is_compared_with_its_result(caplog: Any) -> None:
+def test_a_request_without_a_payload_is_compared_with_its_result() -> None:
     def price() -> Decimal:
         return PRICE
 
     first = task_of(price)
     shown = first.app.task("shown")(lambda amount=None: amount)
-    with eager(first.app):
-        assert first.app.chain(first, shown.job()).submit_sync().result() == str(PRICE)
-    assert "`amount: decimal.Decimal`" in caplog.text
+    with eager(first.app), pytest.raises(TaskDefinitionError, match=r"`amount: decimal\.Decimal`"):
+        first.app.chain(first, shown.job()).submit_sync()
+
+
+def test_the_listed_items_of_a_step_are_checked_like_arguments() -> None:
+    def untyped(bill: dict[str, Any]) -> None: ...
+    def typed(bill: Bill) -> None: ...
+    def ambiguous(price: Decimal | str) -> None: ...
+
+    flow = Scheduler(NOWHERE, name="shop").workflow("flow")
+    loose, strict = flow._app.task()(untyped), flow._app.task()(typed)
+    with pytest.raises(TaskDefinitionError, match=r"`\$.total` is sent as Decimal"):
+        flow.add(loose, each=[{"total": 1}, {"total": PRICE}])
+    with pytest.raises(TaskDefinitionError, match=r"undeclared field `bill\.cuont`"):
+        flow.add(strict, each=[{"total": PRICE, "count": 1, "cuont": 2}])
+    with pytest.raises(TaskDefinitionError, match="is sent as Decimal but arrives as str"):
+        flow.task(each=[PRICE])(ambiguous)
+    flow.add(strict, each=[{"total": PRICE, "count": 1}])
+    assert [*flow.steps] == ["typed"]
+
+
+@pytest.mark.parametrize("field", [Decimal, str])
+def test_a_validator_that_would_get_a_result_as_json_is_refused(field: Any) -> None:
+    line = make_dataclass("Line", [("total", before(field, lambda value: value))])
+
+    def first() -> line: ...
+    def second(got: line) -> None: ...
+
+    flow = Scheduler(NOWHERE, name="shop").workflow("flow")
+    step = flow.task()(first)
+    with nullcontext() if field is str else pytest.raises(TaskDefinitionError, match="validator"):
+        flow.task(after=step)(second)
+    assert ("second" in flow.steps) == (field is str)
 
 
 def test_a_chain_passes_no_result_to_a_task_without_parameters() -> None:

@@ -294,19 +294,60 @@ def test_records_inside_a_message_are_preserved(
 
 
 @pytest.mark.parametrize(
-    ("value", "warning"),
+    ("value", "problem"),
     [
-        (Decimal(1), "the Decimal in a message"),
-        ({"a": [Colour.RED]}, "the Colour in a message"),
-        ({1: 2}, "the int key in a message"),
+        (Decimal(1), "is sent as Decimal but arrives as str"),
+        ({"a": [Colour.RED]}, r"at `\$.a\[0\]` is sent as Colour"),
+        ({1: 2}, "has int keys"),
+        ({1: Approved(order=1)}, "has int keys"),
+        ([Approved(order=1), date(2027, 1, 5)], r"at `\$\[1\]` is sent as date"),
+        ((Approved(order=1),), "is sent as tuple"),
     ],
 )
-def test_a_message_that_needs_the_receivers_type_warns_once(
-    value: Any, warning: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    for _ in range(2):
+def test_a_message_that_needs_the_receivers_type_is_refused(value: Any, problem: str) -> None:
+    with pytest.raises(PayloadInvalid, match=f"{problem}.* field of a dataclass"):
         deliver(value, Any)
-    assert caplog.text.count(warning) == 1
+
+
+@pytest.mark.parametrize("call", ["reply", "publish"])
+async def test_a_refused_reply_or_state_stops_the_function_without_undos(call: str) -> None:
+    async with local_node() as url:
+        effects: list[str] = []
+
+        def release(price: Any) -> Scheduler:
+            app = Scheduler(url, name="shop")
+
+            async def charge() -> None:
+                effects.append("charge")
+
+            async def refund(_: None) -> None:
+                effects.append("refund")
+
+            @app.task()
+            async def order(ctx: Context) -> None:
+                message = await ctx.receive("next", str, timeout=30)
+                assert message is not None
+                await ctx.with_options(undo=refund).run("charge", charge)
+                await (ctx.reply(message, price) if call == "reply" else ctx.publish("due", price))
+                await ctx.receive("last", str, timeout=3_000)
+
+            return app
+
+        faulty, fixed = release(Decimal(5)), release("5")
+        async with Worker(faulty):
+            job = await faulty.submit("order")
+            await job.send("go")
+            await asyncio.sleep(10)
+            assert "is sent as Decimal" in ((await job.job()).error_message or "")
+        async with Worker(fixed, release="2"):
+            await asyncio.sleep(100)
+        # A replay does not check what an earlier attempt has sent.
+        async with Worker(faulty):
+            await job.send("end")
+            await job.result(300)
+        assert effects == ["charge"]
+        await faulty.close()
+        await fixed.close()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,81 @@
+"""Refuses a field that Python code passes to a task, if the parameter's type would drop it.
+
+It compares Python values, because the JSON of a model may have keys that only its serializer adds.
+Payloads from other senders are not checked: a webhook's body has fields that no task needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from msgspec import UNSET, json
+
+from ...clients.custom_codecs import is_pydantic_model
+from ...clients.payloads import encode_payload
+from ...clients.values import markers
+from ...clients.values import type_structure as types
+from ...clients.values.comparison import SCALARS, step_to
+from ...errors import PayloadInvalid
+from .dropped_fields import container_type, field_type, fields_by_key, is_migrated
+
+if TYPE_CHECKING:
+    from .function_signatures import Signature
+
+
+def refuse_undeclared(
+    signature: Signature, payload: Any, arguments: Mapping[str, Any], task: str
+) -> None:
+    """Raises PayloadInvalid. `arguments` are what the worker will read from the payload."""
+    sent = _fields_of(payload) if signature.is_named else dict.fromkeys(signature.names, payload)
+    for name, received in arguments.items():
+        if name in signature.names:
+            kind = signature.with_fields.get(name, Any)
+        else:
+            kind = types.item_type(signature.with_fields.get(signature.extra, Any), name)
+        for path in _undeclared(sent.get(name), received, kind, name):
+            raise PayloadInvalid(
+                f"the arguments of task {task} have the undeclared field `{path}`, which would be "
+                "dropped. Correct its name, declare it, or leave it out"
+            )
+
+
+def _undeclared(sent: Any, received: Any, kind: Any, path: str) -> Iterator[str]:
+    is_own_model = type(sent) is type(received) and is_pydantic_model(type(sent))
+    if kind is Any or type(sent) in SCALARS or is_own_model or markers.has_input_rule(kind):
+        return
+    if types.is_root_model(type(received)):
+        received, kind = received.root, types.item_type(type(received), "root")
+    kind = container_type(kind, received)
+    if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        for index, (item, got) in enumerate(zip(sent, received, strict=False)):
+            yield from _undeclared(item, got, types.item_type(kind, index), f"{path}[{index}]")
+    fields = _fields_of(sent)
+    kept = fields_by_key(fields, received)
+    for key, value in fields.items():
+        if key in kept:
+            yield from _undeclared(value, kept[key], field_type(kind, key), path + step_to(key))
+        elif _is_dropped(fields, key, kind, received):
+            yield path + step_to(key)
+
+
+def _fields_of(value: Any) -> dict[Any, Any]:
+    """Returns the parts of a mapping or record by their keys in JSON."""
+    if isinstance(value, Mapping):
+        return dict(value.items())
+    cls: Any = type(value)
+    declared = types.fields_of(cls).values() if types.is_record(cls) else ()
+    fields = {each.key: getattr(value, each.name, UNSET) for each in declared}
+    return {key: part for key, part in fields.items() if part is not UNSET}
+
+
+def _is_dropped(fields: dict[Any, Any], key: Any, kind: Any, received: Any) -> bool:
+    if str(key).startswith("$"):  # a marker, or a reference that is replaced later
+        return False
+    if types.is_typed_dict(kind):
+        return key not in types.fields_of(kind)
+    if not is_pydantic_model(kind):
+        return bool(types.is_record(kind))
+    if kind.model_config.get("extra") == "ignore" or key in types.computed_keys(kind).values():
+        return False
+    return not is_migrated(json.decode(encode_payload(fields)), key, received)
