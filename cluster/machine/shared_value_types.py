@@ -13,6 +13,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from quorate.wire.contracts import ASSIGNED, for_another_payload
 from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
@@ -44,6 +45,7 @@ class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     timeout_ms: Ms = 3_600_000
     tags: tuple[str, ...] = ()
     contract: str = ""  # with which the jobs were submitted: see `quorate.wire.contracts`
+    has_own_retries: bool = False  # The submission set `max_retries`: see `ending.retry_limit`.
 
     @property
     def visible_tags(self) -> tuple[str, ...]:
@@ -79,7 +81,7 @@ class JobChanges(Struct, array_like=True, frozen=True, gc=False):
     keys: KeyChanges = ()  # the limit keys that follow from the new payload
 
 
-def changed_spec(spec: JobSpec, changes: Struct) -> JobSpec:
+def changed_spec(spec: JobSpec, changes: Struct, level: int) -> JobSpec:
     """Return the spec with the fields of `changes` that are not None applied to it."""
     overrides = {
         name: value
@@ -88,6 +90,8 @@ def changed_spec(spec: JobSpec, changes: Struct) -> JobSpec:
     }
     if spec.contract.endswith(ASSIGNED) and getattr(changes, "payload", None) is not None:
         overrides["contract"] = for_another_payload(spec.contract)
+    if "max_retries" in overrides and level >= LEVEL_18:
+        overrides["has_own_retries"] = overrides["max_retries"] > 0
     return replace(spec, **overrides) if overrides else spec
 
 

@@ -159,7 +159,7 @@ if TYPE_CHECKING:
         locks: Sequence[str] | None
         clean_up: bool
         on_error: Literal["fail", "stop"]
-        on_shutdown: Literal["requeue", "fail"]
+        on_shutdown: Literal["requeue", "fail"] | None
         children_must_finish: bool | None
         save_defaults: bool | None
         http_outages: bool | None

@@ -189,7 +189,8 @@ class ProcessFunction(Executor):
 
     async def _forward_stop(self, process: PoolProcess, context: Context) -> None:
         await context._wait_cancelled()
-        process.send(wire.Stop(context._stop_reason or "cancelled", context.has_saved_step))
+        reason = context._stop_reason or "cancelled"
+        process.send(wire.Stop(reason, context.has_saved_step, context._has_resume_point))
 
 
 def _result_of(

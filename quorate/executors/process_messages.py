@@ -70,6 +70,7 @@ class Stop(msgspec.Struct, array_like=True, tag="stop"):
 
     reason: StopReason = "cancelled"
     has_saved_step: bool = False  # The process and the worker must agree whether the job resumes.
+    has_resume_point: bool = False
 
 
 class ShutdownRequested(msgspec.Struct, array_like=True, tag="leaving"):

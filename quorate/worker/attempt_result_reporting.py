@@ -58,10 +58,11 @@ def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
 
 def _is_interruption(run: RunningAttempt, error: BaseException) -> bool:
     """Returns whether a shutdown counts as the cause of this error. A library may turn the
-    interruption into its own error, which must not retry a task with `on_shutdown="fail"`."""
+    interruption into its own error, which must not hide that a job was stopped for good."""
     if isinstance(error, asyncio.CancelledError):
         return True
-    return run.context()._fails_on_shutdown
+    context = run.context()
+    return context._fails_on_shutdown or (context._must_not_restart and not is_retry_later(error))
 
 
 class OutcomeReporter:
@@ -134,7 +135,9 @@ class OutcomeReporter:
     def hand_back(self, run: RunningAttempt, error: BaseException | None = None) -> None:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
         has_started = run.started and not isinstance(error, NeverStarted)
-        if not has_started or "shutdown" in run.definition.executor.repeats:
+        if not has_started or (
+            "shutdown" in run.definition.executor.repeats and not run.context()._must_not_restart
+        ):
             self._reports.released(run.key)
             return
         message = (

@@ -320,7 +320,7 @@ class AttemptTasks(JobPort):
                 return past._replace(has_checkpoint=bool(run.context().left))
             run.has_steps = True
         function = run.context().function()
-        function.expects_past = True
+        function.expects_past = run.context()._has_resume_point = True
         if is_async:  # Its timers must not run while its steps are fetched.
             await function.read_journal()
         task = run.definition.executor.task

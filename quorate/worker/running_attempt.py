@@ -113,7 +113,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
         if self.stop_reason is not None:
             context.mark_stopped(STOP_REASONS[self.stop_reason])
         if self.has_steps:
-            context.function().expects_past = True
+            context.function().expects_past = context._has_resume_point = True
         return context
 
     def is_failed_step(self, error: BaseException) -> bool:

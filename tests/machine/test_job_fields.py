@@ -16,6 +16,7 @@ from cluster.history.job_rows_to_records import from_history_record, to_history_
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
@@ -70,9 +71,9 @@ def test_every_field_survives_a_death_a_trigger_and_a_snapshot() -> None:
 
 def test_a_change_leaves_all_other_fields_alone() -> None:
     """Retries, clones and manually triggered runs apply such changes."""
-    changed = changed_spec(SPEC, c.JobChanges(b"payload", "q", None, 99))
+    changed = changed_spec(SPEC, c.JobChanges(b"payload", "q", None, 99), LEVEL_17)
     assert changed == msgspec.structs.replace(SPEC, queue="q", max_retries=99)
-    assert changed_spec(SPEC, c.JobChanges(b"payload")) is SPEC
+    assert changed_spec(SPEC, c.JobChanges(b"payload"), LEVEL_17) is SPEC
 
 
 def test_every_field_survives_the_history_and_a_restore() -> None:

@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.result_consumers import ResultUse
+from cluster.machine.jobs.ending.retry_limit import retry_limit_of_spec
 from cluster.machine.shared_value_types import JobSpec
 from cluster.utils.scratch_files import read_all
 from quorate.wire.contracts import FitCheck
@@ -129,9 +130,12 @@ class AssignedJobs:
         have_extras: bool = True,
         checks: FitChecks | None = None,
         with_locks: Mapping[int, object] = {},
+        without_retries: str = "",
     ) -> None:
         """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
-        job has a `JobTiming`. The keys of `with_locks` are the ids of the jobs that have locks."""
+        job has a `JobTiming`. The keys of `with_locks` are the ids of the jobs that have locks.
+        `without_retries` is the result of `tasks_without_retries` for the worker."""
+        self._without_retries = without_retries
         self._with_locks = with_locks
         self._jobs = jobs
         self._checks = checks
@@ -167,11 +171,12 @@ class AssignedJobs:
             special = [job for job in jobs if self._needs_own_row(job)]
             jobs = [job for job in jobs if not self._needs_own_row(job)]
         homogeneous, ungrouped = _by_spec(jobs)
-        rows = [_row(job, self._checks, bytes(job.payload)) for job in ungrouped]
+        checks, without_retries = self._checks, self._without_retries
+        rows = [_row(job, checks, without_retries, bytes(job.payload)) for job in ungrouped]
         columns = [
             part
             for spec_row, jobs in homogeneous
-            for part in _checked(_columns(spec_row, jobs), spec_row.spec, self._checks)
+            for part in _checked(_columns(spec_row, jobs, without_retries), spec_row.spec, checks)
         ]
         if self._data_keys is not None:
             rows = [replace(row, payload=self._decrypt(row.payload, row.queue)) for row in rows]
@@ -213,7 +218,12 @@ class AssignedJobs:
     def _row(self, job: Job) -> Assignment:
         checkpoint = b"" if self._checkpoints is None else bytes(self._checkpoint(job))
         row = _row(
-            job, self._checks, bytes(job.payload), checkpoint, has_steps=self._has_steps(job)
+            job,
+            self._checks,
+            self._without_retries,
+            bytes(job.payload),
+            checkpoint,
+            has_steps=self._has_steps(job),
         )
         if job.id in self._with_locks:
             row = replace(row, has_locks=True)
@@ -222,7 +232,7 @@ class AssignedJobs:
         return _as_sent(row, self._data_keys)
 
     def _unread(self, job: Job) -> UnreadAssignment:
-        row = _row(job, self._checks, b"", has_steps=self._has_steps(job))
+        row = _row(job, self._checks, self._without_retries, b"", has_steps=self._has_steps(job))
         if job.id in self._with_locks:
             row = replace(row, has_locks=True)
         checkpoint = self._checkpoint(job)
@@ -236,8 +246,10 @@ class AssignedJobs:
 class AssignedColumns(AssignedJobs):
     """Converts newly assigned jobs that are already stored as columns, and avoids building rows."""
 
-    def __init__(self, started: StartedJobs, checks: FitChecks | None = None) -> None:
-        super().__init__([], checks=checks)
+    def __init__(
+        self, started: StartedJobs, checks: FitChecks | None = None, without_retries: str = ""
+    ) -> None:
+        super().__init__([], checks=checks, without_retries=without_retries)
         self._started = started
         self.payload_bytes = started.payload_bytes()
 
@@ -245,7 +257,9 @@ class AssignedColumns(AssignedJobs):
         return self._started.count()
 
     def _as_rows(self, jobs: Sequence[Job]) -> AssignedJobs:
-        return AssignedJobs(jobs, have_extras=False, checks=self._checks)
+        return AssignedJobs(
+            jobs, have_extras=False, checks=self._checks, without_retries=self._without_retries
+        )
 
     def unread(self) -> list[UnreadAssignment]:
         return self._as_rows(self._started.rows()).unread()
@@ -258,7 +272,8 @@ class AssignedColumns(AssignedJobs):
         homogeneous = []
         for spec_row, ids, attempts, payloads in groups:
             spec = spec_row.spec
-            header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
+            max_retries = retry_limit_of_spec(spec, self._without_retries)
+            header = spec.name, spec.queue, spec.timeout_ms, max_retries
             jobs = HomogeneousJobs(*header, ids, attempts, payloads)
             homogeneous += _checked(jobs, spec, self._checks)
         return homogeneous, self._as_rows(ungrouped).rows() if ungrouped else []
@@ -288,13 +303,13 @@ def _has_own_times(job: Job) -> bool:
     return extra is not None and (extra.deadline_ms != 0 or extra.logical is not None)
 
 
-def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
+def _columns(spec_row: SpecRow, jobs: Sequence[Job], without_retries: str) -> HomogeneousJobs:
     spec, failures = spec_row.spec, [job.failures for job in jobs]
     return HomogeneousJobs(
         spec.name,
         spec.queue,
         spec.timeout_ms,
-        spec.max_retries,
+        retry_limit_of_spec(spec, without_retries),
         [job.id for job in jobs],
         [job.attempt for job in jobs],
         read_all([job.payload for job in jobs]),
@@ -317,6 +332,7 @@ def _as_sent(row: Assignment, data_keys: DataKeys | None) -> Assignment:
 def _row(
     job: Job,
     checks: FitChecks | None,
+    without_retries: str,
     payload: bytes,
     checkpoint: bytes = b"",
     *,
@@ -339,7 +355,7 @@ def _row(
         timeout_ms,
         deadline_ms,
         job.failures,
-        spec.max_retries,
+        retry_limit_of_spec(spec, without_retries) if without_retries else spec.max_retries,
         checkpoint,
         has_steps,
         logical,

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobFailure
 from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
+from cluster.machine.jobs.ending.retry_limit import retry_limit
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.policy.retry_backoff import retry_delay_ms
@@ -27,7 +28,7 @@ def free_retry_times(
     times = []
     for failure in failures:
         job = state.tables.jobs.get(failure.job_id)
-        if job is None or not job.spec_row.spec.max_retries:
+        if job is None or not retry_limit(state, job):
             times.append(0)
             continue
         at_ms = failure.retry_at_ms or now_ms + _delay_ms(job, requested_delays_ms[job.id], rng)

@@ -203,6 +203,14 @@ class PollingWorkers:
         if session is not None and isinstance(session.sink, PollSink):
             session.sink.wake()
 
+    def possibly_started(self, worker_id: int) -> Attempts | None:
+        """Return the attempts that the worker may have started, or None if it does not poll."""
+        row = self._raft.state.tables.workers.get(worker_id)
+        if row is None or row.spec.protocol != "poll":
+            return None
+        _, sink = self._session(worker_id)
+        return [*sink.listed.union(sink.known_to_worker(row.spec.labels))]
+
     async def _release_unsent(self, worker_id: int, sink: PollSink) -> None:
         jobs, sink.jobs = sink.jobs, []
         if jobs:

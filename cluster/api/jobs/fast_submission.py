@@ -25,6 +25,7 @@ from cluster.api.jobs.attach_keys_and_metadata import (
 from cluster.api.jobs.declared_task_defaults import (
     given_options,
     has_declarations,
+    sets_retries,
     spec_with_defaults,
     variants_for_unique_key,
 )
@@ -93,7 +94,8 @@ def read_batch(services: Services, principal: Principal, body: bytes) -> Grouped
         return None
     if grouped.keys and _keys_need_ordinary_route(services, grouped):
         return None
-    if has_declarations(services) and not _fill_defaults(services, grouped):
+    has_defaults = has_declarations(services) or sets_retries(grouped.heads)
+    if has_defaults and not _fill_defaults(services, grouped):
         return None
     for head in grouped.heads if services.raft.state.tables.applications.by_name else ():
         if not head.contract and warnings_of(services, head):

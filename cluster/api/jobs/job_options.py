@@ -18,6 +18,7 @@ from msgspec.structs import asdict
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.own_retries import OwnRetries
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import PRIORITY_DEFAULT, JobChanges, JobSpec, RetrySpec
@@ -108,6 +109,7 @@ def spec_of(request: LaterRequest, settings: Settings) -> JobSpec:
     return _validated_spec(
         (request.name, request.command is not None, contract, *(request.tags or ())),
         _spec_values(request),
+        type(request.max_retries) is OwnRetries,
         settings.job_timeout_seconds,
         principal.prefix,
         principal.label,
@@ -116,7 +118,12 @@ def spec_of(request: LaterRequest, settings: Settings) -> JobSpec:
 
 @lru_cache(maxsize=SPECS_CACHED)
 def _validated_spec(
-    labels: tuple[Any, ...], values: tuple[Any, ...], timeout_s: float, prefix: str, creator: str
+    labels: tuple[Any, ...],
+    values: tuple[Any, ...],
+    has_own_retries: bool,
+    timeout_s: float,
+    prefix: str,
+    creator: str,
 ) -> JobSpec:
     name, is_command, contract, *tags = labels
     if name is not UNSET:
@@ -135,6 +142,7 @@ def _validated_spec(
             f"{TAGS_MAX} tags are allowed, and with `command` the name counts as one of them",
         )
     task = "command" if is_command else name
+    attributes["has_own_retries"] = has_own_retries
     return JobSpec(task, tags=(*tags, *creator_tags(creator)), contract=contract, **attributes)
 
 

@@ -244,6 +244,7 @@ class ValidatedOptionsCache:
         tables = self._services.raft.state.tables
         return (
             tables.keys.cache_token,  # It also changes when a snapshot replaces the state.
+            self._services.raft.feature_level,
             tables[Declarations].writes,
             tables.versions.writes,
             tables.applications.writes,

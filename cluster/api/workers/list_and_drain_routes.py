@@ -134,7 +134,8 @@ async def drain_worker(call: ApiRequest[Empty, Query]) -> wire.WorkerView:
 )
 async def remove_worker(call: ApiRequest[None, Query]) -> None:
     worker_id = visible_worker_id(call)
-    if not await call.services.registry.leave(worker_id):
+    started = call.services.polls.possibly_started(worker_id)
+    if not await call.services.registry.deregister(worker_id, started):
         raise unknown_worker(worker_id)
 
 

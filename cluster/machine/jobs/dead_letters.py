@@ -400,7 +400,9 @@ def revive_dead_letter(
     state.totals.revived += 1
     effects.has_replays = True
     tables.spending.pop(job.id, None)
-    spec_row = tables.intern_spec(spec or changed_spec(job.spec_row.spec, command.changes))
+    spec_row = tables.intern_spec(
+        spec or changed_spec(job.spec_row.spec, command.changes, state.level)
+    )
     spec_row.jobs += 1
     job.spec_row = spec_row
     if command.changes.payload is not None:

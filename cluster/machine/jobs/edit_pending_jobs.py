@@ -125,7 +125,7 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
         was_suspended = replace_payload(state, job, changes.payload, effects)
         if was_suspended and run_at_ms is None:
             run_at_ms = 0  # its wait belonged to the old payload
-    change_spec(state, job, changed_spec(job.spec_row.spec, changes))
+    change_spec(state, job, changed_spec(job.spec_row.spec, changes, state.level))
     if changes.priority is not None:
         raise_priority(state, awaited_jobs(state, job.id), changes.priority, effects)
     if command.keys is not None or command.drops_keys:

@@ -19,6 +19,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_15,
     LEVEL_16,
     LEVEL_17,
+    LEVEL_18,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -147,6 +148,7 @@ RESOURCE_TYPE = ResourceType(
             "MeasureJobs.saw_stop",
             "Use.saw_stop",
         ),
+        LEVEL_18: ("JobSpec.has_own_retries",),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

@@ -193,7 +193,7 @@ def _create_job(
 ) -> int:
     spec, payload = row.spec, row.payload
     if changes is not UNCHANGED:
-        spec = changed_spec(spec, changes)
+        spec = changed_spec(spec, changes, state.level)
         payload = changes.payload if changes.payload is not None else payload
     if state.tables.applications.by_name:
         spec = with_current_contract(state, spec)

@@ -60,8 +60,9 @@ Priority = Annotated[
 ]
 Seconds = Annotated[float, Meta(gt=0, le=10 * YEAR_SECONDS)]
 Instant = Annotated[datetime, Meta(tz=True)]
+RETRIES_MAX = 100
 Retries = Annotated[
-    Annotated[int, Meta(ge=0, le=100)],
+    Annotated[int, Meta(ge=0, le=RETRIES_MAX)],
     Meta(description="Further attempts after the first one fails."),
 ]
 # A request that leaves one of these out gets the option that its task declares, or else this one.

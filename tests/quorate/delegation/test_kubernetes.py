@@ -206,6 +206,18 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
 
 
 @pytest.mark.real
+async def test_a_job_without_retries_fails_with_its_node_and_can_be_retried(rig: Rig) -> None:
+    stub = ContextStub(max_retries=0)
+    task = asyncio.create_task(rig.run(stub, "import time; print('ready'); time.sleep(60)"))
+    await rig.until(lambda: stub.lines)
+    await rig.server.lose_node(rig.job)
+    with pytest.raises(base.WorkFailed, match="must not run twice"):
+        await task
+    stub = ContextStub(attempt=2, failures=1, max_retries=0, after=stub)
+    assert (await rig.run(stub, "print('again')"))["stdout"] == "again\n"
+
+
+@pytest.mark.real
 async def test_a_job_that_keeps_losing_its_pod_uses_a_retry(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

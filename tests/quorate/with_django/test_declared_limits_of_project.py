@@ -63,3 +63,5 @@ def test_every_task_of_the_project_has_the_limits() -> None:
     # Jobs from schedules and from HTTP get the keys that need no Python.
     assert options["__main__.notify"]["keys"] == {"api": "mail"}
     assert options["__main__.notify"]["costs"] == {"api": 2}
+    # They also get the retries of an enqueued job.
+    assert [options[f"__main__.{name}"]["max_retries"] for name in ("send", "notify")] == [1, 0]

@@ -26,11 +26,16 @@ def wait(name):
         time.sleep(0.01)
 
 @task
+def plain():
+    wait("plain")
+
+@task
+@job_options(max_retries=1)
 def again():
     wait("again")
 
 @task
-@job_options(on_shutdown="fail", children_must_finish=True)
+@job_options(on_shutdown="fail", max_retries=1, children_must_finish=True)
 def once():
     wait("once")
 """
@@ -54,10 +59,12 @@ async def test_a_task_that_sees_the_stop_has_not_succeeded(
     (tmp_path / "mail/__init__.py").touch()
     (tmp_path / "mail/tasks.py").write_text(TASKS)
     worker = await start_process(PROJECT, "--grace-seconds", "0.1", cwd=tmp_path)
-    jobs = {name: await observed.add(f"mail.tasks.{name}", {}) for name in ("again", "once")}
+    names = "plain", "again", "once"
+    jobs = {name: await observed.add(f"mail.tasks.{name}", {}) for name in names}
     await observed.until(lambda: all((tmp_path / name).exists() for name in jobs))
     worker.terminate()
     await ended(worker)
     assert observed.status(jobs["again"]) == "pending"
+    assert observed.job(jobs["plain"])["error_type"] == "worker_stopped"
     assert observed.job(jobs["once"])["error_type"] == "worker_stopped"
     assert not (tmp_path / "finished").exists()

@@ -1,4 +1,4 @@
-"""Tests `on_shutdown="fail"`, and that with `max_retries=0` a job starts at most once."""
+"""Tests that with `max_retries=0` a plain job starts at most once, and `on_shutdown`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from quorate.errors import TaskDefinitionError
 from tests.nightly import first
 
 ONCE: dict[str, Any] = {"on_shutdown": "fail", "max_retries": 0}
+RESUMING = ("with_checkpoints", "with_steps")
 
 
 @dataclass
@@ -104,18 +105,109 @@ async def test_an_interrupted_job_fails_and_can_be_retried_by_hand(
         assert (await cluster.finished(job))["status"] == "completed"
 
 
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@pytest.mark.parametrize(
+    ("fault", "error_type"),
+    [("deploy", "worker_stopped"), ("kill", "worker_lost"), ("deregister", "worker_lost")],
+)
 @simulation(worker_return_seconds=10)
-async def test_without_the_option_only_progress_excuses_a_kill(cluster: ObservedCluster) -> None:
+async def test_without_retries_only_a_job_with_progress_starts_again(
+    cluster: ObservedCluster, fault: str, error_type: str, protocol: str
+) -> None:
     declare(cluster.app, max_retries=0)
-    worker = await cluster.start_worker()
+    worker = await cluster.start_worker(grace=0, protocol=protocol)
+    await asyncio.sleep(2)  # A polling worker's first heartbeat then lists its jobs.
     jobs: list[str] = []
     await submit_each(cluster.app, jobs)
     await asyncio.sleep(1.7)
-    cluster.kill_worker(worker)
+    if fault == "kill":
+        cluster.kill_worker(worker)
+    elif fault == "deploy":
+        worker.stop()
+    else:
+        await cluster.app.client.transport.request("DELETE", f"/v1/workers/w{cluster.workers[0]}")
     await cluster.start_worker()
     ended = [await cluster.finished(job) for job in jobs]
-    repeated = {job["name"] for job in ended if job["attempt"] > 1}
-    assert repeated == {"with_checkpoints", "with_steps"}
+    results = {job["name"]: (job["attempt"], job["error_type"]) for job in ended}
+    assert results == dict.fromkeys(cluster.app.tasks, (1, error_type)) | dict.fromkeys(
+        RESUMING, (2, None)
+    )
+
+
+@simulation()
+async def test_an_explicit_requeue_repeats_a_job_without_retries(cluster: ObservedCluster) -> None:
+    starts = declare(cluster.app, max_retries=0, on_shutdown="requeue")
+    worker = await cluster.start_worker(grace=0)
+    job = await cluster.app.submit("load", 0)
+    await cluster.until(lambda: starts[0])
+    worker.stop()
+    await cluster.start_worker()
+    assert (await cluster.finished(job.id))["status"] == "completed"
+    assert starts[0] == 2
+
+
+@simulation()
+async def test_the_zero_of_a_submission_counts_too(cluster: ObservedCluster) -> None:
+    starts = declare(cluster.app)
+    worker = await cluster.start_worker(grace=0)
+    job = await cluster.app.submit("load", 0, max_retries=0)
+    await cluster.until(lambda: starts[0])
+    worker.stop()
+    await cluster.start_worker()
+    assert (await cluster.finished(job.id))["error_type"] == "worker_stopped"
+    assert starts[0] == 1
+
+
+@pytest.mark.parametrize("first_call", ["step", "sleep"])
+@simulation()
+async def test_a_function_resumes_through_several_deploys(
+    cluster: ObservedCluster, first_call: str
+) -> None:
+    """The later attempts save nothing themselves before they are interrupted."""
+    attempts: list[int] = []
+
+    @cluster.app.task(max_retries=0)
+    async def migrate(ctx: Context) -> None:
+        attempts.append(ctx.attempt)
+        if first_call == "step":
+            await ctx.run("prepare", asyncio.sleep, 0)
+        else:
+            await ctx.sleep("pause", 3)
+        await ctx.run("load", asyncio.sleep, 10)
+
+    job = await migrate.submit()
+    for _ in range(3):
+        worker = await cluster.start_worker(grace=0)
+        await asyncio.sleep(2)
+        worker.stop()
+        await asyncio.sleep(1)
+    await cluster.start_worker()
+    assert (await cluster.finished(job.id))["status"] == "completed"
+    assert len(attempts) >= 3
+
+
+@simulation()
+async def test_a_function_that_fails_in_its_first_step_cleans_up(cluster: ObservedCluster) -> None:
+    effects: list[str] = []
+
+    async def load() -> None:
+        effects.append("load")
+        await asyncio.sleep(3600)
+
+    @cluster.app.task(max_retries=0)
+    async def migrate(ctx: Context) -> None:
+        try:
+            await ctx.run("load", load)
+        finally:
+            await ctx.run("unlock", effects.append, "unlock")
+
+    worker = await cluster.start_worker(grace=0)
+    job = await migrate.submit()
+    await cluster.until(lambda: "load" in effects)
+    worker.stop()
+    await cluster.start_worker()
+    assert (await cluster.finished(job.id))["error_type"] == "worker_stopped"
+    assert effects == ["load", "unlock"]
 
 
 @pytest.mark.parametrize("fault", ["deploy", "kill", "timeout"])
@@ -147,9 +239,12 @@ async def test_a_durable_function_undoes_its_steps(cluster: ObservedCluster, fau
     assert effects == ["lock", "load", "unlock"]
 
 
+@pytest.mark.parametrize("options", [ONCE, {"max_retries": 0}])
 @simulation()
-async def test_an_open_circuit_breaker_does_not_repeat_the_job(cluster: ObservedCluster) -> None:
-    @cluster.app.task(**ONCE)
+async def test_an_open_circuit_breaker_does_not_repeat_the_job(
+    cluster: ObservedCluster, options: dict[str, Any]
+) -> None:
+    @cluster.app.task(**options)
     async def load() -> None:
         raise ConnectionError
 
@@ -158,6 +253,22 @@ async def test_an_open_circuit_breaker_does_not_repeat_the_job(cluster: Observed
     for _ in range(2):
         job = await cluster.finished((await load.submit()).id)
         assert (job["status"], job["attempt"]) == ("failed", 1)
+
+
+@simulation()
+async def test_an_open_circuit_breaker_lets_a_job_resume_from_its_checkpoint(
+    cluster: ObservedCluster,
+) -> None:
+    @cluster.app.task(max_retries=0)
+    async def load(ctx: Context) -> None:
+        if ctx.last_checkpoint is None:
+            ctx.checkpoint(1)
+            raise ConnectionError
+
+    await cluster.app.client.task_names.change("load", breaker=1)
+    await cluster.start_worker()
+    job = await cluster.finished((await load.submit()).id)
+    assert (job["status"], job["attempt"]) == ("completed", 2)
 
 
 async def run_through_faults(cluster: ObservedCluster, seed: int) -> list[str]:
@@ -213,10 +324,13 @@ async def test_no_job_starts_twice_through_faults(cluster: ObservedCluster, seed
 
 @pytest.mark.slow
 @simulation(nodes=3, worker_return_seconds=10)
-async def test_those_faults_repeat_jobs_without_the_option(cluster: ObservedCluster) -> None:
+async def test_those_faults_repeat_only_jobs_with_progress_by_default(
+    cluster: ObservedCluster,
+) -> None:
     starts = declare(cluster.app, max_retries=0)
-    await run_through_faults(cluster, seed=0)
-    assert max(starts.values()) > 1
+    jobs = await run_through_faults(cluster, seed=0)
+    views = [await cluster.app.client.jobs.get(job) for job in jobs]
+    assert {view.name for item, view in enumerate(views) if starts[item] > 1} == {*RESUMING}
 
 
 @pytest.mark.parametrize("option", ["on_shutdown", "children_must_finish"])

@@ -85,7 +85,7 @@ def cache_last_spec(make: MakeGroup) -> MakeGroup:
     def group(head: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
         nonlocal cached_key, spec
         principal = PRINCIPAL.get()
-        cache_key = head, principal.prefix, principal.label, settings
+        cache_key = head, type(head.max_retries), principal.prefix, principal.label, settings
         if spec is not None and cache_key == cached_key:
             return JobGroup(spec, [])
         new_group = make(head, now_ms, settings)

@@ -22,6 +22,11 @@ from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
+from cluster.machine.jobs.ending.retry_limit import (
+    record_retry_limit,
+    retry_limit,
+    tasks_without_retries,
+)
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.per_job_cost_totals import WASTED_OUTCOMES, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
@@ -147,6 +152,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         run_at_ms = max(failure.retry_at_ms, state.now_ms)
         _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
         return
+    record_retry_limit(state, job, tasks_without_retries(state, job.worker_id))
     state.release_worker(job)
     if extra.stop_by_ms:
         _cancel_stopping_job(state, job, failure.error_message, failure.log, effects)
@@ -272,7 +278,7 @@ def starts_only_once(state: State, job: Job) -> bool:
     """Return whether a running job has no retries, and `on_shutdown="fail"` on its worker. Nothing
     excuses the failure of such an attempt, unless it only runs clean-up steps."""
     spec = job.spec_row.spec
-    if spec.max_retries or state.level < LEVEL_16:
+    if retry_limit(state, job) or state.level < LEVEL_16:
         return False
     worker = state.tables.workers.get(job.worker_id)
     if worker is None or not (tasks := worker.spec.labels.get(ONCE_LABEL)):

@@ -27,6 +27,11 @@ from cluster.machine.jobs.ending.failed_attempts import (
     release_attempt,
     starts_only_once,
 )
+from cluster.machine.jobs.ending.retry_limit import (
+    record_retry_limit,
+    retry_limit,
+    tasks_without_retries,
+)
 from cluster.machine.jobs.per_job_cost_totals import estimate_slotless_ms, record_slotless_time
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
@@ -44,6 +49,7 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yiel
     worker = state.tables.workers.get(command.worker_id)
     if worker is None:
         return Rejected.UNKNOWN_WORKER
+    without_retries = tasks_without_retries(state, worker.id)
     state.tables.workers.drop(worker)
     if command.lost and state.level >= LEVEL_15:
         version = worker.spec.labels.get(VERSION_LABEL, "")
@@ -70,6 +76,7 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yiel
         if slotless_ms:
             record_slotless_time(state, job, slotless_ms.get(job.started_ms, 0))
         if command.lost:
+            record_retry_limit(state, job, without_retries)
             fail_attempt(
                 state,
                 job,
@@ -156,7 +163,7 @@ def worker_lost_failure(
     `is_shared` means that something else may have caused the loss. It then counts as no failure,
     marked by an empty `error_type`, unless the job has no retries at all.
     """
-    max_retries, error_type = job.spec_row.spec.max_retries, "worker_lost"
+    max_retries, error_type = retry_limit(state, job), "worker_lost"
     is_final = job.failures >= max_retries
     message = f"worker w{job.worker_id} was lost: {reason}"
     if starts_only_once(state, job):

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....errors import RetryLater
 from ..base import (
     EngineRefused,
     EngineUnavailable,
@@ -18,6 +17,7 @@ from ..base import (
     OutputLine,
     ProgramExit,
     WorkFailed,
+    WorkLost,
     restart_notice,
 )
 from ..containers.logs import Place, parse_log_timestamp
@@ -243,9 +243,9 @@ class KubernetesEngine:
             return ProgramExit(1, "The Kubernetes Job ran longer than its activeDeadlineSeconds")
         raise await self._retry_in_new_pod(name, "The pod was deleted, or its node is gone")
 
-    async def _retry_in_new_pod(self, name: str, reason: str) -> RetryLater:
+    async def _retry_in_new_pod(self, name: str, reason: str) -> WorkLost:
         await self.remove(name)
-        return RetryLater(AGAIN_SECONDS, f"{reason}. The job will start again in a new pod.")
+        return WorkLost(AGAIN_SECONDS, reason, "The job will start again in a new pod.")
 
     # -- end -------------------------------------------------------------------------------------
 
