@@ -227,6 +227,8 @@ async def _forward_report(message: wire.ToWorker, context: Context) -> None:
         context.used(message.key, message.amount)
     elif isinstance(message, wire.UsageReport):
         context.has_used(message.cpu_us, message.memory_bytes)
+    elif isinstance(message, wire.ResumePoint):
+        context._note_resume_point()
     elif isinstance(message, wire.KilledChildren):
         context._report_killed_children()
     elif isinstance(message, wire.PublicIdRead):

@@ -164,6 +164,10 @@ class Returned(msgspec.Struct, array_like=True, tag="returned"):
     output: bytes | None
 
 
+class ResumePoint(msgspec.Struct, array_like=True, tag="resume_point"):
+    """A durable function without retries has saved progress, from which it can resume."""
+
+
 class KilledChildren(msgspec.Struct, array_like=True, tag="killed_children"):
     """The processes that the function left running could not finish."""
 
@@ -224,6 +228,7 @@ ToWorker = (
     | Checkpoint
     | CostReport
     | UsageReport
+    | ResumePoint
     | KilledChildren
     | PublicIdRead
     | StoreRequest

@@ -52,6 +52,7 @@ class StepRunner:
         self._threads: set[StepThreads] = set()  # of cancelled steps
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
+        self._has_begun_clean_up = False  # A step has begun after the stop.
         self.has_saved = False  # A step's result was sent to the store.
         self.random_values = 0  # Later steps may use them as idempotency keys.
 
@@ -72,6 +73,7 @@ class StepRunner:
             if journal.room_pause_seconds or known >= STEPS_MAX or not self._store.is_held():
                 await self._await_ownership_and_capacity(step)
             threads, text = StepThreads(key, self._context.is_stopped, step.has_undo), None
+            self._has_begun_clean_up |= threads.began_after_stop
             token = STEP.set(threads)
             try:
                 try:
@@ -123,6 +125,8 @@ class StepRunner:
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
                     self.has_saved = True
+                    if not (self._context.max_retries or self._has_begun_clean_up):
+                        self._context._note_resume_point()
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
                         self._context.has_saved_step = not self._context.is_stopped

@@ -600,11 +600,11 @@ async def test_only_retryable_outage_errors_count_towards_a_circuit_breaker() ->
     [
         ("HTTPError", 0, True, False),
         ("HTTPError", 1, True, True),
-        ("RateLimitError", 0, True, True),
+        ("RateLimitError", 0, True, False),
     ],
 )
 @virtual
-async def test_an_http_status_does_not_repeat_a_job_without_retries(
+async def test_an_outage_does_not_repeat_a_job_without_retries(
     error_type: str, max_retries: int, opens: bool, runs_again: bool
 ) -> None:
     rig = Rig()

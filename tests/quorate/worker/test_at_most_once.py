@@ -7,13 +7,14 @@ import random
 import time
 from collections import Counter
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from observed_nodes import ObservedCluster, simulation
+from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
 
-from quorate import Batch, Context, Scheduler
+from quorate import Batch, Context, Scheduler, SyncContext
 from quorate.errors import TaskDefinitionError
 from tests.nightly import first
 
@@ -96,8 +97,8 @@ async def test_an_interrupted_job_fails_and_can_be_retried_by_hand(
     else:
         worker.stop()
     await cluster.start_worker()
-    ended = [await cluster.finished(job) for job in jobs]
-    errors = {job["name"]: job["error_type"] for job in ended}
+    views = [await cluster.finished(job) for job in jobs]
+    errors = {job["name"]: job["error_type"] for job in views}
     assert errors == dict.fromkeys(cluster.app.tasks, error_type)
     assert [*starts.values()] == [1] * len(jobs)
     for job in jobs:
@@ -127,8 +128,8 @@ async def test_without_retries_only_a_job_with_progress_starts_again(
     else:
         await cluster.app.client.transport.request("DELETE", f"/v1/workers/w{cluster.workers[0]}")
     await cluster.start_worker()
-    ended = [await cluster.finished(job) for job in jobs]
-    results = {job["name"]: (job["attempt"], job["error_type"]) for job in ended}
+    views = [await cluster.finished(job) for job in jobs]
+    results = {job["name"]: (job["attempt"], job["error_type"]) for job in views}
     assert results == dict.fromkeys(cluster.app.tasks, (1, error_type)) | dict.fromkeys(
         RESUMING, (2, None)
     )
@@ -184,6 +185,71 @@ async def test_a_function_resumes_through_several_deploys(
     await cluster.start_worker()
     assert (await cluster.finished(job.id))["status"] == "completed"
     assert len(attempts) >= 3
+
+
+@simulation()
+async def test_a_first_step_that_finishes_after_the_stop_is_progress(
+    cluster: ObservedCluster,
+) -> None:
+    effects: list[str] = []
+
+    def charge() -> None:
+        effects.append("charge")
+        time.sleep(1)
+
+    @cluster.app.task(max_retries=0)
+    def order(ctx: SyncContext) -> None:
+        ctx.run("charge", charge)
+        ctx.run("ship", effects.append, "ship")
+
+    worker = await cluster.start_worker(grace=0)
+    job = await order.submit()
+    await cluster.until(lambda: effects)
+    worker.stop()
+    await cluster.start_worker()
+    assert (await cluster.finished(job.id))["status"] == "completed"
+    assert effects == ["charge", "ship"]
+
+
+IN_PROCESSES = """
+import time
+from pathlib import Path
+from quorate import Scheduler, SyncContext
+
+app = Scheduler(name="shop")
+
+def wait(name):
+    Path(name).touch()
+    time.sleep(60)
+
+@app.task(kind="process", max_retries=0)
+def plain():
+    wait("plain")
+
+@app.task(kind="process", max_retries=0)
+def with_checkpoint(ctx: SyncContext):
+    ctx.checkpoint(1)
+    wait("with_checkpoint")
+
+@app.task(kind="process", max_retries=0)
+def with_step(ctx: SyncContext):
+    ctx.run("prepare", int)
+    ctx.run("wait", wait, "with_step")
+"""
+
+
+@pytest.mark.real
+async def test_the_rule_holds_in_pool_processes(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    flags = "--grace-seconds", "0.1", "--slots", "3"
+    worker = await start_process(IN_PROCESSES, *flags, cwd=tmp_path)
+    jobs = {name: await observed.add(name) for name in ("plain", "with_checkpoint", "with_step")}
+    await observed.until(lambda: all((tmp_path / name).exists() for name in jobs))
+    worker.terminate()
+    await ended(worker)
+    assert [*map(observed.status, jobs.values())] == ["failed", "pending", "pending"]
+    assert observed.job(jobs["plain"])["error_type"] == "worker_stopped"
 
 
 @simulation()

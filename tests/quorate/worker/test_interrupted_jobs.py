@@ -279,7 +279,7 @@ async def test_thread_stopped_hands_a_job_back_whatever_it_has_submitted(
     @cluster.app.task()
     async def report() -> None: ...
 
-    @cluster.app.task("plain", max_retries=0)
+    @cluster.app.task("plain")
     def plain(ctx: Context) -> None:
         starts.append(ctx.attempt)
         try:
@@ -297,14 +297,14 @@ async def test_thread_stopped_hands_a_job_back_whatever_it_has_submitted(
             await report.submit()
             raise ThreadStopped
 
-    cluster.app.task("async", max_retries=0)(listen)
+    cluster.app.task("async")(listen)
 
-    @cluster.app.task("task group", max_retries=0)
+    @cluster.app.task("task group")
     async def in_group(ctx: Context) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(listen(ctx))
 
-    @cluster.app.task("async step", max_retries=0)
+    @cluster.app.task("async step")
     async def in_step(ctx: Context) -> None:
         await ctx.run("listen", listen, ctx)
 

@@ -513,7 +513,7 @@ async def test_the_reason_for_a_stop_decides_what_is_reported(
             reasons.append(ctx.stop_reason)
 
     slots = Slots(app)
-    slots.start("work", [0])
+    slots.runner.start([Assignment(1, 1, "work", payload=b"0", max_retries=3)])
     for verb in verbs:
         await asyncio.sleep(0.1)
         slots.runner.release_all() if verb == "release_all" else getattr(slots.runner, verb)(
@@ -534,7 +534,7 @@ async def test_an_interrupted_job_runs_again_only_if_its_task_may_be_repeated(
 
     slots = Slots(app)
     slots.executors["work"].repeats = (repeated,)
-    slots.runner.start([Assignment(1, 1, "work", timeout_ms=200)])
+    slots.runner.start([Assignment(1, 1, "work", timeout_ms=200, max_retries=3)])
     await asyncio.sleep(0.1)
     if interruption == "shutdown":
         slots.runner.release_all()
@@ -579,7 +579,7 @@ async def test_a_hanging_job_is_abandoned_unless_another_run_waits_for_its_end(
                 await gate.wait()
 
     slots, began_at = Slots(app), loop.time()
-    slots.runner.start([Assignment(1, 1, "deaf", timeout_ms=200)])
+    slots.runner.start([Assignment(1, 1, "deaf", timeout_ms=200, max_retries=3)])
     await asyncio.sleep(0.1)
     if verb == "release":
         slots.runner.release_all()
