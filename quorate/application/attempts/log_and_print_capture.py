@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, TextIO
 
 from ...clients.texts.log_masking import (
@@ -24,6 +24,7 @@ from .attempt_log_buffer import apply_filters, with_traceback
 # Loggers that are not copied: those that write to the job's log themselves or describe the worker,
 # and asyncio's, which reports unrelated jobs' objects during garbage collection.
 NOT_KEPT = ("quorate.", "asyncio", "sentry_sdk.")
+TASK_LOGGERS = "quorate.task."
 # The job's log already shows these fields.
 SHOWN_FIELDS = ("event", "level", "timestamp", "job_id", "task", "attempt", "queue")
 OPEN_LINES_MAX = 1000
@@ -52,11 +53,18 @@ def _filter_and_capture(self: logging.Filterer, record: logging.LogRecord) -> An
     if passed is None:
         return False
     get_context = CURRENT.get(None)
-    if get_context is not None and not str(passed.name).startswith(NOT_KEPT):
+    if get_context is not None and _is_kept(str(passed.name), get_context):
         context = get_context()
         if context._captures_logs:
             context.log(_format_record(passed))
     return passed
+
+
+def _is_kept(name: str, get_context: Callable[[], Context]) -> bool:
+    """Of Quorate's loggers, only the children of `ctx.logger` are copied."""
+    if name.startswith(TASK_LOGGERS):
+        return name.startswith(f"{TASK_LOGGERS}{get_context().name}.")
+    return not name.startswith(NOT_KEPT)
 
 
 def text_of_event(event: Mapping[str, Any]) -> str:

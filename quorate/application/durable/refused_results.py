@@ -104,7 +104,7 @@ def is_usable(refusal: RefusedResult, codec: Codec, text: bytes) -> bool:
     """Returns whether the annotation restores the refused value, asks for its JSON form, or needs
     no result."""
     if refusal.is_lost:
-        return codec.kind in (None, NoneType)
+        return codec.kind in (None, NoneType) and not refusal.is_unfinished
     layout = layout_of_copy(codec, text)
     if refusal.allows_json and names_only_json(codec.kind) and layout == _layout(json.decode(text)):
         return True

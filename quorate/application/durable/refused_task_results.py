@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from ...errors import PayloadInvalid, ReplayDiverged, RetryLater
 from ...wire.durable import StepView
 from ...wire.durable_values import ADDED, JOB_NOTES, REFUSED_RESULT, TASK_RESULT, RefusedResult
+from ..attempts.checkpoints import CheckpointRefused
 from ..task_kind_validation import ENGINE_KINDS
 from . import refused_results
 from . import step_names as names
@@ -53,6 +54,20 @@ def error_for(
         return ResultRefused(refused_results.lost_result(producer, error))
     refusal, text = refused_results.refusal_of(producer, task.signature().result, value, error)
     return ResultRefused(replace(refusal, result=text.decode()))
+
+
+def for_checkpoint(context: Context, error: BaseException | None) -> ResultRefused | None:
+    """Returns the refusal that stops a job without steps, if the error is a refused checkpoint and
+    a failure would affect other work."""
+    if not (isinstance(error, CheckpointRefused) and context._stops_for_result):
+        return None
+    if context.has_steps and context.function().calls:
+        return None
+    problem = (
+        f"The task {context.name!r} has not finished: {error}. Fix the task, and use "
+        f"{refused_results.ACCEPT} to run it again from its previous checkpoint."
+    )
+    return ResultRefused(RefusedResult(json.decode(KEY), problem, is_lost=True, is_unfinished=True))
 
 
 async def stop(function: Function, refusal: RefusedResult) -> Exception:

@@ -132,6 +132,33 @@ async def test_only_an_operator_repeats_a_task_whose_result_is_lost(shop: Shop) 
     assert shop.done == ["reserve", "charge", "charge"]
 
 
+async def test_a_refused_checkpoint_neither_undoes_nor_repeats_work(shop: Shop) -> None:
+    def release(key: Any) -> Scheduler:
+        app = new_app(shop)
+
+        @app.task()
+        async def charge(ctx: Context) -> None:
+            for number in range(len(ctx.last_checkpoint or {}), 2):
+                shop.done.append(f"charge {number}")
+                ctx.checkpoint({key(each): True for each in range(number + 1)})
+
+        @app.task()
+        async def order(ctx: Context) -> None:
+            await shop.step("reserve", "release")
+            await ctx.call("charge", charge)
+
+        return app
+
+    await begin(shop, release(int))
+    job = await stopped(shop)
+    assert "has int keys" in job.error_message and job.attempt > 1
+    await deploy(shop, release(str))
+    assert shop.done == ["reserve", "charge 0"]
+    await shop.jobs.retry(job.job_id, accept_changes=True)
+    await shop.job.result(timeout=60)
+    assert shop.done == ["reserve", "charge 0", "charge 0", "charge 1"]
+
+
 async def test_the_plan_does_not_run_a_task_that_runs_again(shop: Shop) -> None:
     await begin(shop, caller(shop, object()))
     job = await stopped(shop)

@@ -250,3 +250,15 @@ def test_the_logger_of_a_context_obeys_its_level(has_filter: bool) -> None:
     ctx.logger.debug("card 4242")
     ctx.logger.info("paid with 4242")
     assert ctx.log_text() == f"INFO paid with {'****' if has_filter else '4242'}"
+
+
+@simulation()
+async def test_a_child_of_the_logger_of_a_context_writes_to_the_log(
+    cluster: ObservedCluster,
+) -> None:
+    @cluster.app.task()
+    async def work(ctx: Context) -> None:
+        ctx.logger.logger.getChild("database").warning("slow")
+
+    await cluster.start_worker()
+    assert (await cluster.finished((await work.submit()).id))["log"] == "WARNING slow"
