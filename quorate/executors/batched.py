@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ..application.context import CURRENT, Context, GetContext, current
+from ..application.context import CURRENT, GetContext, current
 from ..application.tasks import Task
 from ..clients.job_tenant import NAMED_PARENTS, job_tenant
 from ..errors import PayloadInvalid
@@ -89,8 +89,6 @@ class Batched(Executor):
         if group is None:
             group = self._groups[key] = _Group(contextvars.copy_context())
             group.timer = loop.call_later(self._batch.wait_seconds, self._flush, key, group)
-        if context._thread_calls is not None:
-            _share_thread_calls(group, context)
         group.members[member] = None
         self._waiting_count += 1
         self._tools.release_slots(1)
@@ -104,6 +102,8 @@ class Batched(Executor):
             await self._leave(key, group, member)
             if not member.has_started:
                 raise NeverStarted("the job was stopped while it waited for its batch") from None
+            # Only the batch's first job records the threads of the call.
+            context._thread_calls = group.variables[CURRENT]()._thread_calls
             raise
         finally:
             context._shares_call = member.has_started and not member.is_first
@@ -233,14 +233,6 @@ class Batched(Executor):
                 member.result.set_exception(result)
             else:
                 member.result.set_result(result)
-
-
-def _share_thread_calls(group: _Group, context: Context) -> None:
-    """Lets a job with locks see the call's threads, which only the batch's first job records."""
-    first = group.variables[CURRENT]()
-    if first._thread_calls is None:
-        first._thread_calls = set()
-    context._thread_calls = first._thread_calls
 
 
 async def _wait_for_children() -> None:

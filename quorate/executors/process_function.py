@@ -159,6 +159,7 @@ class ProcessFunction(Executor):
                 context._feeds_job,
                 context._stops_for_result,
                 context._as_parent,
+                may_leave_early=context._may_leave_early,
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))
@@ -231,5 +232,7 @@ async def _forward_report(message: wire.ToWorker, context: Context) -> None:
         context._note_resume_point()
     elif isinstance(message, wire.KilledChildren):
         context._report_killed_children()
+    elif isinstance(message, wire.LeaveEarly):
+        context._leave_early()
     elif isinstance(message, wire.PublicIdRead):
         context._note_public_id_read()

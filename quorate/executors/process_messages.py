@@ -63,6 +63,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     feeds_job: bool = True  # An external engine is not told, and must assume so.
     stops_for_result: bool = False
     as_parent: str = ""
+    may_leave_early: bool = False
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):
@@ -172,6 +173,10 @@ class KilledChildren(msgspec.Struct, array_like=True, tag="killed_children"):
     """The processes that the function left running could not finish."""
 
 
+class LeaveEarly(msgspec.Struct, array_like=True, tag="leave_early"):
+    """The durable function is between steps, so the stopping worker can hand it back."""
+
+
 class PublicIdRead(msgspec.Struct, array_like=True, tag="public_id_read"):
     """The function has read its job's public id."""
 
@@ -230,6 +235,7 @@ ToWorker = (
     | UsageReport
     | ResumePoint
     | KilledChildren
+    | LeaveEarly
     | PublicIdRead
     | StoreRequest
     | Suspended

@@ -52,11 +52,15 @@ def listen(
 
     def on_signal(number: int) -> None:
         nonlocal signal_count, last_signal_at
-        if number != signal.SIGHUP and (
+        is_new = number != signal.SIGHUP and (
             not signal_count or loop.time() - last_signal_at >= SAME_SECONDS
-        ):
+        )
+        if is_new:
             signal_count, last_signal_at = signal_count + 1, loop.time()
-        (on_first if signal_count <= 1 else on_next)()
+        if signal_count <= 1:
+            on_first()
+        elif is_new:
+            on_next()
 
     def install_handlers() -> None:
         nonlocal timer

@@ -88,8 +88,8 @@ class AttemptTasks(JobPort):
         """Decides whether the attempt's code may start now, and raises NeverStarted if not.
 
         Every attempt passes here before its executor gets it, and again after each wait that
-        precedes its code. A stopping worker thus starts nothing that would lack a full grace
-        period. It hands such an attempt back, which uses no retry.
+        precedes its code. A stopping worker thus starts nothing new. It hands such an attempt back,
+        which uses no retry.
         """
         run = self._running[key]
         if run.stop_reason is None and not self.accepting:
@@ -235,15 +235,16 @@ class AttemptTasks(JobPort):
         processes = run.context().processes
         if processes is not None:
             error = await processes.finish(error)
-        if run.definition.has_locks:
+        if run.context()._thread_calls:
             await self._wait_for_thread_calls(run.context())
         return error
 
     async def _wait_for_thread_calls(self, context: Context) -> None:
-        """Keeps a stopped attempt running, and so holding its locks, while its threads work.
+        """Keeps a stopped attempt running while its threads work, so that neither its retry nor the
+        next holder of its locks runs beside them.
 
-        A lost or suspended attempt has no locks left. Calls that begin later are not awaited,
-        because they may belong to a library's endless background task."""
+        A lost or suspended attempt holds nothing back any more. Calls that begin later are not
+        awaited, because they may belong to a library's endless background task."""
         if context._stop_reason not in ("timeout", "cancelled", "shutdown"):
             return
         calls = [*(context._thread_calls or ())]

@@ -32,7 +32,7 @@ from ..executors import Executor
 from .actual_cost_reporting import CostReporter
 from .frame_decoding import AttemptKey
 from .report_queue import ReportQueue
-from .running_attempt import SUSPENDED, RunningAttempt
+from .running_attempt import RELEASED, SUSPENDED, RunningAttempt
 from .step_store import StepLink
 
 logger = logging.getLogger("quorate.worker")
@@ -231,6 +231,11 @@ class JobPort:
         for run in [*self.running.values()]:
             if run.created_context is not None and run.created_context.has_steps:
                 run.created_context.function().waits.consider()
+
+    def leave_early(self, context: Context) -> None:
+        """Hands back a durable function that is between steps, as the worker is shutting down."""
+        if (run := self.running.get(context.key)) is not None and run.stop_reason is None:
+            call_unowned(self._stop, run, RELEASED)
 
     def begin_again(self, context: Context, payload: Any) -> bool:
         """Asks the cluster to restart the job with this payload (`BeginAgain`). Until the cluster

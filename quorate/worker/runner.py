@@ -70,6 +70,7 @@ class Runner(AttemptTasks):
         self._alarm: LoopAlarm | None = None
         self._hand_over: Callable[[list[AttemptKey]], None] = lambda keys: None
         self._blocking_task_name = ""  # the name of the task that the alarm found blocking the loop
+        self.release_checkpointed_at = math.inf  # A shutdown sets it.
         self._is_releasing = False  # The worker is handing all of its jobs back.
         self.on_hung: Callable[[RunningAttempt], None] = self.abandon
         self.extend_deadline: Callable[[float], None] = lambda _: None  # receives new deadlines
@@ -316,6 +317,8 @@ class Runner(AttemptTasks):
                 self._interrupt_again(run, now)
         if now >= self._next_stop_at:
             self._stop_timed_out(now)
+        if now >= self.release_checkpointed_at:
+            self._release_checkpointed()
         if self._alarm is not None:
             self._alarm.postpone() if self.running_count else self._alarm.disarm()
         self._sweep_timer = (
@@ -331,6 +334,12 @@ class Runner(AttemptTasks):
                 self._stop(run, TIMEOUT)
             else:
                 self._next_stop_at = min(self._next_stop_at, run.stop_at)
+
+    def _release_checkpointed(self) -> None:
+        """Hands back the jobs that can resume from a checkpoint."""
+        for run in list(self.running.values()):
+            if run.stop_reason is None and run.has_checkpoint and run.definition.may_leave_early:
+                self._stop(run, RELEASED)
 
     def _warn_if_blocked(self, now: float) -> None:
         """Warns about a blocked loop, which delays heartbeats and can cost the worker its jobs."""

@@ -54,6 +54,14 @@ class JobDefinition(msgspec.Struct):
     def feeds_job(self) -> bool:
         return self.fit is not None and self.fit.feeds_job
 
+    @property
+    def may_leave_early(self) -> bool:
+        """Whether a shutdown hands a job back that can resume, instead of waiting for its end. That
+        would let another job take its locks halfway, or stop the other jobs of its batch."""
+        task = self.executor.task
+        is_batched = task is not None and task.batch is not None
+        return "shutdown" in self.executor.repeats and not (self.has_locks or is_batched)
+
 
 class RunningAttempt(msgspec.Struct, eq=False):
     """The runner's record of one attempt. It is a Struct for speed, as there is one per job."""
@@ -108,13 +116,17 @@ class RunningAttempt(msgspec.Struct, eq=False):
             context._feeds_job = definition.fit.feeds_job
             context._stops_for_result = definition.fit.stops_for_result
         context.public_ids = definition.public_ids
-        if definition.has_locks:
-            context._thread_calls = set()
+        context._may_leave_early = definition.may_leave_early
         if self.stop_reason is not None:
             context.mark_stopped(STOP_REASONS[self.stop_reason])
         if self.has_steps:
             context.function().expects_past = context._has_resume_point = True
         return context
+
+    @property
+    def has_checkpoint(self) -> bool:
+        context = self.created_context
+        return bool(self.checkpoint) or (context is not None and context._has_saved_checkpoint)
 
     def is_failed_step(self, error: BaseException) -> bool:
         """Returns whether this is the saved, final error of a step, which a retry would only

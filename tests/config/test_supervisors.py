@@ -16,7 +16,7 @@ import yaml
 from cluster.node import HANDOVER_S
 from cluster.settings import Settings
 from quorate.cli.command_line import build_parser
-from quorate.worker import DEFAULT_GRACE_SECONDS, LAST_SECONDS, SHUTDOWN_SECONDS
+from quorate.worker import LAST_SECONDS, SHUTDOWN_SECONDS
 
 CONFIG = Path(__file__).parents[2] / "config"
 UNITS = sorted((CONFIG / "systemd").glob("*.service"))
@@ -33,7 +33,8 @@ def node_needs(settings: Settings) -> float:
 def worker_needs(words: list[str]) -> float:
     """Returns the seconds that this worker command needs to stop. Parsing also validates it."""
     grace = build_parser().parse_args(words).grace_seconds
-    return (DEFAULT_GRACE_SECONDS if grace is None else grace) + SHUTDOWN_SECONDS + LAST_SECONDS
+    assert grace is not None, "without --grace-seconds, the platform kills a worker that waits"
+    return grace + SHUTDOWN_SECONDS + LAST_SECONDS
 
 
 def settings_from(environ: dict[str, str], tmp_path: Path) -> Settings:

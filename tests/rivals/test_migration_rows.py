@@ -23,7 +23,6 @@ from quorate import RetryLater, Scheduler, Worker
 from quorate.testing import eager, simulated
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.worker import SimulatedWorker
-from quorate.worker import DEFAULT_GRACE_SECONDS
 from tests.docs.page_examples import examples
 
 from .apps.ledger import SLOW_SECONDS, STARTS_MAX
@@ -147,7 +146,7 @@ async def test_on_quorate(row: Row) -> None:
         made = SimulatedWorker(app, SimulatedProcess(name), world.cluster.turns, 1)
         made.labels["pool"] = "ported"
         flag = re.search(r"--grace-seconds (\d+)", advice)
-        made.grace_seconds = int(flag[1]) if flag else DEFAULT_GRACE_SECONDS
+        made.grace_seconds = int(flag[1]) if flag else None
         return made
 
     async with simulated(app, nodes=1, workers=1) as world:

@@ -11,16 +11,19 @@ from pathlib import Path
 from ...extend import SourceWatcher, stop_processes
 
 POLL_SECONDS = 0.5
+GRACE_SECONDS = 5.0  # unless the command sets --grace-seconds
 STOP_SECONDS = 15.0  # before a reload
-END_SECONDS = 90_000.0  # after a signal: longer than any default grace period of the worker
+EXIT_SECONDS = 10.0  # after a signal and the grace period
 
 
-def run_reloaded(folder: Path) -> int:
+def run_reloaded(folder: Path, grace_seconds: float | None) -> int:
     """Runs the current command with --no-reload in a child, until a signal stops both."""
-    return asyncio.run(_run([sys.executable, *sys.orig_argv[1:], "--no-reload"], folder))
+    grace = GRACE_SECONDS if grace_seconds is None else grace_seconds
+    command = [sys.executable, *sys.orig_argv[1:], "--no-reload", f"--grace-seconds={grace}"]
+    return asyncio.run(_run(command, folder, grace + EXIT_SECONDS))
 
 
-async def _run(command: list[str], folder: Path) -> int:
+async def _run(command: list[str], folder: Path, end_seconds: float) -> int:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(signum, stop.set)
@@ -28,7 +31,7 @@ async def _run(command: list[str], folder: Path) -> int:
     while True:
         child = await asyncio.create_subprocess_exec(*command)
         changed_path = await _wait_for_change(sources, stop, child)
-        await stop_processes([child], END_SECONDS if changed_path is None else STOP_SECONDS)
+        await stop_processes([child], end_seconds if changed_path is None else STOP_SECONDS)
         if changed_path is None:
             return 0
         print(f"{changed_path} has changed: restarting the worker", file=sys.stderr, flush=True)

@@ -386,7 +386,7 @@ async def test_signals_in_quick_succession_count_as_one(monkeypatch: pytest.Monk
 
 
 @pytest.mark.real
-async def test_a_second_signal_aborts_at_once(observed: ObservedNode, tmp_path: Path) -> None:
+async def test_a_third_signal_aborts_at_once(observed: ObservedNode, tmp_path: Path) -> None:
     app_file(
         tmp_path,
         "@app.task()\ndef stuck() -> None:\n    import os, time\n"
@@ -399,6 +399,9 @@ async def test_a_second_signal_aborts_at_once(observed: ObservedNode, tmp_path: 
     process.send_signal(signal.SIGINT)
     await observed.until(lambda: ["drain"] in link.frames)
     await asyncio.sleep(stop_signals.SAME_SECONDS)  # an earlier signal would count as a duplicate
+    process.send_signal(signal.SIGINT)
+    await process.stderr.readuntil(b"interrupts the running jobs")
+    await asyncio.sleep(stop_signals.SAME_SECONDS)
     process.send_signal(signal.SIGINT)
     _, err = await process.communicate()
     assert process.returncode == 130

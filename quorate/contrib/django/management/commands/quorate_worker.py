@@ -40,7 +40,7 @@ class Command(BaseCommand):
 
     def handle(self, **options: Any) -> None:
         if options["reload"]:
-            run_reloaded(Path(getattr(settings, "BASE_DIR", "")))
+            run_reloaded(Path(getattr(settings, "BASE_DIR", "")), options["grace_seconds"])
             return
         if options["backend"]:
             os.environ[BACKEND_VARIABLE] = options["backend"]

@@ -1,4 +1,4 @@
-"""A stopped async job keeps its locks until its calls in threads have ended."""
+"""A stopped async job keeps running, and keeps its locks, until its calls in threads have ended."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
 
-from quorate import Batch, Client
+from quorate import Batch, Client, Context
 from quorate.testing import local_node
 
 APART = ["a begins", "a ends", "b begins", "b ends"]
@@ -54,14 +54,27 @@ async def test_the_next_holder_waits_for_the_thread(
     assert await first.status() == ("failed" if stop == "timeout" else "cancelled")
 
 
-@pytest.mark.parametrize("case", ["no lock", "ends by itself", "hangs"])
+@simulation()
+async def test_a_retry_waits_for_the_thread(cluster: ObservedCluster) -> None:
+    ledger: list[str] = []
+
+    @cluster.app.task(concurrency=1, timeout=1)
+    async def work(ctx: Context) -> None:
+        await asyncio.to_thread(write, ledger, "a" if ctx.attempt == 1 else "b", 20)
+
+    await cluster.start_worker()
+    await (await work.submit()).result()
+    assert ledger == APART
+
+
+@pytest.mark.parametrize("case", ["ends by itself", "hangs"])
 @simulation()
 async def test_other_attempts_do_not_wait(
     cluster: ObservedCluster, case: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     ledger: list[str] = []
 
-    @cluster.app.task(locks=[] if case == "no lock" else ["file"], max_retries=0, timeout=2)
+    @cluster.app.task(locks=["file"], max_retries=0, timeout=2)
     async def work(name: str) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(1 if case == "ends by itself" else None):
@@ -90,15 +103,15 @@ async def test_jobs_that_are_assigned_together_keep_their_locks(cluster: Observe
 
 
 @simulation()
-async def test_any_job_of_a_batch_keeps_its_lock(cluster: ObservedCluster) -> None:
+async def test_all_jobs_of_a_batch_wait_for_its_threads(cluster: ObservedCluster) -> None:
     @cluster.app.task(max_retries=0, timeout=2, batch=Batch(size=2, wait=1))
     async def work(items: list[int]) -> None:
         await asyncio.to_thread(time.sleep, 10)
 
     await cluster.start_worker()
-    jobs = [await work.submit(1), await work.submit(2, locks=["file"])]
+    jobs = [await work.submit(1), await work.submit(2)]
     await asyncio.sleep(6)
-    assert [await job.status() for job in jobs] == ["failed", "running"]
+    assert [await job.status() for job in jobs] == ["running", "running"]
 
 
 APP = """
@@ -113,7 +126,7 @@ def write(name, count):
             ledger.write(name)
         time.sleep(0.05)
 
-@app.task(max_retries=0)
+@app.task(max_retries=0, on_shutdown="requeue", concurrency=1)
 async def work(name: str, count: int) -> None:
     await asyncio.to_thread(write, name, count)
 """
@@ -121,15 +134,15 @@ async def work(name: str, count: int) -> None:
 
 @pytest.mark.real
 @pytest.mark.counts_work
-async def test_a_real_thread_keeps_the_lock_and_ends_with_the_worker(
+async def test_a_real_thread_keeps_its_place_under_a_limit_and_ends_with_the_worker(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
     ledger = tmp_path / "ledger"
     ledger.touch()
     worker = await start_process(APP, "--grace-seconds", "0.1", cwd=tmp_path)
-    await observed.add("work", {"name": "a", "count": 25}, locks=["file"], timeout_seconds=0.5)
+    await observed.add("work", {"name": "a", "count": 25}, timeout_seconds=0.5)
     await observed.until(ledger.read_text)
-    job = await observed.add("work", {"name": "b", "count": 10_000}, locks=["file"])
+    job = await observed.add("work", {"name": "b", "count": 10_000})
     await observed.until(lambda: "b" in ledger.read_text())
     worker.terminate()
     assert "forcing the exit" not in await ended(worker)

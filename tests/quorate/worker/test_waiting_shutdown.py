@@ -1,0 +1,345 @@
+"""A worker without a grace period waits for its jobs, and work that can resume leaves early."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import time
+from asyncio.subprocess import Process
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
+
+from quorate import Client, Context, Handle, SyncContext, ThreadStopped
+from quorate.testing import local_node
+
+MAILS = [*range(40)]
+
+
+async def deploy(cluster: ObservedCluster, job: Handle[Any], sent: list[Any]) -> tuple[int, int]:
+    """Replaces the worker after the first effect. Returns the number of effects on the old worker,
+    and the number of attempts with which the job has completed."""
+    worker = await cluster.start_worker(grace=None)
+    await cluster.until(lambda: sent)
+    worker.stop()
+    await worker.task
+    count = len(sent)
+    await cluster.start_worker()
+    view = await job.wait()
+    assert (view.status, view.failures) == ("completed", 0)
+    return count, view.attempt
+
+
+async def send(sent: list[Any], mail: Any, seconds: float = 1) -> None:
+    sent.append(mail)
+    await asyncio.sleep(seconds)
+
+
+@simulation()
+async def test_a_job_runs_to_its_end(cluster: ObservedCluster) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def newsletter() -> None:
+        for mail in MAILS:
+            await send(sent, mail)
+
+    assert await deploy(cluster, await newsletter.submit(), sent) == (40, 1)
+    assert sent == MAILS
+
+
+@simulation()
+async def test_the_timeout_of_a_job_limits_the_wait(cluster: ObservedCluster) -> None:
+    @cluster.app.task(timeout=60, max_retries=0)
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    worker = await cluster.start_worker(grace=None)
+    job = await hang.submit()
+    await cluster.until_running(job)
+    await cluster.until(lambda: worker.running)
+    worker.stop()
+    await worker.task
+    assert (await job.wait()).error_type == "timeout"
+
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    "may leave": {},
+    "has no retry": {"max_retries": 0},
+    "fails on a shutdown": {"on_shutdown": "fail"},
+    "has a lock": {"locks": ["list"]},
+}
+
+
+@pytest.mark.parametrize("case", OPTIONS)
+@simulation()
+async def test_a_job_with_a_checkpoint_leaves_after_five_seconds(
+    cluster: ObservedCluster, case: str
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task(**OPTIONS[case])
+    def newsletter(ctx: Context) -> None:
+        for mail in MAILS[ctx.last_checkpoint or 0 :]:
+            if ctx.cancelled:
+                raise ThreadStopped
+            sent.append(mail)
+            time.sleep(0.9)
+            ctx.checkpoint(mail + 1)
+
+    leaves = case in ("may leave", "has no retry")
+    assert await deploy(cluster, await newsletter.submit(), sent) == ((6, 2) if leaves else (40, 1))
+    assert sent == MAILS
+
+
+@pytest.mark.parametrize("case", OPTIONS)
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_function_leaves_at_its_next_step(
+    cluster: ObservedCluster, kind: str, case: str
+) -> None:
+    sent: list[str] = []
+
+    @cluster.app.task("plain", **OPTIONS[case])
+    def plain(ctx: SyncContext) -> None:
+        try:
+            ctx.run("charge", send, sent, "charge", 20)
+            ctx.run("ship", send, sent, "ship")
+        finally:
+            ctx.run("close", send, sent, "close")
+
+    @cluster.app.task("async", **OPTIONS[case])
+    async def coroutine(ctx: Context) -> None:
+        try:
+            await ctx.run("charge", send, sent, "charge", 20)
+            await ctx.run("ship", send, sent, "ship")
+        finally:
+            await ctx.run("close", send, sent, "close")
+
+    leaves = case in ("may leave", "has no retry")
+    job = await cluster.app.submit(kind)
+    assert await deploy(cluster, job, sent) == ((1, 2) if leaves else (3, 1))
+    assert sent == ["charge", "ship", "close"]
+
+
+@simulation()
+async def test_parallel_steps_end_before_their_function_leaves(cluster: ObservedCluster) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def newsletter(ctx: Context) -> None:
+        places = asyncio.Semaphore(3)
+
+        async def send_one(mail: int) -> None:
+            async with places:
+                await ctx.run(("send", mail), send, sent, mail, 10 * (1 + mail % 3))
+
+        await asyncio.gather(*map(send_one, MAILS))
+
+    assert await deploy(cluster, await newsletter.submit(), sent) == (3, 2)
+    assert sorted(sent) == MAILS
+
+
+@simulation()
+async def test_a_step_is_not_held_back_until_its_timer_expires(cluster: ObservedCluster) -> None:
+    sent: list[str] = []
+
+    @cluster.app.task()
+    async def order(ctx: Context) -> None:
+        async def notify() -> None:
+            await ctx.run("first", send, sent, "first")
+            async with asyncio.timeout(10):
+                await ctx.run("second", send, sent, "second")
+
+        await asyncio.gather(ctx.run("slow", send, sent, "slow", 60), notify())
+
+    assert await deploy(cluster, await order.submit(), sent) == (3, 1)
+
+
+@simulation()
+async def test_a_function_does_not_leave_in_a_handler_or_repeat_a_step_that_it_has_cut_off(
+    cluster: ObservedCluster,
+) -> None:
+    sent: list[str] = []
+
+    @cluster.app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.run("charge", send, sent, "charge")
+        try:
+            raise ConnectionError
+        except ConnectionError:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ctx.run("refund", send, sent, "refund", 60), 5)
+        await ctx.run("close", send, sent, "close")
+
+    assert await deploy(cluster, await order.submit(), sent) == (2, 2)
+    assert sent == ["charge", "refund", "close"]
+
+
+@simulation()
+async def test_the_worker_waits_for_a_cluster_that_is_down_to_take_its_result(
+    cluster: ObservedCluster,
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def mail() -> None:
+        await send(sent, 0, 5)
+
+    worker = await cluster.start_worker(grace=None)
+    job = await mail.submit()
+    await cluster.until(lambda: sent)
+    worker.stop()
+    cluster.kill(0)
+    await asyncio.sleep(30)
+    cluster.restart(0)
+    await worker.task
+    assert ((await job.wait()).status, sent) == ("completed", [0])
+
+
+APP = """
+import asyncio, time
+from quorate import Context, Scheduler, SyncContext, ThreadStopped
+
+app = Scheduler(name="shop")
+
+def send(name, mail, seconds=1):
+    with open("ledger", "a") as ledger:
+        ledger.write(f"{name}:{mail}\\n")
+    time.sleep(seconds)
+
+@app.task()
+def mails() -> None:
+    for mail in range(12):
+        send("mails", mail)
+
+@app.task()
+def checkpoints(ctx: Context) -> None:
+    for mail in range(ctx.last_checkpoint or 0, 40):
+        if ctx.cancelled:
+            raise ThreadStopped
+        send("checkpoints", mail, 1 if ctx.attempt == 1 else 0)
+        ctx.checkpoint(mail + 1)
+
+def steps(ctx: SyncContext) -> None:
+    for mail in range(40):
+        ctx.run(("send", mail), send, ctx.name, mail, 1 if ctx.attempt == 1 else 0)
+
+app.task("steps")(steps)
+app.task("process_steps", kind="process")(steps)
+
+def endless(ctx: Context) -> None:
+    send(ctx.name, "begins", 0)
+    while ctx.attempt == 1:
+        time.sleep(0.1)
+
+app.task("endless")(endless)
+app.task("once", max_retries=0)(endless)
+
+@app.task()
+def report() -> None: ...
+
+def count(ctx):
+    for mail in range(40):
+        if ctx.cancelled:
+            return mail
+        send(ctx.name, mail, 1 if ctx.attempt == 1 else 0)
+    return 40
+
+@app.task()
+def reports(ctx: Context) -> int:
+    sent = count(ctx)
+    report.submit_sync()
+    return sent
+
+@app.task()
+def counts(ctx: SyncContext) -> int:
+    return ctx.run("count", count, ctx)
+
+@app.task()
+async def catches(ctx: Context) -> int:
+    sent = 0
+    try:
+        while sent < 40:
+            send("catches", sent, 0)
+            await asyncio.sleep(1 if ctx.attempt == 1 else 0)
+            sent += 1
+    except asyncio.CancelledError:
+        pass
+    return sent
+"""
+
+
+def effects(folder: Path) -> Counter[str]:
+    ledger = folder / "ledger"
+    return Counter(ledger.read_text().split() if ledger.exists() else ())
+
+
+def have_begun(folder: Path, tasks: Iterable[str]) -> bool:
+    return {each.partition(":")[0] for each in effects(folder)} == {*tasks}
+
+
+@asynccontextmanager
+async def default_worker(url: str, folder: Path) -> AsyncIterator[Process]:
+    command = (sys.executable, "-m", "quorate", "worker", "shop:app", "--nodes", url)
+    worker = await asyncio.create_subprocess_exec(*command, cwd=folder)
+    try:
+        yield worker
+    finally:
+        if worker.returncode is None:
+            worker.kill()
+        await worker.wait()
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_platform_kills_a_default_worker_30_seconds_after_sigterm(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(APP)
+    resuming = ("checkpoints", "steps", "process_steps")
+    async with local_node() as url, Client(url) as client:
+        tasks = ("mails", *resuming, "endless", "once")
+        jobs = {task: await client.submit(task) for task in tasks}
+        async with default_worker(url, tmp_path) as worker:
+            while not have_begun(tmp_path, tasks):  # noqa: ASYNC110 - a file has no event
+                await asyncio.sleep(0.05)
+            worker.terminate()
+            await asyncio.gather(asyncio.sleep(30), jobs["mails"].result())
+            assert [await jobs[task].status() for task in resuming] == ["pending"] * 3
+            assert (worker.returncode, await jobs["endless"].status()) == (None, "running")
+        async with default_worker(url, tmp_path):
+            ends = {task: await job.wait() for task, job in jobs.items()}
+
+    assert ends.pop("once").error_type == "worker_lost"
+    assert {each.status for each in ends.values()} == {"completed"}
+    expected = [f"mails:{mail}" for mail in range(12)]
+    expected += [f"{task}:{mail}" for task in resuming for mail in MAILS]
+    assert effects(tmp_path) == Counter([*expected, "once:begins", *["endless:begins"] * 2])
+
+
+@pytest.mark.real
+@pytest.mark.counts_work
+async def test_a_second_signal_interrupts_the_jobs_and_no_partial_result_counts(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    worker = await start_process(APP, cwd=tmp_path)
+    jobs = {task: await observed.add(task) for task in ("reports", "counts", "catches")}
+    await observed.until(lambda: have_begun(tmp_path, jobs))
+    worker.terminate()
+    assert worker.stderr is not None
+    await worker.stderr.readuntil(b"a second signal interrupts them")
+    await asyncio.sleep(0.5)  # Closer signals count as one.
+    worker.send_signal(signal.SIGINT)
+    assert "catches (1), counts (1), reports (1)" in await ended(worker)
+    assert worker.returncode == 0
+    await start_process(APP, cwd=tmp_path)
+
+    for task, job_id in jobs.items():
+        job = await observed.finished(job_id)
+        assert (job["output"], job["failures"]) == (40, 0)
+        assert effects(tmp_path)[f"{task}:39"] == 1
