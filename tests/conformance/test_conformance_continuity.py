@@ -303,31 +303,32 @@ async def deploy(caller: Caller, name: str, manifest: dict[str, Any]) -> dict[st
 @kind
 async def a_deploy_that_is_rolled_back(caller: Caller) -> AsyncIterator[None]:
     def manifest(release: str, queue: str) -> dict[str, Any]:
-        job = {"name": "tell", "queue": QUEUE}
+        job = {"name": "tell", "queue": "shop"}
         daily = {"name": "echo", "queue": queue, "payload": release, **FAR}
         return {
             "release": release,
-            "queues": [queue, QUEUE],
+            "queues": [queue, "shop"],
             "tasks": {"echo": {}, "tell": {}},
             "schedules": {"daily": daily},
             "rules": {"paid": {"event": f"paid-{release}", "job": job}},
             "templates": {"bill": {"job": {**job, "payload": {"of": f"bill-{release}"}}}},
         }
 
-    labels = await deploy(caller, "shop", manifest("old", "retired"))
+    old = await deploy(caller, "shop", manifest("old", "retired"))
     await caller.must("POST", "/v1/schedules/daily/trigger", {})
-    job = await polled(caller, "echo", "retired", labels=labels)
-    await deploy(caller, "shop", manifest("new", QUEUE))
+    job = await polled(caller, "echo", "retired", labels=old)
+    new = await deploy(caller, "shop", manifest("new", "renewed"))
     yield
     await caller.request("DELETE", job["worker"])  # The run then follows its new definition.
-    assert await output(caller, job["job_id"]) == "new"
+    again = await polled(caller, "echo", "renewed", labels=new)
+    assert (again["job_id"], again["payload"]) == (job["job_id"], "new")
     assert (await caller.request("DELETE", "/v1/schedules/daily")).status == 409
     await caller.must("PUT", "/v1/apps/shop/pin", {"version": "old"})
     assert (await caller.must("GET", "/v1/schedules/daily"))["payload"] == "old"
     await caller.must("POST", "/v1/events/paid-old", {})
-    await told("paid-old")
+    assert "paid-old" in json.dumps((await polled(caller, "tell", "shop", labels=old))["payload"])
     await caller.must("POST", "/v1/templates/bill/submit", {})
-    await told("bill-old")
+    assert (await polled(caller, "tell", "shop", labels=old))["payload"] == {"of": "bill-old"}
 
 
 @kind

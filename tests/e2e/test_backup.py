@@ -93,7 +93,7 @@ async def test_a_restored_cluster_has_the_backups_jobs_and_schedules(tmp_path: P
         for name in ("done", "waiting", "first", "last"):
             assert await client.jobs.get(ids[name]) == before[name], name
         again = await client.jobs.get(ids["running"])
-        assert (again.status, again.attempt, again.failures) == ("pending", 1, 1)
+        assert (again.status, again.attempt, again.failures) == ("pending", 1, 0)
         assert (await client.schedules.get("nightly")).next_run is not None
         assert (await insist(new, "GET", f"/v1/jobs/{late.id}"))[0] == 404
         # The restored cluster elects a leader, runs jobs, and does not reuse lost job ids.

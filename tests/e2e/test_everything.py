@@ -23,7 +23,7 @@ from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from cluster.api.jobs.finished_job_peer_lookup import PEER_LOOKUP_HEADER
 from cluster.backup import open_backup_file
 from cluster.backup.job_history_backup import read_history
-from quorate import Client, JobRequest, Scheduler, Worker
+from quorate import Client, JobRequest, Scheduler, Worker, outside_tenant
 from tests.e2e.certificates import authority, issue
 from tests.e2e.conftest import FLAGS, insist
 from tests.e2e.history_checks import is_complete
@@ -168,7 +168,8 @@ async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Pat
             handles += await red.submit_many(jobs(LARGE, 100_000))
             dead = await cluster.leader()
             await dead.kill()
-            handles += await admin.submit_many(jobs(SMALL, 10))
+            with outside_tenant():  # This process has become a worker of tenants.
+                handles += await admin.submit_many(jobs(SMALL, 10))
             for handle in handles:
                 await handle.result(60)
             assert (await red.workflows.get(flow.id, wait=60)).status == "completed"

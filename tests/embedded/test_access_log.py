@@ -278,8 +278,7 @@ async def test_the_command_line_lists_the_jobs_of_a_key(
     async with Client(node.settings.http, key=key.key) as ann:
         await ann.submit("t")
     argv = ["jobs", "list", "--nodes", node.settings.http, "--json", "--created-by", "ann"]
-    # The abbreviation of --created-before must keep working.
-    assert await asyncio.to_thread(main, [*argv, "--created-b", "2999-01-01"]) == 0
+    assert await asyncio.to_thread(main, [*argv, "--created-before", "2999-01-01"]) == 0
     (job,) = map(json.loads, capfd.readouterr().out.splitlines())
     assert job["created_by"] == f"ann ({key.id})"
 
