@@ -439,6 +439,7 @@ ROWS: Rows = {
     "PUT /v1/tenants/{name}/encryption": _bodies(Body("without a key, refused", {})),
     **dict.fromkeys(("GET /v1/cells", "GET /v1/cells/{name}", "DELETE /v1/cells/{name}",
                     "GET /v1/placements", "POST /v1/cells/join", "POST /v1/cells/sync",
+                    "POST /v1/cells/pauses-and-secrets",
                     "POST /v1/cells/clusters"), PLAIN),
     "PUT /v1/cells/{name}": _bodies(Body("no URLs", {"nodes": ["x" * 300] * 8})),
     **dict.fromkeys(("GET /v1/cells/{name}/split", "DELETE /v1/cells/{name}/split",

@@ -26,6 +26,7 @@ from cluster.api.access.principals import Keyring
 from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
 from cluster.api.access.refusal_log import REFUSAL_STATUSES, RefusalLog
 from cluster.api.access.response_decryption import DecryptionMiddleware
+from cluster.api.cell_coverage import COVERAGE_HEADERS
 from cluster.api.dashboard import job_count_event_stream as counts_stream
 from cluster.api.endpoint_framework import (
     HANDLER_STATE,
@@ -120,6 +121,8 @@ class _Edge:
         if INDEX_HEADER in headers:
             return  # A forwarded response already has the leader's headers.
         headers[INDEX_HEADER] = str(self._raft.applied_index)
+        for name, value in request.get(COVERAGE_HEADERS, {}).items():
+            headers.setdefault(name, value)
         headers["X-Content-Type-Options"] = "nosniff"  # Job outputs are untrusted content.
         leader = self._raft.leader_http
         if leader is not None:

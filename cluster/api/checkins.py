@@ -17,6 +17,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_field
@@ -44,7 +45,7 @@ SECRET_BYTES = 18
 EARLY_PERIOD_DIVISOR = 4  # A ping up to 1/4 of the period early counts for the upcoming run.
 REPEAT_WINDOW_MS = 1_000
 
-routes = Routes("checkins")
+routes = Routes("checkins", cells=Cells.NAMED)
 ITEM_ROUTE: dict[str, Any] = {
     "path": "/v1/checkins/{name}",
     "path_parameters": {"name": AddressName},

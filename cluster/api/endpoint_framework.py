@@ -30,6 +30,7 @@ from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.cell_coverage import Cells, check_coverage
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, problem_from_rejection
 from cluster.api.http.consistency import run_with_leader_proof
 from cluster.api.http.idempotency import IdempotentResponses, idempotency_key
@@ -181,6 +182,7 @@ class Endpoint:
     summary: str
     tag: str
     need: RequiredPermission  # the required permission
+    cells: Cells = Cells.DIVIDED  # The default never lets one cell's answer pass for that of all.
     status: int = 200
     body: type | None = None
     body_optional: bool = False
@@ -262,9 +264,16 @@ def _has_required(kind: type[Struct]) -> bool:
 
 class Routes:
     """The endpoints of one resource, in order of definition. `path_parameters` gives the types of
-    their path parameters."""
+    their path parameters, and `cells` is the default of their `Endpoint.cells`."""
 
-    def __init__(self, tag: str, path_parameters: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self,
+        tag: str,
+        path_parameters: Mapping[str, Any] | None = None,
+        *,
+        cells: Cells = Cells.DIVIDED,
+    ) -> None:
+        self._cells = cells
         self._tag = tag
         self._path_parameters = path_parameters or {}
         self._endpoints: list[Endpoint] = []
@@ -288,6 +297,9 @@ class Routes:
             extra_options.get("local") or extra_options.get("upgrade")
         )
 
+        is_list = method == "GET" and "{" not in path
+        cells = Cells.EACH if is_list and self._cells is Cells.NAMED else self._cells
+
         def register(handler: F) -> F:
             path_parameters = {
                 name: kind for name, kind in self._path_parameters.items() if f"{{{name}}}" in path
@@ -295,6 +307,7 @@ class Routes:
             options = {
                 **_options_from_hints(handler),
                 "path_parameters": path_parameters,
+                "cells": cells,
                 **extra_options,
             }
             if is_read and options["query"] is Query:
@@ -453,6 +466,7 @@ class EndpointHandler:
             else endpoint.query()
         )
         call = ApiRequest(self._services, request, raw, body, query)
+        check_coverage(endpoint, call)
         if endpoint.need.audit_action and SIGNER.get():
             return await _audited(call, endpoint.need, self._answer)
         return await self._answer(call)

@@ -11,6 +11,7 @@ from cluster.actors.payloads.tenant_key_cache import SOURCE_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import SUBMIT_QUEUE, WORK
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.forwarding import SESSION
@@ -33,7 +34,7 @@ from quorate.wire.large_value_store import (
 )
 from quorate.wire.lost_work import IMPORT_DAYS_MAX
 
-routes = Routes("jobs")
+routes = Routes("jobs", cells=Cells.NAMED)
 
 DAY_SECONDS = 86_400
 NEVER_STORED_BYTES = 1 << 40  # Such a caller sends its payload, which the node takes or refuses.
@@ -44,6 +45,7 @@ WARNING_MS = 3 * 3_600_000  # Each sweep renews a warning, and sweeps are up to 
     "GET",
     "/v1/store",
     "Show the size from which payloads go to the external store, and how its files are named",
+    cells=Cells.NAMED,
     need=SUBMIT_QUEUE,
 )
 async def get_store(call: ApiRequest[None, Query]) -> StoreView:

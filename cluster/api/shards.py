@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes
 from cluster.api.jobs.declared_task_defaults import tenant_and_queue
 from cluster.api.jobs.shard_placement import Shards
@@ -17,7 +18,7 @@ from cluster.machine.state import State
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from quorate.wire.shards import ShardCellView, ShardMapView, TaskPlacementView
 
-routes = Routes("cells")
+routes = Routes("cells", cells=Cells.COPIED)
 
 
 def map_view(state: State) -> ShardMapView:

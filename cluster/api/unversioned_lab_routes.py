@@ -16,6 +16,7 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from cluster.actors.services_for_api import Services
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ, READ_PAYLOADS, SUBMIT
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import (
     JSON_HEADERS,
     ApiRequest,
@@ -281,6 +282,7 @@ def _payload(request: LabJobRequest) -> Raw:
     "POST",
     "/jobs",
     "Submit a simulated job",
+    cells=Cells.NAMED,
     need=SUBMIT,
     answer=LabJob,
     status=201,

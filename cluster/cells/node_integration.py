@@ -3,6 +3,7 @@
 A restored cell has an outdated directory: it may accept revoked keys, and hold the jobs of tenants
 that have moved away since. It therefore stays *unconfirmed*, and neither serves nor starts jobs,
 until it has compared its directory with `home`. A restored `home` waits for all other cells.
+Then it stays unconfirmed until an operator has made its pauses and secrets agree with theirs.
 
 A cell that another cluster has *replaced* does not serve either (see `cluster_registry`).
 """
@@ -39,17 +40,23 @@ from cluster.cells.directory_replication import (
     SyncResponse,
     unregistered_reason,
 )
+from cluster.cells.pauses_and_secrets import (
+    SETTINGS_PATH,
+    PausesAndSecrets,
+    difference,
+    own_settings,
+)
 from cluster.cells.peer_cell_client import CellResponse, PeerCellClient, own_urls
 from cluster.cells.router import (
     ENCRYPTION_ROUTE,
-    FILTER_ROUTES,
-    OMITS_CELLS,
     ROUTED_TO,
     TENANT_ROUTE,
     CellRouter,
     changes_directory,
     is_about_cluster,
+    sets_pause_or_secret,
 )
+from cluster.cells.shard_change import ShardChangeLock
 from cluster.cells.split_coordinator import SplitCoordinator
 from cluster.cells.stranded_work import (
     StrandedWork,
@@ -62,6 +69,7 @@ from cluster.machine.access.tenant_records import TenantRecord
 from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
+from cluster.machine.shards import shard_map
 from cluster.utils.node_warning import NodeWarning
 from quorate.wire import decoders
 from quorate.wire.cluster import OWN_CELL_HEADER, WARNINGS_HEADER
@@ -105,10 +113,13 @@ class CellRuntime:
         if services.raft.is_leader and len(tables.cells(services.raft.state)) < 2:
             self._first_contact.set()
         self.splitter = SplitCoordinator(services, self.peers)
+        self.shard_change = ShardChangeLock(services)
         self.publisher: DirectoryPublisher | None = None  # Set on the leader of `home`.
         self._subscriber: DirectorySubscriber | None = None  # Set on the leader of any other cell.
         self._task: asyncio.Task[None] | None = None
         self._last_error = ""  # Why the last round failed.
+        # For each cell that has a current directory and is unconfirmed, what keeps it waiting.
+        self._differences: dict[str, str] = {}
         self._is_closed = False
         self._add_metrics()
 
@@ -147,7 +158,10 @@ class CellRuntime:
             await self._first_contact.wait()
         endpoint = endpoint_handler.endpoint
         if not is_about_cluster(endpoint) and (problem := self.unready()) is not None:
-            raise problem
+            # A follower passes the request on, and its leader decides.
+            may_agree = self.differences_of(self.name) or not self._raft.is_leader
+            if not (may_agree and sets_pause_or_secret(endpoint)) or self.is_replaced:
+                raise problem
         if endpoint.path == "/v1/cluster/members" and self.is_replaced:
             raise self.replaced_problem()  # Clients must discover their nodes elsewhere.
         return await self._router.forward(request, endpoint_handler, principal)
@@ -166,11 +180,20 @@ class CellRuntime:
             return None
         if self.is_replaced:
             return self.replaced_problem()
+        if self.differences_of(self.name):
+            return ProblemError("not_ready", f"Nothing was applied. {self._differences_text()}")
         return ProblemError(
             "not_ready",
             f"The cell {self.name} is new, was restored or has failed over, and has not yet "
             "compared its directory with the other cells. Nothing was applied. Try again, or see "
             "`quorate cells list`.",
+        )
+
+    def _differences_text(self) -> str:
+        return (
+            f"The cell {self.name} starts no jobs until its pauses and secrets agree with the "
+            f"other cells: {self.differences_of(self.name)}. Repeat those commands with `--cell "
+            f"all`. To start the cell as it is, run `quorate cells confirm --cell {self.name}`."
         )
 
     def problem_with(self, queue: str) -> ProblemError | None:
@@ -188,8 +211,6 @@ class CellRuntime:
         """Return the handler for a request that this cell answers."""
         if endpoint.path == "/v1/access":
             return partial(self._add_cell_header, handler)
-        if endpoint.path in FILTER_ROUTES:
-            return partial(self._name_omitted_cells, handler)
         if endpoint.path == ENCRYPTION_ROUTE and self._raft.is_leader:  # A follower only forwards.
             return partial(self._share_encryption, handler)
         if not changes_directory(endpoint):
@@ -218,19 +239,6 @@ class CellRuntime:
         caller = PRINCIPAL.get()
         active = tables.cells(self._raft.state).active() if caller.id and not caller.tenant else []
         response.headers[ALL_CELLS_HEADER] = ",".join(row.name for row in active)
-        return response
-
-    async def _name_omitted_cells(
-        self, handler: Handler, request: web.Request
-    ) -> web.StreamResponse:
-        response = await handler(request)
-        others = {row.name for row in tables.cells(self._raft.state).active()} - {self.name}
-        if others and request.get(OMITS_CELLS) and not response.prepared:
-            text = (
-                f"{request.path} covers only the cell {self.name}, and not "
-                f"{', '.join(sorted(others))}. To choose a cell, append `@NAME` to the API key."
-            )
-            response.headers[WARNINGS_HEADER] = json.dumps([text])
         return response
 
     async def _publish(self, handler: Handler, request: web.Request) -> web.StreamResponse:
@@ -327,7 +335,7 @@ class CellRuntime:
             self._task = self.publisher = self._subscriber = None
         if is_leader and self._task is None:
             arguments = (lambda: self._raft.state), self._propose, self._services.clock
-            self._last_error = ""
+            self._last_error, self._differences = "", {}
             if is_home:
                 self.publisher = DirectoryPublisher(*arguments)
             else:
@@ -377,7 +385,7 @@ class CellRuntime:
         urls = own_urls(self._raft, self.urls_of(self.name))
         if (subscriber := self._subscriber) is not None:
             if await subscriber.poll(urls) and not self.is_confirmed:
-                await self.confirm()
+                await self._confirm_if_equal_to([HOME])
             return CHECK_SECONDS if subscriber.is_stuck else 0.0
         assert self.publisher is not None
         if tables.identity(self._raft.state) is None:
@@ -391,10 +399,33 @@ class CellRuntime:
         if self.is_replaced:
             return CHECK_SECONDS
         if not self.is_confirmed and not publisher.unsynced_cells() and not self._may_lack_cells():
-            await self.confirm()
+            await self._confirm_if_equal_to(publisher.other_cells())
+        await self.shard_change.release()
         if self.is_ready and self.publisher.other_cells() and urls != self.urls_of(HOME):
             await self._propose(PutCell(HOME, urls))
         return CHECK_SECONDS if self.is_ready else RETRY_SECONDS
+
+    async def _confirm_if_equal_to(self, cells: list[str]) -> None:
+        own = await TimeSlicer(self._services.clock).run(own_settings(self._services))
+        found = await asyncio.gather(*(self._difference_from(cell, own) for cell in cells))
+        self._differences[self.name] = "; ".join(filter(None, found))
+        if not any(found):
+            await self.confirm()
+
+    async def _difference_from(self, cell: str, own: PausesAndSecrets) -> str:
+        shards = shard_map(self._raft.state)
+        is_shard = shards is not None and (self.name if cell == HOME else cell) in shards.cells
+        shard_key = shards.key if shards and is_shard else ""
+        reply = await self.peers.call(
+            cell, self.urls_of(cell), ("POST", SETTINGS_PATH),
+            key=self._keyring.node_token() or "", headers=self.headers_for(cell),
+        )  # fmt: skip
+        if reply.status in (404, 405):
+            return f"{cell} runs release 0.7.0, and cannot be compared" if shard_key else ""
+        if reply.status != 200:
+            raise ProblemError("conflict", reply.problem[1])
+        other = decoders.decode_msgpack(reply.body, type=PausesAndSecrets)
+        return difference(own, other, cell, shard_key)
 
     def _may_lack_cells(self) -> bool:
         """Return whether a restored `home` knows no other cell, although it may have been split
@@ -444,11 +475,14 @@ class CellRuntime:
             raise ProblemError("conflict", reason)
         await registry.register(known.sender)
         await registry.register(registry.own)
+        self._differences[request.cell.name] = request.differences
         answer = await publisher.answer(request)
+        answer.differences = self.differences_of(HOME)
         answer.clusters = registry.known()
         return answer
 
     async def _ask_home(self, request: SyncRequest) -> SyncResponse:
+        request.differences = self.differences_of(self.name)
         reply = await self.peers.call(
             HOME, self.urls_of(HOME), ("POST", "/v1/cells/sync"),
             key=self._keyring.node_token() or "", body=msgspec.msgpack.encode(request),
@@ -463,6 +497,7 @@ class CellRuntime:
             raise ProblemError("conflict", reply.problem[1])
         answer = decoders.decode_msgpack(reply.body, type=SyncResponse)
         self._is_told_replaced = answer.is_replaced
+        self._differences[HOME] = answer.differences
         if answer.clusters is not None:
             await self.registry.learn(answer.clusters)
         if answer.is_replaced:
@@ -524,6 +559,16 @@ class CellRuntime:
             return {self.name: asyncio.get_running_loop().time() - self._subscriber.synced_s}
         return {} if self.publisher is None else self.publisher.silences_s()
 
+    def silences_s(self) -> dict[str, float]:
+        """Return for how long this leader has not heard from each cell that it watches."""
+        if self._subscriber is not None:
+            return {HOME: self.ages_s()[self.name]}
+        return self.ages_s()
+
+    def differences_of(self, cell: str) -> str:
+        """Return the pauses and secrets for which a cell is unconfirmed, or ""."""
+        return "" if cell == self.name and self.is_confirmed else self._differences.get(cell, "")
+
     def warnings(self) -> list[NodeWarning]:
         if self.is_replaced:
             return [NodeWarning("cells.replaced", self.replaced_problem().detail)]
@@ -553,7 +598,9 @@ class CellRuntime:
                     "cells and cannot see them. Run `quorate cells stranded --export FILE`.",
                 )
             )
-        if not self.is_confirmed:
+        if self.differences_of(self.name):
+            messages.append(NodeWarning("cells.unconfirmed", self._differences_text()))
+        elif not self.is_confirmed:
             messages.append(
                 NodeWarning(
                     "cells.unconfirmed",

@@ -25,6 +25,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.caller_address import add_caller_address
 from cluster.api.access.principals import Principal
+from cluster.api.cell_coverage import COVERS_ALL_CELLS, ID_PARAMETERS, UNPREFIXED_ROUTES, Cells
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_disconnect import ClientDisconnectedError
@@ -45,7 +46,6 @@ from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.cluster_registry import ClusterRegistry
 from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
 from cluster.cells.shard_routing import (
-    QUEUE_SWITCHES,
     cell_of_outbox_batch,
     shard_of_request,
     switches_sharded_queue,
@@ -63,7 +63,6 @@ from quorate.wire.shards import FORWARDED_HEADER
 
 ROUTED_TO = "X-Quorate-Routed-To"  # Each node that forwards a request adds the target cell.
 HOPS_MAX = 2
-OMITS_CELLS = web.RequestKey("omits_cells", bool)  # No name, id or key has chosen the cell.
 
 
 class CellRouter:
@@ -97,6 +96,7 @@ class CellRouter:
                 endpoint_handler.require_body_size(request.content_length or 0)
                 return await self._send_to_all(request, endpoint)
             if hops == [own_cell]:
+                request[COVERS_ALL_CELLS] = True
                 return None
             text = f"The cell {hops[0]:.40} has forwarded a request that covers all cells."
             raise ProblemError("conflict", text)
@@ -312,7 +312,7 @@ class CellRouter:
 
 
 # -- target cell lookup ----------------------------------------------------------------------------
-# Decides which cell a request concerns.
+# Decides which cell a request concerns, within what its endpoint declares (`Endpoint.cells`).
 #
 # A tenant's key always leads to the tenant's cell. For other callers, each name and id in the
 # request allows one cell or a few, and the request goes to a cell that all of them allow:
@@ -324,33 +324,12 @@ class CellRouter:
 # If no cell remains, the request would span cells and is refused. For the jobs of a sharded
 # application, the shard map overrides this choice (see `shard_routing`).
 
-# These routes read or change the directory.
-HOME_ROUTES = ("/v1/keys", "/v1/sign-on", "/v1/access/", "/v1/placements")
-SHARDS_ROUTE = "/v1/shards"
 CELL_ROUTE = "/v1/cells/{name}"
-CHANGED_IN_HOME = (CELL_ROUTE, SHARDS_ROUTE)
 SPLIT_ROUTE = "/v1/cells/{name}/split"
 TENANT_ROUTE = "/v1/tenants/{name}"
 ENCRYPTION_ROUTE = "/v1/tenants/{name}/encryption"
-# These routes are about the cluster that receives the request.
-CLUSTER_ROUTES = ("/v1/cluster", "/v1/debug", "/metrics", "/v1/cells")
 # Clients and workers find their nodes through these routes.
 DISCOVERY_ROUTES = ("/v1/cluster", "/v1/cluster/members")
-# The names in these paths never have a tenant's prefix.
-UNPREFIXED_ROUTES = ("/v1/tasks/", "/v1/calendars/")
-TASK_SWITCHES = ("/v1/tasks/{name}/pause", "/v1/tasks/{name}/resume")
-KEY_LIMITS = "/v1/limits/{key}"
-# These routes change the jobs that match a filter.
-FILTER_ROUTES = (
-    "/v1/jobs/cancel",
-    "/v1/jobs/retry",
-    "/v1/jobs/clone",
-    "/v1/dlq/replay",
-    "/v1/dlq/purge",
-    "/v1/jobs/erase",
-    "/v1/workflows/erase",
-)
-ID_PARAMETERS = ("job_id", "workflow_id", "question_id", "undo_id", "incident_id", "worker_id")
 # The bodies of these routes define jobs, and a job without a queue goes to the default queue.
 DEFINES_JOBS = (
     *("/jobs", "/v1/jobs", "/v1/jobs/batch", "/v1/workflows", "/v1/schedules"),
@@ -505,17 +484,21 @@ def changes_directory(endpoint: Endpoint) -> bool:
     """Return whether a request to this route may change what the other cells copy from `home`."""
     is_write = endpoint.method != "GET" or endpoint.path == "/v1/access/return"
     is_deletion = endpoint.method == "DELETE" and endpoint.path == TENANT_ROUTE
-    return is_deletion or (
-        is_write and (endpoint.path.startswith(HOME_ROUTES) or endpoint.path in CHANGED_IN_HOME)
-    )
+    return is_deletion or (is_write and endpoint.cells is Cells.HOME)
 
 
 def is_about_cluster(endpoint: Endpoint) -> bool:
     """Return whether the route operates a cluster or serves a page, and touches nothing of a
     tenant."""
-    return endpoint.path.startswith(CLUSTER_ROUTES) or endpoint.path == "/v1/access" or (
-        endpoint.local and endpoint.need.is_open
-    )  # fmt: skip
+    is_page = endpoint.local and endpoint.need.is_open
+    is_about_cells = endpoint.path in ("/v1/access", "/v1/cells", CELL_ROUTE)
+    return endpoint.cells is Cells.NODE or is_about_cells or is_page
+
+
+def sets_pause_or_secret(endpoint: Endpoint) -> bool:
+    """Return whether an operator may need the route to make a restored cell agree with another."""
+    is_switch = endpoint.cells in (Cells.ALL, Cells.ALL_FOR_QUEUE, Cells.ALL_FOR_KEY)
+    return is_switch or endpoint.path == "/v1/secrets/{name}"
 
 
 async def _covers_all_cells(
@@ -525,14 +508,15 @@ async def _covers_all_cells(
     concerns every shard."""
     if principal.tenant or principal.is_pinned:
         return False
-    path = handler.endpoint.path
-    if path in TASK_SWITCHES or (path in QUEUE_SWITCHES and request.match_info["name"] == "*"):
+    cells, shards = handler.endpoint.cells, shard_map(services.raft.state)
+    if cells is Cells.ALL_FOR_KEY:
+        return shards is not None and shards.key == request.match_info["key"]
+    if cells is not Cells.ALL_FOR_QUEUE:
+        return cells is Cells.ALL
+    if request.match_info["name"] == "*" and not handler.endpoint.is_partial_update:
         return True
-    shards = shard_map(services.raft.state)
-    if shards is None or handler.endpoint.method == "GET":
+    if shards is None:
         return False
-    if path.startswith(KEY_LIMITS):
-        return shards.key == request.match_info["key"]
     is_sent_here = request.headers.getall(ROUTED_TO, []) == [tables.own_cell(services.raft.state)]
     return await switches_sharded_queue(services, request, handler, is_sent_here=is_sent_here)
 
@@ -548,12 +532,9 @@ async def targets_of(
         principal.cell or HOME,
     )
     path = endpoint.path
-    is_copy = path in ("/v1/access", "/v1/cells") or (
-        path.startswith(SHARDS_ROUTE) and endpoint.method == "GET"
-    )
-    if is_copy or (endpoint.local and endpoint.need.is_open):
+    if endpoint.cells is Cells.COPIED or (endpoint.local and endpoint.need.is_open):
         return [own_cell]
-    if path.startswith(HOME_ROUTES) or (path in CHANGED_IN_HOME and endpoint.method != "GET"):
+    if endpoint.cells is Cells.HOME:
         return [HOME]
     if endpoint.need.is_open:
         return _open_route_targets(state, request)
@@ -569,7 +550,7 @@ async def targets_of(
     if path == SPLIT_ROUTE:
         source = tables.cells(state).find(request.match_info["name"])
         return [source.name if source is not None and source.urls else own_cell]
-    if path.startswith(CLUSTER_ROUTES):
+    if endpoint.cells is Cells.NODE:
         is_discovery = path in DISCOVERY_ROUTES and principal.role in ("worker", "submitter")
         return [
             default if (principal.is_pinned or is_discovery) and path != CELL_ROUTE else own_cell
@@ -603,7 +584,6 @@ async def _targets_by_names(
         choice.narrow_by_body(
             part, defines_jobs=path in DEFINES_JOBS and not endpoint.is_partial_update
         )
-    request[OMITS_CELLS] = not choice.cells
     return choice.cells or [default]
 
 

@@ -8,7 +8,6 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import Keyring
 from cluster.api.errors import ProblemError
 from cluster.cells.node_integration import CellRuntime
@@ -27,7 +26,7 @@ Surveys = Mapping[str, Survey]  # by cell
 async def fetch_survey(services: Services, cell: str, new: ShardMap) -> Survey:
     runtime = services.cells
     if cell == HOME or not isinstance(runtime, CellRuntime):
-        return await TimeSlicer(services.clock).run(survey_cell(services, new))
+        return await survey_cell(services, new)
     try:
         reply = await runtime.peers.call(
             cell,

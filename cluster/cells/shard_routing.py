@@ -29,8 +29,6 @@ from quorate.wire.shard_rules import is_switch
 from quorate.wire.shards import cell_number_in
 
 MESSAGES_PATH = "/v1/messages"
-QUEUE_ROUTE = "/v1/queues/{name}"
-QUEUE_SWITCHES = (f"{QUEUE_ROUTE}/pause", f"{QUEUE_ROUTE}/resume")
 _QUEUE_CHANGE = BodyDecoder(QueueChange, False)
 _DECODERS: dict[str, BodyDecoder[Struct]] = {
     JOBS_PATH: BodyDecoder(JobRequest, False),
@@ -52,14 +50,12 @@ async def switches_sharded_queue(
 ) -> bool:
     """Returns whether a write only pauses or resumes a queue that has sharded jobs. If another cell
     has sent the request here, this cell may not have the application yet."""
-    if handler.endpoint.path == QUEUE_ROUTE:
+    if handler.endpoint.is_partial_update:
         handler.require_body_size(request.content_length or 0)
         raw, content_type = await request.read(), request.headers.get("Content-Type")
         change = await _QUEUE_CHANGE.read(raw, content_type, services.clock)
         if not is_switch(to_builtins(change)):
             return False
-    elif handler.endpoint.path not in QUEUE_SWITCHES:
-        return False
     queue = request.match_info["name"]
     if is_sent_here:
         return tables.owner_of(services.raft.state, queue) is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterator
+from datetime import UTC, datetime
 
 import msgspec
 from msgspec import Struct
@@ -13,6 +14,7 @@ from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stored_work import Kind, jobs_by_lane, stored_work
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.applications.shard_declarations import (
     is_sharded_in_some_version,
     shard_key_of,
@@ -20,22 +22,25 @@ from cluster.api.applications.shard_declarations import (
 )
 from cluster.api.applications.stored_manifests import readable_manifest
 from cluster.api.jobs.shard_placement import Shards
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shard_limits import declared_with_shards, sharded_subjects
 from cluster.machine import views
 from cluster.machine.access.secrets import Secrets, tasks_bound_to
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cells import HOME
+from cluster.machine.commands import SubmitJobs
 from cluster.machine.event_rules import Rules
 from cluster.machine.incoming_webhooks import Hooks
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.shards import ShardMap
+from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.shards import ShardChanges, ShardMap
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
 from quorate.wire import shard_rules as rules
-from quorate.wire.parsing.encoded_attributes import CACHE_KEY_SUFFIX, SCOPE_SEPARATOR, given_key
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, given_key, is_cache_key
 from quorate.wire.shard_rules import SHARDED
-from quorate.wire.shards import StoredWorkView
+from quorate.wire.shards import StoredWorkView, value_in_unique_key
 
 ITEMS_PER_STEP = 200
 
@@ -44,7 +49,8 @@ class Survey(Struct):
     """`tasks` has the paths to the value in each sharded task's payloads. `forbidden` describes the
     definitions and workers that would cross a shard. `limited` names the sharded tasks and queues
     with a rate or concurrency limit, and `key_limits` is a digest of the shard key's limits.
-    `needs` and `alerts` name the pauses, secrets and alerts that concern sharded tasks."""
+    `needs` and `alerts` name the pauses, secrets and alerts that concern sharded tasks.
+    `ticket` is that of the change whose keys the cell was holding back, or 0."""
 
     tasks: dict[str, list[list[str]]]
     forbidden: list[str]
@@ -53,9 +59,19 @@ class Survey(Struct):
     stored_work: list[StoredWorkView]
     needs: list[str]
     alerts: list[str]
+    ticket: int = 0
 
 
-def survey_cell(services: Services, new_map: ShardMap) -> Yielding[Survey]:
+async def survey_cell(services: Services, new_map: ShardMap) -> Survey:
+    change = services.raft.state.tables[ShardChanges].current
+    if change is not None:  # This waits for the submissions that were admitted before the change.
+        await propose(services, SubmitJobs([]))
+    survey = await TimeSlicer(services.clock).run(_survey(services, new_map))
+    survey.ticket = 0 if change is None else change.ticket
+    return survey
+
+
+def _survey(services: Services, new_map: ShardMap) -> Yielding[Survey]:
     shards = Shards(services, new_map)
     state = services.raft.state
     tasks = {
@@ -216,50 +232,65 @@ def _stored_work(
         dead[spec.name] += is_sharded(spec.queue, spec.name)
         if count % ITEMS_PER_STEP == 0:
             yield
-    kept_keys = yield from _kept_keys(services, {*tasks})
+    kept_keys, kept_until = yield from _kept_keys(services, shards, {*tasks})
     stranded = yield from _stranded_jobs(services, shards)
     found = (
-        StoredWorkView(task, jobs[task], dead[task], kept_keys[task], stranded[task])
+        StoredWorkView(
+            task, jobs[task], dead[task], kept_keys[task], stranded[task], kept_until.get(task)
+        )
         for task in sorted({*tasks, *stranded})
     )
     return [each for each in found if each != StoredWorkView(each.task)]
 
 
-def _kept_keys(services: Services, tasks: set[str]) -> Yielding[Counter[str]]:
-    """Counts the unique keys that have outlived their jobs."""
-    counts = Counter[str]()
-    if not tasks:
-        return counts
-    for part in services.raft.state.tables.uniques.items_in_parts():
+def _kept_keys(
+    services: Services, shards: Shards, tasks: set[str]
+) -> Yielding[tuple[Counter[str], dict[str, datetime]]]:
+    """Counts the unique keys that have outlived their jobs and would move, and finds when each
+    task's last one expires."""
+    counts, until_ms = Counter[str](), Counter[str]()
+    for part in services.raft.state.tables.uniques.items_in_parts() if tasks else ():
         for stored, record in part:
-            task = stored.rpartition("\n")[2]
-            if record.expires_ms and task in tasks:
-                queue, is_scoped, _ = stored.partition(SCOPE_SEPARATOR)
-                counts[task] += not (is_scoped and services.data_keys.owner_of(queue) != NO_TENANT)
+            key, _, task = stored.rpartition("\n")
+            if not record.expires_ms or task not in tasks or is_cache_key(stored):
+                continue
+            queue, is_scoped, in_queue = key.partition(SCOPE_SEPARATOR)
+            if is_scoped and services.data_keys.owner_of(queue) != NO_TENANT:
+                continue
+            if shards.map.cell_of(value_in_unique_key(in_queue or key)) != shards.own_cell:
+                counts[task] += 1
+                until_ms[task] = max(until_ms[task], record.expires_ms)
         yield
-    return counts
+    return counts, {task: datetime.fromtimestamp(ms / 1000, UTC) for task, ms in until_ms.items()}
 
 
 def _stranded_jobs(services: Services, shards: Shards) -> Yielding[Counter[str]]:
-    """Counts the jobs with saved steps or a mailbox that their unique key would no longer find. A
-    task that a rollback has removed counts too, because its release may return."""
+    """Counts the unfinished jobs that their unique key would no longer find. A task that a rollback
+    has removed counts too, because its release may return."""
     state = services.raft.state
-    tables = state.tables
+    lanes = {
+        (queue, task)
+        for queue, task in jobs_by_lane(state)
+        if shards.placement_of(task, queue) == SHARDED
+        or is_sharded_in_some_version(services, task, shards.key)
+    }
     counts = Counter[str]()
-    for job_id in {*tables.functions.by_job, *tables.mailboxes.by_job}:
+    for work in stored_work(state, services.ready, Kind.JOB, lanes=lanes):
+        if work is not None and work.job is not None and _is_stranded(services, shards, work.job):
+            counts[work.call.lane[1]] += 1
         yield
-        view = views.job(state, job_id) if job_id in tables.jobs else None
-        if view is None or not view.unique_key or view.unique_key.endswith(CACHE_KEY_SUFFIX):
-            continue
-        task = view.spec.name
-        placement, value = shards.of_stored(view.spec, view.keys)
-        is_sharded = placement == SHARDED or (
-            bool(value) and is_sharded_in_some_version(services, task, shards.key)
-        )
-        if not is_sharded:
-            continue
-        unique_key = given_key(view.spec.queue, view.unique_key)
-        is_refused = bool(rules.value_fault(task, shards.key, value, unique_key))
-        if is_refused or shards.map.cell_of(value) != shards.own_cell:
-            counts[task] += 1
     return counts
+
+
+def _is_stranded(services: Services, shards: Shards, job: Job) -> bool:
+    stored = "" if job.extra is None else job.extra.unique_key
+    if not stored or is_cache_key(stored):
+        return False
+    spec = job.spec_row.spec
+    if services.data_keys.owner_of(spec.queue) != NO_TENANT:
+        return False
+    placement, value = shards.of_stored(spec, services.raft.state.tables.job_keys.of(job.id))
+    if placement != SHARDED and not value:
+        return False
+    is_refused = rules.value_fault(spec.name, shards.key, value, given_key(spec.queue, stored))
+    return bool(is_refused) or shards.map.cell_of(value) != shards.own_cell

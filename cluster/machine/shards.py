@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
-from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
@@ -53,6 +53,20 @@ class StoreShardMap(Struct, array_like=True, frozen=True, gc=False, tag=440):
     is_copy: bool = False
 
 
+class ShardChange(Struct, array_like=True, frozen=True, gc=False):
+    """A map that `home` is about to store (see `cluster.cells.shard_change`). `ticket` tells one
+    attempt from the next."""
+
+    ticket: Annotated[int, Meta(ge=0, le=1 << 53)]
+    map: ShardMap
+
+
+class SetShardChange(Struct, array_like=True, frozen=True, gc=False, tag=441):
+    """Record the change that is in progress, or with None that it has ended."""
+
+    row: ShardChange | None
+
+
 class ShardMaps:
     """The table that holds the latest map, if there ever was one. `active` is None if that map
     was removed."""
@@ -89,6 +103,34 @@ class ShardMaps:
         assert self.latest is None or self.latest.is_valid, "a bucket has no cell"
 
 
+class ShardChanges:
+    """The table that holds the change that is in progress, if any."""
+
+    section = "shard_change"
+    row = ShardChange
+
+    def __init__(self) -> None:
+        self.current: ShardChange | None = None
+
+    def __len__(self) -> int:
+        return 0 if self.current is None else 1
+
+    def rows(self) -> Iterator[ShardChange]:
+        return iter(()) if self.current is None else iter((self.current,))
+
+    def records_in_parts(self) -> DictRows:
+        return rows_of_sequence([*self.rows()])
+
+    def load(self, rows: Iterable[Any]) -> None:
+        self.current = next(iter(rows), self.current)
+
+    def set_back(self, shift: ClockCorrection) -> None:
+        """Do nothing: the row has no timestamps."""
+
+    def check(self) -> None:
+        assert self.current is None or self.current.map.is_valid, "a bucket has no cell"
+
+
 def shard_map(state: State) -> ShardMap | None:
     return state.tables[ShardMaps].active
 
@@ -107,6 +149,17 @@ def store_shard_map(state: State, command: StoreShardMap, effects: Effects) -> R
     return DONE
 
 
+@reduces(SetShardChange)
+def set_shard_change(state: State, command: SetShardChange, effects: Effects) -> Result:
+    row = command.row
+    if row is not None and not (row.map.cells and row.map.is_valid):
+        return Rejected.CONFLICT
+    state.tables[ShardChanges].current = row
+    state.tables.keys.mark_changed()  # The directory follows this mark.
+    effects.cells_changed = True
+    return DONE
+
+
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = shard_map(state)
     return "shard map", None if row is None else {"key": row.key, "cells": row.cells}
@@ -116,8 +169,9 @@ RESOURCE_TYPE = ResourceType(
     name="shard map",
     level=LEVEL_17,
     counts_as="definitions",
-    tables=(ShardMaps,),
-    commands=(),
+    tables=(ShardMaps, ShardChanges),
+    commands=(SetShardChange,),
+    later={LEVEL_18: (ShardChanges, SetShardChange)},
     audited={StoreShardMap: "change"},
     audit_view=_audit_view,
     refusals={

@@ -41,6 +41,7 @@ REPORTED = frozenset({
 # The cluster or a worker has recorded its progress. The new primary repeats that work by itself.
 ROUTINE = frozenset({
     "EvictWorkflows", "LimitFanOuts", "NameAwaitedEvent", "NoteInput", "TakeCurrentGraph",
+    "SetShardChange",
     "StoreVersion", "SwitchVersion", "CountAttempts", "ChooseGraphs", "UpdateRuns",
     "AssignJobs", "AssignNew", "AssignSubmitted", "AssignRun", "AssignMany", "AssignNext",
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",

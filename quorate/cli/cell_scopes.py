@@ -1,7 +1,7 @@
-"""Declares which cells each command covers, and runs a command accordingly.
+"""Runs a command in several cells.
 
-No command covers only some cells in silence. Without `--cell`, a command covers all cells, finds
-its cell by a name or an id, or names the cells that it has left out.
+No command covers only some cells in silence. The nodes know which cells a request covers, and name
+the others in their answer. A command passes that on, and `--cell all` repeats it in every cell.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from .options import UsageError, client_from, use_cell, with_client
@@ -29,114 +29,31 @@ LOOKUP_SECONDS = 3.0
 
 
 class Scope(Enum):
-    OWN = auto()  # It needs no cluster, or chooses and reports its cell by itself.
-    SHARED = auto()  # It concerns the directory, which all cells share.
-    NAMED = auto()  # A name or an id in its arguments leads to the only cell that it concerns.
-    ALL = auto()  # It runs in every cell at once. It must use `add_client_command`.
+    """How a command runs in several cells."""
+
+    EACH = auto()  # `--cell all` repeats it in every cell.
+    ALL = auto()  # It runs in every cell at once by default. It must use `add_client_command`.
     STAGED = auto()  # It covers every cell by itself, with `covered_cells` and `run_in_cells`.
-    EACH = auto()  # It covers one cell. `--cell all` repeats it in every cell.
-    ONE = auto()  # It covers one cell, and its files or node addresses cannot serve a second.
+    SHARED = auto()  # `--cell all` runs it once, because a repeat would change the directory again.
+    ONE = auto()  # `--cell all` is refused: its process, files or addresses cannot serve a second.
 
 
-# Each line has a command and its subcommands. "." stands for the command without a subcommand.
-_DECLARED = {
-    Scope.OWN: """
-        dev .
-        node .
-        worker .
-        backup verify list restore
-        cells confirm
-        cluster keygen
-        incident run
-        outbox create sql relay list retry
-        schedules preview
-        tls ca cert show
-    """,
-    Scope.SHARED: """
-        access init status list create rotate login sign-on revoke
-        cells list add remove place split shard tenants stranded
-    """,
-    Scope.NAMED: """
-        submit .
-        why .
-        access quotas encrypt delete
-        alerts acknowledge
-        checkins show set command delete
-        dlq show
-        events send on off
-        hooks show set deliveries replay delete
-        jobs show logs timeline why steps change
-        locks release resize
-        messages send request list state
-        questions show answer
-        schedules show pause resume trigger runs timeline delete create apply change next diff
-        schedules backfill rerun backfills stop-backfill dates import skip
-        workflows show cancel retry pause resume rerun mark
-    """,
-    Scope.STAGED: """
-        problems .
-        apps plan deploy promote
-        cluster scrub
-    """,
-    Scope.ALL: """
-        apps list show retire pin unpin delete
-        queues pause resume
-        tasks pause resume
-    """,
-    Scope.EACH: """
-        bisect .
-        forecast .
-        rehearse .
-        report .
-        scaling .
-        stats .
-        undo .
-        access tenants
-        alerts list incidents set delete
-        audit list deleted verify
-        calendars list show create add remove import delete
-        channels list set test delete
-        checkins list
-        cluster status transfer members switchover lease upgrade overload clock reload
-        dlq list groups replay purge
-        drill failover switchover worker-loss backup abort
-        events rules
-        hooks list
-        jobs list cancel retry check-replay clone erase erasures
-        limits list set delete pause resume breaker
-        locks list
-        messages undelivered
-        questions list
-        queues list show limit purge share stick order
-        schedules list prune
-        secrets list set bind delete
-        tasks list show forget limit breaker
-        templates list show history diff plan apply import rollback tag untag run curl share delete
-        workers list releases drain release
-        workflows list erase
-    """,
-    Scope.ONE: """
-        mcp .
-        audit export
-        backup take
-        cluster add remove replace failover lost backup
-        debug bundle
-        drill region-failover dr
-        incident export
-        scaling run
-        templates export
-    """,
+# The commands whose scope is not EACH. A group stands for its subcommands that are not listed.
+_EXCEPTIONS = {
+    Scope.ALL: "apps, queues pause, queues resume, tasks pause, tasks resume",
+    Scope.STAGED: "problems, apps plan, apps deploy, apps promote, cluster scrub",
+    Scope.SHARED: (
+        "cells, access init, access status, access list, access create, access rotate, "
+        "access login, access sign-on, access revoke"
+    ),
+    Scope.ONE: (
+        "dev, node, worker, mcp, outbox, tls, backup, debug, incident, cells confirm, "
+        "cluster keygen, cluster add, cluster remove, cluster replace, cluster failover, "
+        "cluster lost, cluster backup, audit export, drill region-failover, drill dr, "
+        "scaling run, schedules preview, templates export"
+    ),
 }
-SCOPES = {
-    f"{group} {verb}".removesuffix(" ."): scope
-    for scope, lines in _DECLARED.items()
-    for group, *verbs in map(str.split, lines.strip().splitlines())
-    for verb in verbs
-}
-# These operate the cluster of the node that they call. All other commands default to `home`.
-_OF_THE_NODE = ("cluster", "backup", "debug", "drill")
-_OF_QUEUES = ("jobs", "dlq", "queues", "undo", "workers")
-_NEVER_END = ("mcp", "scaling run")
+SCOPES = {name: scope for scope, names in _EXCEPTIONS.items() for name in names.split(", ")}
 
 
 class _Cells(NamedTuple):
@@ -154,33 +71,29 @@ def _group(args: Namespace) -> str:
 
 def run_in_scope(command: Run, args: Namespace) -> int:
     """Runs a command in the cells that it covers, and returns its exit code."""
-    scope = SCOPES.get(command_name(args), Scope.EACH)  # Other packages can add commands.
+    scope = SCOPES.get(command_name(args)) or SCOPES.get(_group(args), Scope.EACH)
     return run_with_scope(scope, command, args)
 
 
 def run_with_scope(scope: Scope, command: Run, args: Namespace) -> int:
     """Like `run_in_scope`, for a command whose scope depends on its options."""
-    name, cell = command_name(args), use_cell(args)
+    cell = use_cell(args)
     if scope is Scope.STAGED:
         return command(args) or 0
     if cell == "all":
         return _run_with_all(command, args, scope)
-    if (
-        cell
-        or not _has_key()
-        or scope in (Scope.OWN, Scope.SHARED, Scope.NAMED)
-        or (_is_narrowed(args) and not _sole_queue(args))
-    ):
-        return command(args) or 0
-    if scope is Scope.ALL:
+    if scope is Scope.ALL and _has_key() and not (cell or _names_a_tenant(args)):
         names = with_client(args, _look_up).names
-        return _run_at_once(names, args) if len(names) > 1 else command(args) or 0
-    if name in _NEVER_END:
-        _name_omitted_cells(args, scope)
-    code = command(args) or 0
-    if name not in _NEVER_END:
-        _name_omitted_cells(args, scope)
-    return code
+        if len(names) > 1:
+            return _run_at_once(names, args)
+    advice = "--cell NAME" if scope is Scope.ONE else "--cell NAME or --cell all"
+
+    @cache  # Each text is printed once.
+    def name_omitted_cells(coverage: str) -> None:
+        complain(f"this command {coverage}: choose with {advice}")
+
+    args.on_omitted_cells = name_omitted_cells
+    return command(args) or 0
 
 
 def _has_key() -> bool:
@@ -209,24 +122,10 @@ def run_in_cells(cells: Sequence[str], command: Run, args: Namespace) -> int:
     return _run_in(cells, command, args) if cells else command(args) or 0
 
 
-def _is_narrowed(args: Namespace) -> bool:
-    """Returns whether ids or a queue confine the command to the cell that holds them."""
-    group, values = _group(args), vars(args)
-    if group in ("apps", "queues") and SCOPES.get(command_name(args)) is Scope.ALL:
-        name = values.get("name") or ""  # Without a tenant's prefix, every cell can have it.
-        return "." in name and "*" not in name
-    if group not in _OF_QUEUES:
-        return command_name(args) == "audit verify" and bool(args.file)
-    return bool(values.get("ids") or values.get("id") or _sole_queue(args))
-
-
-def _sole_queue(args: Namespace) -> str:
-    """Returns the queue if only its name confines the command. Shards may divide that queue."""
-    group, values = _group(args), vars(args)
-    if group not in _OF_QUEUES or SCOPES.get(command_name(args)) is Scope.ALL:
-        return ""
-    queue = values.get("name" if group == "queues" else "queue") or ""
-    return "" if values.get("ids") or values.get("id") or "*" in queue else str(queue)
+def _names_a_tenant(args: Namespace) -> bool:
+    """Without a tenant's prefix, every cell can have a queue or an application. Tasks have none."""
+    name = getattr(args, "name", None) or ""
+    return _group(args) != "tasks" and "." in name and "*" not in name
 
 
 async def _look_up(client: Client, *, may_be_stale: bool = False) -> _Cells:
@@ -259,65 +158,11 @@ async def _access_headers(client: Client, *, may_be_stale: bool) -> Mapping[str,
     return (await read()).headers
 
 
-def _name_omitted_cells(args: Namespace, scope: Scope) -> None:
-    import asyncio
-
-    from ..errors import QuorateError
-
-    try:
-        cells = with_client(args, lambda client: asyncio.wait_for(_look_up(client), LOOKUP_SECONDS))
-    except (QuorateError, TimeoutError):
-        return  # The command's own result stands.
-    if len(cells.names) < 2 or _changes_shard_key(args):
-        return
-    if (queue := _sole_queue(args)) and not _may_be_sharded(args, queue):
-        return
-    advice = "--cell NAME or --cell all" if scope is Scope.EACH else "--cell NAME"
-    subject = getattr(args, "key" if _group(args) == "limits" else "name", None) or ""
-    if "." in subject and _group(args) not in ("jobs", "dlq", "tasks", "calendars"):
-        text = f"only one of the cells {', '.join(cells.names)}"  # It may be a tenant's name.
-    else:
-        covered = cells.contacted if _group(args) in _OF_THE_NODE else "home"
-        omitted = ", ".join(each for each in cells.names if each != covered)
-        text = f"only the cell {covered}, and not {omitted}"
-    complain(f"this command covers {text}: choose with {advice}")
-
-
-def _may_be_sharded(args: Namespace, queue: str) -> bool:
-    from ..clients.shard_router import ShardRouter
-    from ..errors import QuorateError
-
-    async def ask(client: Client) -> bool:
-        router = ShardRouter(client.transport)
-        has_map = (await router.current_map()).key is not None
-        return has_map and not await router.is_of_tenant(queue)
-
-    try:
-        return with_client(args, ask)
-    except QuorateError:
-        return False
-
-
-def _changes_shard_key(args: Namespace) -> bool:
-    """A node applies such a change of a limit in all cells."""
-    from ..errors import QuorateError
-
-    is_change = _group(args) == "limits" and command_name(args) != "limits list"
-    if not (is_change and getattr(args, "key", None)):
-        return False
-    try:
-        shards = with_client(args, lambda client: client.cells.shard_map())
-    except QuorateError:
-        return False
-    return bool(shards.key == args.key)
-
-
 def _run_with_all(command: Run, args: Namespace, scope: Scope) -> int:
-    if scope in (Scope.OWN, Scope.ONE):
-        advice = ", each time with its own files and addresses" if scope is Scope.ONE else ""
+    if scope is Scope.ONE:
         raise UsageError(
             f"`quorate {command_name(args)}` cannot run in all cells. Run it with --cell NAME for "
-            f"each cell{advice}."
+            "each cell, each time with its own files and addresses."
         )
     with in_cell(""):
         if scope is Scope.SHARED:

@@ -283,9 +283,13 @@ def client_from(args: argparse.Namespace) -> Client:
         raise UsageError(f"QUORATE_CONSISTENCY must be one of {', '.join(LEVELS)}")
 
     try:
-        return Client(getattr(args, "nodes", None), retry_seconds=retry_s, consistency=consistency)
+        client = Client(
+            getattr(args, "nodes", None), retry_seconds=retry_s, consistency=consistency
+        )
     except ValueError as error:
         raise UsageError(str(error)) from error
+    client.transport.on_omitted_cells = getattr(args, "on_omitted_cells", None)
+    return client
 
 
 def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:

@@ -41,6 +41,10 @@ class ShardRouter:
         self._placements: dict[tuple[str, str, str], TaskPlacementView] = {}
         self._reads: LoopLocal[dict[object, asyncio.Task[Any]]] = LoopLocal(dict)
 
+    @property
+    def lists_only_home(self) -> bool:
+        return self.map is not None and [cell.name for cell in self.map.cells] == [HOME.name]
+
     def mark_outdated(self) -> None:
         self._is_outdated = True
 

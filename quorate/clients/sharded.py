@@ -9,7 +9,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
-from urllib.parse import unquote
+from urllib.parse import quote
 
 from msgspec.structs import replace
 
@@ -18,7 +18,13 @@ from ..wire import shard_rules as rules
 from ..wire.bulk_operations import BulkAnswer
 from ..wire.mailboxes import SentMessage
 from ..wire.shard_rules import SHARDED, SPANS_SHARDS, Shard
-from ..wire.shards import FORWARDED_HEADER, ShardCellView, TaskPlacementView, value_in_unique_key
+from ..wire.shards import (
+    FORWARDED_HEADER,
+    SHARD_KEY_HEADER,
+    ShardCellView,
+    TaskPlacementView,
+    value_in_unique_key,
+)
 from .client import Client
 from .connection import sync_async_bridge
 from .connection.http1 import Response
@@ -29,26 +35,13 @@ from .one_time_warnings import warn_once
 from .resources.jobs import Jobs
 from .resources.mailbox_messages import ByKey, Messages, Recipient
 from .shard_router import ShardRouter
-from .transport import Transport
+from .transport import SUBMISSION_PATHS, Transport
 
 T = TypeVar("T")
 
 DIVISIONS_MAX = 4  # A batch is divided again if the shard map has changed.
 DIVISION_PAUSE_SECONDS = 0.2
-SECRET_IN_ONE_CELL = (
-    "This application is sharded, and `app.client` changes a secret only in the cell home. "
-    "Change it in each cell with `app.client.in_cell(NAME)`."
-)
 _JOB_PATH = re.compile(r"/v1/(?:jobs|dlq)/([0-9][^/]*|[0-9a-f-]{36})(?:/|\Z)")
-# Each cell answers these routes for itself alone.
-_LISTS = frozenset(
-    f"/v1/{name}"
-    for name in ("jobs", "dlq", "queues", "workers", "questions", "stats", "messages/undelivered")
-)
-_QUEUE_PATH = re.compile(r"/v1/queues/[^/]+\Z")
-_BULK_ACTIONS = re.compile(
-    r"/v1/(?:jobs/(?:cancel|retry|status|clone|erase)|dlq/(?:replay|purge)|queues/[^/]+/purge)\Z"
-)
 _DEFINITIONS = re.compile(
     r"/v1/(?:workflows|schedules|(?:schedules|rules|hooks|templates)/[^/]+)\Z"
 )
@@ -73,7 +66,8 @@ class _CellTransport(Transport):
 
 
 class _HomeTransport(_CellTransport):
-    """Passes a request about one job on to that job's cell, and refuses lists."""
+    """Passes a request about one job on to that job's cell. Other requests name the shard key,
+    so that a node refuses those that would cover only one cell."""
 
     client: ShardedClient
 
@@ -90,29 +84,17 @@ class _HomeTransport(_CellTransport):
         elif path == "/v1/jobs" and params.get("name") and params.get("unique_key"):
             by_key = ByKey(params["name"], params["unique_key"], params.get("queue"))
             cell = await client._cell_of_key(by_key)
-        elif _covers_one_cell(method, path, body):
-            await client._refuse(
-                f"This application is sharded by {client._shard_key}, and {method} {path} covers "
-                "only one cell. Choose the cell with `app.client.in_cell(NAME)`.",
-                unquote(path.split("/")[3]) if path.startswith("/v1/queues/") else "",
-            )
         elif body and _DEFINITIONS.match(path):
             await client._warn_of_definition(body)
-        elif method != "GET" and path.startswith("/v1/secrets/"):
-            warn_once(SECRET_IN_ONE_CELL, once_per=SECRET_IN_ONE_CELL)
         transport = client._client_of(cell).transport
-        send = super().request if transport is self else transport.request
-        return await send(method, path, body, **options)
-
-
-def _covers_one_cell(method: str, path: str, body: bytes | None) -> bool:
-    if method == "GET" and path in _LISTS:
-        return True
-    if _QUEUE_PATH.match(path):
-        return not rules.is_switch(rules.decoded_definition(body or b"{}"))
-    if _BULK_ACTIONS.match(path) is None:
-        return False
-    return "ids" not in (rules.decoded_definition(body or b"{}") or ())
+        if transport is not self:
+            return await transport.request(method, path, body, **options)
+        # A submission with a header takes no detour, so it has one only where a node needs it.
+        is_submission = method == "POST" and path in SUBMISSION_PATHS
+        if not is_submission or self.router.lists_only_home:
+            named = {SHARD_KEY_HEADER: quote(client._shard_key)}
+            options["headers"] = {**(options.get("headers") or {}), **named}
+        return await super().request(method, path, body, **options)
 
 
 class _CellClient(Client):

@@ -11,13 +11,18 @@ from typing import Annotated
 from msgspec import Meta
 
 from .api_keys import TenantName
-from .base import Answer, Request, choice
+from .base import Answer, Request, Time, choice
 from .key_paths import as_label
 from .parsing.job_fields import PrintableLabel
 
 BUCKETS = 1_024
 # A node sets this header on the answer to a request that it has forwarded to the job's shard.
 FORWARDED_HEADER = "X-Quorate-Shard"
+# The client of a sharded application sends its shard key, so that a node refuses to answer for only
+# one cell, and knows that the client divides its batches.
+SHARD_KEY_HEADER = "X-Quorate-Shard-Key"
+# The cells that an answer does not cover, if the request has not chosen a cell.
+OMITTED_CELLS_HEADER = "X-Quorate-Omitted-Cells"
 # The error of an outbox batch whose jobs live in another cell. Such a batch is never forwarded.
 OTHER_CELL = "other_cell"
 # The name of an outbox batch for one cell is the relay's name, this mark and the cell's number.
@@ -84,14 +89,16 @@ class ShardMapRequest(Request):
 
 
 class StoredWorkView(Answer):
-    """The stored work of a sharded task. `stranded` counts the jobs with a unique key and with
-    saved steps or a mailbox that the change would make unreachable by that key."""
+    """The stored work of a sharded task. `stranded` counts the unfinished jobs with a unique key
+    that the change would make unreachable by that key. `kept_keys` counts the keys of finished jobs
+    whose values would move, and the last of them expires at `kept_until`."""
 
     task: str
     unfinished_jobs: int = 0
     dead_letters: int = 0
     kept_keys: int = 0
     stranded: int = 0
+    kept_until: Time | None = None
 
     @property
     def description(self) -> str:
@@ -101,7 +108,11 @@ class StoredWorkView(Answer):
             "kept unique key": self.kept_keys,
         }
         parts = [f"{count:,} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count]
-        return f"The task {self.task} has {', '.join(parts)}"
+        text = f"The task {self.task} has {', '.join(parts)}"
+        if self.kept_until is None:
+            return text
+        until = f"{self.kept_until:%Y-%m-%d %H:%M:%S} UTC"
+        return f"{text}. Until {until}, a repeat of a kept key can run a second time"
 
 
 class ShardChangeView(Answer):

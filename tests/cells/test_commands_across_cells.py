@@ -27,7 +27,7 @@ from quorate.clients import one_time_warnings, wait_for_many
 from quorate.clients.job_request_builder import JobRequest
 from quorate.contrib.outbox import relay
 from quorate.contrib.outbox.row_claims import ClaimedBatch, OutboxRow
-from quorate.wire.cluster import WARNINGS_HEADER
+from quorate.wire.shards import OMITTED_CELLS_HEADER
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -69,8 +69,9 @@ def commands_of(parser: argparse.ArgumentParser, *words: str) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_every_command_declares_which_cells_it_covers() -> None:
-    assert {*commands_of(build_parser())} == {*SCOPES}, "update quorate/cli/cell_scopes.py"
+def test_every_command_with_its_own_way_to_run_in_cells_exists() -> None:
+    commands = {*commands_of(build_parser())}
+    assert {*SCOPES} <= commands | {each.partition(" ")[0] for each in commands}
 
 
 @pytest.mark.slow
@@ -94,17 +95,31 @@ async def test_an_emergency_stop_covers_all_cells_or_fails(cells: Cells, quorate
 
 
 @pytest.mark.real
+async def test_a_backup_names_the_cells_that_it_leaves_out(cells: Cells, quorate: Quorate) -> None:
+    complaint = (await quorate(f"cluster backup {cells.folder}/home.tar"))[2]
+    assert "only the cell home, and not c2: choose with --cell NAME\n" in complaint
+
+
+@pytest.mark.slow
 async def test_a_command_names_the_cells_that_it_leaves_out(
     cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     red = await cells.tenant("red", "c2")
-    for line in ("jobs cancel --name a.b", "stats", f"cluster backup {cells.folder}/home.tar"):
-        assert "only the cell home, and not c2" in (await quorate(line))[2]
+    for line in (
+        *("jobs cancel --name a.b", "stats", "schedules list", "undo --list", "tasks show a.b"),
+        *("limits set region --concurrency 1", "secrets list", "workers list"),
+    ):
+        assert (await quorate(line))[2].count("only the cell home, and not c2") == 1, line
     assert (
         "cell c2, and not home" in (await quorate(f"cluster status --nodes {cells.url('c2')}"))[2]
     )
-    for line in ("jobs list --queue red.a", "stats --cell home", "cells list"):
-        assert "covers" not in (await quorate(line))[2]
+    for line in (
+        *("jobs list --queue red.a", "jobs list --queue a", "stats --cell home", "cells list"),
+        *("submit t", "jobs show 1", "why 1", "jobs cancel 1", "access list", "tasks pause t"),
+        *("limits set red.region --concurrency 1", "events send paid", "cells tenants"),
+    ):
+        code, _, complaint = await quorate(line)
+        assert not code and "covers" not in complaint, line
     monkeypatch.setenv("QUORATE_KEY", red)
     assert "covers" not in (await quorate("jobs list"))[2]
 
@@ -224,7 +239,7 @@ async def test_a_request_covers_all_cells_or_names_the_others(
         assert await paused(path) == [False, False]
     for narrow in ({"filter": {"queue": "a"}}, {"ids": ["1"]}):
         answer = await cells.call("c2", "POST", "/v1/jobs/cancel", narrow)
-        assert WARNINGS_HEADER not in answer.headers
+        assert OMITTED_CELLS_HEADER not in answer.headers
     monkeypatch.setattr(one_time_warnings, "_warned", set())
     async with Client(cells.url("c2"), key=ADMIN) as client:
         await client.transport.json("POST", "/v1/jobs/cancel", {"filter": {"name": "t"}})

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
+from datetime import datetime
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +16,16 @@ import pytest
 from cell_rig import ADMIN, running_cells, until
 from sharded_shop import CUSTOMER, Shop, cell_of_job, running_shop
 
-from cluster.machine.shards import shard_map
+from cluster.api.jobs import fast_submission, write_route_helpers
+from cluster.cells import shard_routes
+from cluster.machine.shards import ShardChanges, shard_map
 from quorate import ByKey, Conflict, QuorateError, Worker
 from quorate.cli.command_line import run
 from quorate.deploys.deploying import deploy
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
+MOVING = "Zoë"  # It leaves home when the map grows.
 Quorate = Callable[[str], Awaitable[tuple[int, str]]]
 
 
@@ -88,11 +94,13 @@ async def test_stored_work_is_named_and_finishes_in_its_old_cell(
 ) -> None:
     customers = [f"customer{number}" for number in range(9)]
     await shop.web.app.submit_many([shop.web.ship.job(each, 1, delay="10m") for each in customers])
-    await (await shop.web.ship.submit("ann", 2, key="ann", key_ttl="1h")).result()
+    await (await shop.web.ship.submit(MOVING, 2, key=MOVING, key_ttl="1h")).result()
     await (await shop.web.bounce.submit("bob")).wait()
     code, text = await quorate("cells shard customer home,c2,c3 --accept bounce")
     assert code and maps(shop) == {None}
-    assert "The task ship has 9 unfinished jobs, 1 kept unique key." in text
+    found = re.search(r"ship has 9 unfinished jobs, 1 kept unique key. Until (.*) UTC, a rep", text)
+    until_s = datetime.fromisoformat(f"{found[1]}Z").timestamp()
+    assert round((until_s - shop.cells.nodes["home"].raft.state.now_ms / 1000) / 60) == 60
     assert text.rstrip().endswith("add --accept ship")
 
     code, text = await quorate("cells shard customer home,c2,c3 --accept bounce --accept ship")
@@ -117,13 +125,109 @@ async def test_no_change_strands_a_waiting_function(shop: Shop) -> None:
     for customer in (staying, moving):
         await messages.request(account.job(customer, key=customer), 1)
 
-    with pytest.raises(Conflict, match=r"mailbox \(1\).*cannot be accepted"):
+    with pytest.raises(Conflict, match=r"no longer find \(1\).*cannot be accepted"):
         await shop.shard(accept=["account"])
     assert await messages.request(ByKey(account, moving), 1) == 2
     await messages.send(ByKey(account, moving), 0)
     await shop.settle()
     assert (await shop.shard(accept=["account"])).moved_buckets == 682
     assert await messages.request(ByKey(account, staying), 1) == 2
+
+
+@pytest.mark.parametrize("has_workers", [False])
+@pytest.mark.parametrize(
+    ("task", "options"),
+    [
+        ("account", {}),
+        ("account", {"delay": "1h"}),
+        ("bounce", {"delay": "1h", "on_conflict": "replace"}),
+        ("bounce", {"on_conflict": "in_order"}),
+    ],
+)
+async def test_no_change_moves_the_key_of_a_job_that_has_not_started(
+    shop: Shop, task: str, options: dict[str, Any]
+) -> None:
+    handle = await getattr(shop.web, task).submit(MOVING, key=f"job/{MOVING}", **options)
+    with pytest.raises(Conflict, match=rf"{task} .* no longer find \(1\).* cannot be accepted"):
+        await shop.shard(accept=[task])
+    assert maps(shop) == {None}
+    await handle.cancel()
+    await shop.shard(accept=[task])
+    assert shop.cell_of(MOVING) != "home"
+
+
+@pytest.mark.parametrize("has_workers", [False])
+async def test_cache_keys_and_keys_that_stay_do_not_stop_a_change(shop: Shop) -> None:
+    await shop.shard()
+    staying = shop.customer_in("home")
+    await shop.shard("home")
+    await shop.web.ship.submit(staying, 1, key=staying)
+    payload = {"customer": MOVING, "order": 1}
+    cached = {"unique_key": MOVING, "on_conflict": "cache", "unique_ttl_seconds": 60}
+    await shop.cells.must("home", "POST", "/v1/jobs", {"name": "ship", "payload": payload} | cached)
+    (work,) = (await shop.shard(accept=["ship"])).stored_work
+    assert (work.unfinished_jobs, work.stranded, work.kept_keys) == (2, 0, 0)
+
+
+@pytest.mark.parametrize("has_map", [False, True])
+async def test_keys_that_move_wait_for_the_change_in_every_kind_of_request(
+    shop: Shop, has_map: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def statuses(customer: str) -> set[int]:
+        job = {"name": "ship", "payload": {"customer": customer, "order": 1}, "delay_seconds": 60}
+        keyed = job | {"unique_key": f"{next(numbers)}/{customer}"}
+        requests = [
+            *[("/v1/jobs", keyed)] * 3,  # A repeat has a cached plan.
+            ("/v1/jobs/batch", [keyed]),
+            ("/v1/jobs", keyed | {"on_success": {"name": "ship", "keys": {"customer": customer}}}),
+            ("/v1/messages", {"job": keyed, "payload": 1}),
+            ("/v1/messages", {"task": "ship", "unique_key": keyed["unique_key"], "payload": 1}),
+        ]
+        await shop.cells.must("home", "POST", "/v1/jobs", job)
+        return {(await shop.cells.call("home", "POST", *each)).status // 100 for each in requests}
+
+    async def submit_meanwhile(services: Any, new: Any) -> Any:
+        surveys = await survey_all(services, new)
+        if services.raft.state.tables[ShardChanges].current is not None:
+            staying = next(each for each in map(str, count()) if new.cell_of(each) == "home")
+            meanwhile.extend([await statuses(MOVING), await statuses(staying)])
+        return surveys
+
+    numbers, meanwhile, survey_all = count(), [], shard_routes._survey_all
+    if has_map:
+        await shop.shard("home")
+    monkeypatch.setattr(shard_routes, "_survey_all", submit_meanwhile)
+    await shop.shard()
+    assert meanwhile == [{5}, {2}]
+    assert await statuses(MOVING) == {2}
+
+
+async def test_a_request_that_found_its_cell_before_the_change_is_not_stored_after_it(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scope_unique_keys, is_changed = write_route_helpers.scope_unique_keys, asyncio.Event()
+
+    async def slowly(*arguments: Any) -> None:
+        await is_changed.wait()
+        await scope_unique_keys(*arguments)
+
+    await shop.shard("home")
+    monkeypatch.setattr(write_route_helpers, "scope_unique_keys", slowly)
+    monkeypatch.setattr(fast_submission, "uncontested_keys", lambda *_: None)
+    submission = asyncio.create_task(shop.web.ship.submit(MOVING, 1, key=MOVING))
+    await asyncio.sleep(0.1)
+    await shop.shard()
+    is_changed.set()
+    assert cell_of_job((await submission).id) == shop.cell_of(MOVING) != "home"
+
+
+async def test_a_cell_below_level_18_stops_only_the_changes_that_move_buckets(shop: Shop) -> None:
+    await shop.cells.add("c4", feature_level_max=17)
+    await shop.deploy()
+    await shop.shard("home")
+    with pytest.raises(Conflict, match=r"the cell c4 has not held back.*feature level 18"):
+        await shop.shard()
+    assert cell_of_job((await shop.web.ship.submit(MOVING, 1, key=MOVING)).id) == "home"
 
 
 async def test_a_rollback_does_not_hide_a_waiting_function_from_the_map(shop: Shop) -> None:
@@ -426,9 +530,9 @@ async def test_a_sharded_client_warns_that_a_secret_changes_only_in_home(
     await shop.shard()
     client = shop.load(key=ADMIN).app.client
     await client.in_cell("home").secrets.set("token", "a long secret value", tasks=["*"])
-    assert "only in the cell home" not in caplog.text
+    assert "covers only" not in caplog.text
     await client.secrets.set("token", "another long secret value", tasks=["*"])
-    assert "only in the cell home" in caplog.text
+    assert "PUT /v1/secrets/token covers only the cell home, and not c2, c3" in caplog.text
 
 
 # A worker of the lost cell would reconnect at any moment, and deploy its release to the new one.
@@ -451,10 +555,12 @@ async def test_an_empty_cluster_replaces_a_cell_at_its_address_and_is_told_what_
 
     await shop.cells.cluster("c2", http=lost.settings.http, data=shop.cells.folder / "empty")
     code, text = await quorate(f"cells add c2 {url}")
-    assert not code and "The limits of the key customer in the cell c2 differ" in text
-    assert "Missing in the cell c2: the secret token." in text and "Deploy the application" in text
-    await shop.deploy()
+    assert not code and "The cell c2 is unconfirmed." in text
+    assert "is paused in home; the secret token exists in home." in text
     assert not (await quorate(pause))[0]
     await shop.admin.in_cell("c2").secrets.set("token", "a long secret value", tasks=["*"])
+    code, text = await quorate(f"cells add c2 {url}")
+    assert not code and "The cell c2 is ready." in text and "Deploy the application" in text
+    await shop.deploy()
     code, text = await quorate(f"cells add c2 {url}")
     assert not code and "differ" not in text and "Missing" not in text

@@ -2,6 +2,8 @@
 
 Each cell has three simulated nodes. The program kills leaders, stops whole cells, deploys and rolls
 back. Its callers repeat the requests that find a cell unavailable, and its effects are idempotent.
+
+A second program changes the shard map while jobs with unique keys arrive.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from cell_rig import ADMIN
 from sharded_shop import CUSTOMER, cell_of_job
 
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
+from cluster.api.jobs import moving_keys
 from cluster.api.jobs.shard_placement import Shards
 from cluster.machine import invariants
 from cluster.machine.shards import shard_map
@@ -52,6 +55,8 @@ REQUESTS = ("ship", "ship", "batch", "plain", "deposit", "refer", "move", "move"
 FAULTS = ("kill_leader", "stop_cell", "deploy", "roll_back")
 MOVES = ("ship", "receipt", "event", "again", "none")
 PATIENCE_S = 300.0
+ROUNDS = 16
+CHANGE_S = 0.15  # about as long as a change of the map takes
 
 
 class Step(NamedTuple):
@@ -315,6 +320,51 @@ class Run(Simulation):
             worker.stop()
 
 
+class ChangingMap(Run):
+    """In each round, one keyed job races a change that moves its customer. Some rounds also kill a
+    leader. Whether the change is refused or not, the key must still find that job."""
+
+    async def race(self, seed: int) -> None:
+        rng = Random(seed)
+        await self._set_up()
+        for number in range(ROUNDS):
+            cells = [*{*self.cells} - {*await repeated(self._listed_cells)}] or ["home"]
+            submit = partial(self._keyed_job, number)
+            step = Step("kill_leader", number, "", "", rng.randrange(600))
+            fault = partial(self.kill_leader, step) if number % 4 == 3 else self._listed_cells
+            first, *_ = await asyncio.gather(
+                after(rng.uniform(0, CHANGE_S), submit),
+                after(0, partial(self._change, cells)),
+                after(rng.uniform(0, CHANGE_S), fault),
+            )
+            assert await repeated(submit) == first, f"the key of round {number} has two jobs"
+            await repeated(partial(self.admin.jobs.cancel, first, clean_up=False))
+            await asyncio.sleep(6)
+
+    async def _listed_cells(self) -> list[str]:
+        return [each.name for each in (await self.admin.cells.shard_map()).cells]
+
+    async def _change(self, cells: list[str]) -> None:
+        try:
+            await self.admin.cells.shard("customer", cells, accept=["ship", "account"])
+        except Conflict:
+            self.effects.add(("refused",))
+        else:
+            self.effects.add(("changed",))
+
+    async def _keyed_job(self, number: int) -> str:
+        key = f"{number}/{CUSTOMERS[1]}"
+        if number % 2:
+            job = self.web.account.job(CUSTOMERS[1], key=key, delay="1d")
+            return str((await self.web.app.messages.send(job, 1)).job_id)
+        return str((await self.web.ship.submit(CUSTOMERS[1], number, key=key, delay="1d")).id)
+
+
+async def after(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
+    await asyncio.sleep(seconds)
+    return await repeated(call)
+
+
 class ReleasedWorker(SimulatedWorker):
     def __init__(self, app: Scheduler, process: SimulatedProcess, run: Run, release: str) -> None:
         Worker.__init__(self, app, name=process.name, release=release)
@@ -326,18 +376,22 @@ class ReleasedWorker(SimulatedWorker):
             await super().run()
 
 
-def outcome_of(seed: int, cells: int) -> tuple[set[Any], set[Any]]:
-    """Returns the effects and the refusals of one program."""
+def simulated(kind: type[Run], seed: int, cells: int, story: Callable[[Any], Any]) -> Run:
     with (
         simulated_cluster() as cluster,
         simulated_environment(cluster.clock, cluster.turns, seed),
     ):
-        run = Run(cluster, seed, cells)
-        story = run.run(random_program(seed))
+        run = kind(cluster, seed, cells)
         failures = run_simulation(
-            run, story, run.failures.copy, lambda: shut_down(cluster, *run.processes)
+            run, story(run), run.failures.copy, lambda: shut_down(cluster, *run.processes)
         )
     assert not failures, "; ".join(failures)
+    return run
+
+
+def outcome_of(seed: int, cells: int) -> tuple[set[Any], set[Any]]:
+    """Returns the effects and the refusals of one program."""
+    run = simulated(Run, seed, cells, lambda run: run.run(random_program(seed)))
     return run.effects, run.refusals
 
 
@@ -359,3 +413,20 @@ def test_the_program_notices_a_node_that_keeps_a_foreign_job(
     monkeypatch.setattr(Shards, "require_here", lambda self, cell: None)
     with pytest.raises(AssertionError):
         outcome_of(0, cells=4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(each, marks=pytest.mark.nightly) for each in range(1, 50))]
+)
+def test_no_keyed_job_slips_between_the_check_and_the_change(seed: int) -> None:
+    run = simulated(ChangingMap, seed, 2, lambda run: run.race(seed))
+    assert ("changed",) in run.effects
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_the_race_notices_a_cell_that_holds_back_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moving_keys, "_require_staying", lambda *_: None)
+    with pytest.raises(AssertionError, match="has two jobs"):
+        simulated(ChangingMap, 0, 2, lambda run: run.race(0))

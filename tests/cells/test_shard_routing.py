@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from cell_rig import ADMIN
 from sharded_shop import Shop, cell_of_job, running_shop
 
 from cluster.api.errors import ProblemError
+from cluster.api.route_table import TABLE
 from cluster.policy.shard_buckets import assign_buckets
 from quorate import (
     Argument,
@@ -24,7 +26,7 @@ from quorate import (
     Worker,
 )
 from quorate.clients.job_request_builder import JobRequest
-from quorate.wire.shards import BUCKETS, FORWARDED_HEADER, bucket_of
+from quorate.wire.shards import BUCKETS, FORWARDED_HEADER, OMITTED_CELLS_HEADER, bucket_of
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -162,10 +164,56 @@ async def test_jobs_of_several_cells_are_read_by_id_but_not_listed(shop: Shop) -
     ids = [each.id for each in handles]
     assert (await client.jobs.get(ids[1])).status == "pending"
     assert [each.id for each in await client.jobs.cancel_many(ids[::-1])] == ids[::-1]
-    for call in (client.jobs.list, client.dlq.purge, client.queues.list):
+    count = partial(client.transport.json, "GET", "/v1/jobs/count")
+    for call in (client.jobs.list, client.dlq.purge, client.queues.list, client.undo.list, count):
         with pytest.raises(Conflict, match="in_cell"):
             await call()
+            pytest.fail(f"{call} was answered")
     assert [each.id for each in (await client.in_cell("c2").jobs.list()).items] == [ids[1]]
+
+
+async def test_every_list_covers_all_cells_or_names_the_others(shop: Shop) -> None:
+    await shop.cells.tenant("red", "c2")
+
+    async def omitted(path: str, key: str = ADMIN) -> str | None:
+        answer = await shop.cells.call("c3", "GET", path, key=key)
+        assert answer.status < 500, path
+        return answer.headers.get(OMITTED_CELLS_HEADER) if answer.status == 200 else "refused"
+
+    paths = [
+        each.path
+        for each in TABLE
+        if each.method == "GET" and "{" not in each.path and not (each.local or each.upgrade)
+    ]
+    by_path = {path: await omitted(path) for path in paths if path != "/v1/forecast"}  # It forks.
+    assert {path for path, cells in by_path.items() if cells is None} == {
+        *("/v1/access", "/v1/keys", "/v1/sign-on", "/v1/cells", "/v1/placements", "/v1/store"),
+        *("/v1/shards", "/v1/shards/placement"),
+    }
+    assert by_path["/v1/cluster"] == "home, c2"
+    for path in ("/v1/jobs", "/v1/dlq", "/v1/undo", "/v1/dlq?queue=default", "/v1/schedules"):
+        assert await omitted(path) == "c2, c3", path
+        assert await omitted(path, f"{ADMIN}@home") is None, path
+    assert await omitted("/v1/dlq?queue=red.default") is None
+
+
+async def test_a_map_of_only_home_refuses_a_batch_that_more_cells_would_refuse(shop: Shop) -> None:
+    customers = [shop.customer_in(each) for each in CELLS]
+    jobs = [{"name": "ship", "payload": {"customer": each, "order": 1}} for each in customers]
+    receipt = {"name": "receipt", "payload": {"customer": "ann"}}
+    await shop.shard("home")
+    for batch in (jobs, jobs, [jobs[0], receipt]):
+        answer = await shop.cells.call("home", "POST", "/v1/jobs/batch", batch)
+        assert answer.refusal == (409, "spans_cells")
+    with pytest.raises(Conflict, match="Send one batch for each customer"):
+        await shop.admin.submit_many([shop.web.ship.job(each, 1) for each in customers])
+    assert shop.submitted()["home"] == 0
+
+    await shop.cells.must("home", "POST", "/v1/jobs/batch", [jobs[0]] * 2)
+    await shop.cells.must("home", "POST", "/v1/jobs/batch", jobs, f"{ADMIN}@home")
+    await shop.web.app.submit_many([shop.web.ship.job(each, 1) for each in customers])
+    await asyncio.gather(*(shop.admin.submit("ship", each["payload"]) for each in jobs))
+    assert shop.submitted()["home"] == 11
 
 
 async def test_a_pause_of_a_queue_with_sharded_jobs_reaches_all_cells(shop: Shop) -> None:

@@ -398,7 +398,7 @@ UNUSED: dict[str, str] = {
     **dict.fromkeys(("audit_shares", "audit_definitions", "sign_ons", "spending"), NO_WORK),
     **dict.fromkeys(("key_uses", "revoked_keys"), NO_WORK),
     **dict.fromkeys(
-        ("cell_identity", "cells", "cell_clusters", "placements", "shard_map"),
+        ("cell_identity", "cells", "cell_clusters", "placements", "shard_map", "shard_change"),
         "It needs cells; see tests/cells.",
     ),
     "erasures": "It holds no work. test_erased_jobs follows it through a snapshot.",

@@ -71,6 +71,7 @@ EXEMPT = {
     "POST /v1/cluster/downloads": "It refuses every API key, because only nodes may call it.",
     "POST /v1/cells/clusters": "Only cells call it, with MessagePack; see tests/cells.",
     "POST /v1/cells/shard-survey": "Only cells call it, with MessagePack; see tests/cells.",
+    "POST /v1/cells/pauses-and-secrets": "Only cells call it, without a body; see tests/cells.",
     "POST /v1/cells/sync": "Only cells call it, with MessagePack; see tests/cells.",
 }
 # Routes that are varied although this node cannot accept any request to them, and why.

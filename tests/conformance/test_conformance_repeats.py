@@ -38,6 +38,7 @@ EXEMPT: dict[str, str] = {
     ),
     "POST /v1/cluster/transfer": "It changes no replicated state, only who leads.",
     "POST /v1/cluster/backup": "It only reads.",
+    "POST /v1/cells/pauses-and-secrets": "It only reads.",
     "POST /v1/cells/shard-survey": "It only reads.",
     "POST /v1/cluster/key-uses": "A repeat reports the same uses again.",
     "POST /v1/cluster/downloads": "Only nodes send it, and never twice.",

@@ -159,6 +159,7 @@ NOT_FILLED: dict[str, str] = {
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
     **dict.fromkeys(("cell_identity", "cells", "cell_clusters", "placements", "splits"), OF_ADMINS),
     "shard_map": OF_ADMINS,
+    "shard_change": OF_ADMINS,
     "tenant_records": OF_ADMINS,
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_workflows": "It has no limit of its own: a row belongs to a schedule.",

@@ -37,6 +37,7 @@ LEFT_OUT = {
     "/v1/cluster/import",  # A valid request needs a failover.
     # Only another cell can send a valid request.
     *("/v1/cells/join", "/v1/cells/sync", "/v1/cells/clusters", "/v1/cells/shard-survey"),
+    "/v1/cells/pauses-and-secrets",
     *("/v1/cells/{name}/member", "/v1/cells/{name}/reservation"),
     "/v1/channels/{name}/test",  # would contact an address that a generated request has configured
 }

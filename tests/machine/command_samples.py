@@ -123,7 +123,7 @@ from cluster.machine.schedules.commands import (
     TriggerDatedSchedule,
     UpdateRuns,
 )
-from cluster.machine.shards import ShardMap, StoreShardMap
+from cluster.machine.shards import SetShardChange, ShardChange, ShardMap, StoreShardMap
 from cluster.machine.shared_value_types import JobSpec, RetrySpec, WorkerSpec
 from cluster.machine.task_declarations import Declaration, DeleteDeclaration, PutDeclaration
 from cluster.machine.templates import (
@@ -277,6 +277,7 @@ SAMPLES: list[Command] = [
         (CELL,), (cells.Placement("red", "c2", 2),), (KEY,), ("k2",), (SignOn("ci", "https://i"),)
     ),
     cells.ConfirmDirectory(),
+    SetShardChange(ShardChange(5, ShardMap(2, "customer", ("home", "c2"), b"\0\1", 7))),
     StoreShardMap(ShardMap(2, "customer", ("home", "c2"), b"\0\1", 7), True),
     cells.RecordCellClusters((cells.CellCluster("c2", "b2", 1, 7, ("a1",)),)),
     cell_split_table.BeginSplit("c2", ("blue", "red"), ("a:7001", "b:7001")),

@@ -84,7 +84,7 @@ from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import NO_RATE, Limit, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.shards import ShardMap, StoreShardMap
+from cluster.machine.shards import SetShardChange, ShardChange, ShardMap, StoreShardMap
 from cluster.machine.state import State
 from cluster.machine.task_declarations import (
     Declaration,
@@ -445,7 +445,10 @@ def _cells(state: State, m: Move) -> c.Command:
         case 1 if state.level >= 17 and m.c % 2:
             names = ("home", "c2")[: m.a % 3]
             buckets = bytes((0, 1)) * (BUCKETS // 2) if names else b""
-            return StoreShardMap(ShardMap(m.d, "customer", names, buckets), m.c % 4 == 1)
+            row = ShardMap(m.d, "customer", names, buckets)
+            if state.level >= 18 and m.d % 2:
+                return SetShardChange(ShardChange(m.d, row) if m.c % 4 == 1 else None)
+            return StoreShardMap(row, m.c % 4 == 1)
         case 0 | 1:
             return cells.PutCell(name, urls, m.d == 0)
         case 2:

@@ -37,7 +37,7 @@ from cluster.machine.jobs.storage.snapshot_columns import JobColumns
 from cluster.machine.limits.lowered_limits import ONE_JOB, LoweredLimit
 from cluster.machine.limits.table import Limit
 from cluster.machine.published_event_table import PublishEvent
-from cluster.machine.shards import ShardMap, ShardMaps
+from cluster.machine.shards import ShardChange, ShardChanges, ShardMap, ShardMaps
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
 from cluster.machine.state import State
@@ -103,7 +103,9 @@ def busy() -> bytes:
     state.tables[CleanedStores].put(CleanedStore("s3://b/outputs", "on", 1))
     state.tables[Placements].put(Placement("green", "home"))
     state.tables[WorkerVersions].put(WorkerVersion(1, "gone@1", "1.0"))
-    state.tables[ShardMaps].load([ShardMap(1, "customer", ("home",), bytes(BUCKETS))])
+    shards = ShardMap(1, "customer", ("home",), bytes(BUCKETS))
+    state.tables[ShardMaps].load([shards])
+    state.tables[ShardChanges].load([ShardChange(5, shards)])
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
     state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))

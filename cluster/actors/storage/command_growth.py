@@ -201,6 +201,7 @@ GROWTH: dict[str, Growth | str] = {
     "StopBackfill": NOTHING,
     "StoreKeyUses": UPKEEP,
     "StoreShardMap": UPKEEP,
+    "SetShardChange": UPKEEP,
     "StoreTemplate": Growth("definitions"),
     "StoreVersion": Growth("definitions", is_essential=True),
     "SubmitDated": Growth("jobs", _jobs_of_groups),

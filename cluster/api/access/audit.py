@@ -17,6 +17,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.role_permissions import OPERATE_TENANT
 from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -30,7 +31,7 @@ from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 from quorate.wire.base import JsonValue, Time
 
-routes = Routes("access")
+routes = Routes("access", cells=Cells.EACH)
 
 
 class AuditEntryAnswer(Struct):

@@ -15,6 +15,7 @@ from cluster.api.access.quota_enforcement import (
     submissions_max,
 )
 from cluster.api.access.role_permissions import ADMIN, OPERATE_TENANT
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import validation_error
@@ -28,7 +29,7 @@ from cluster.machine.limits.table import LimitSubject, SetLimit
 from quorate.wire import tenants as wire
 from quorate.wire.base import Items
 
-routes = Routes("access", {"name": TenantName})
+routes = Routes("access", {"name": TenantName}, cells=Cells.NAMED)
 
 
 class Quotas(wire.Quotas, frozen=True, kw_only=True, forbid_unknown_fields=True):

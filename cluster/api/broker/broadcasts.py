@@ -22,13 +22,14 @@ from msgspec import Raw
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS, SUBMIT_QUEUE
 from cluster.api.broker import common
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm_leadership
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from quorate.wire import broker as wire
 
-routes = Routes("broker")
+routes = Routes("broker", cells=Cells.NAMED)
 
 KEPT_SECONDS = 60.0
 SWEEP_SECONDS = 10.0

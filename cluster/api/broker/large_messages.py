@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.broker.common import checked_payload
 from cluster.api.broker.revocations import cancel_if_revoked
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.jobs.job_routes import submit_one_job
 from cluster.api.jobs.name_validation import validation_error
@@ -20,7 +21,7 @@ from cluster.api.jobs.write_route_helpers import (
 )
 from quorate.wire.jobs import JobRequest
 
-routes = Routes("broker")
+routes = Routes("broker", cells=Cells.NAMED)
 
 
 @routes.add(

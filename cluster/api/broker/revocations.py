@@ -26,6 +26,7 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.broker import common
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.jobs.description_and_metadata import extras_of_clone
 from cluster.api.jobs.lookup_and_listing import count_fitting_page, list_jobs_page
@@ -41,7 +42,7 @@ from quorate.wire import decoders
 from quorate.wire.jobs import JobChangesRequest
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
-routes = Routes("broker")
+routes = Routes("broker", cells=Cells.NAMED)
 
 LONG_AGO = "2000-01-01T00:00:00+00:00"  # A worker that knows no notices finds the task expired.
 NOTICE_PRIORITY = 1  # the highest

@@ -19,6 +19,7 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications.ownership import require_deletable, require_replaceable
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.hooks.triggered_jobs import (
@@ -69,7 +70,7 @@ RETAINED_EVENTS_MAX = 1_000  # The most retained events that a new rule starts j
 
 _packed = msgspec.msgpack.encode
 
-routes = Routes("events")
+routes = Routes("events", cells=Cells.NAMED)
 # The name must fit into the tag that each job gets.
 NewName = Annotated[
     str, msgspec.Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX - len(RULE_TAG))

@@ -60,13 +60,14 @@ class Shards:
         self.map = shard_map
         self.key = shard_map.key
         self.own_cell = cells.own_cell(services.raft.state)
+        self.values = set[str]()  # Those of the batch's valid jobs. "" stands for unsharded ones.
         self._services = services
         self._tasks: dict[tuple[str, str], TaskPlacement] = {}
 
     @classmethod
-    def of(cls, services: Services) -> Self | None:
+    def of(cls, services: Services, supposed: ShardMap | None = None) -> Self | None:
         """Returns None if there is no map, or if the request concerns only a tenant's work."""
-        shard_map = services.raft.state.tables[ShardMaps].active
+        shard_map = supposed or services.raft.state.tables[ShardMaps].active
         if shard_map is None or PRINCIPAL.get().tenant or are_defaults_off():
             return None
         return cls(services, shard_map)
@@ -146,7 +147,9 @@ class Shards:
             if fault:
                 items[position] = ProblemError(SPANS_SHARDS, fault)
                 is_affected = True
-            elif shard.placement == UNAFFECTED:
+                continue
+            self.values.add(shard.value if shard.placement == SHARDED else "")
+            if shard.placement == UNAFFECTED:
                 unaffected_queues.add(job.queue or DEFAULT_QUEUE)
             else:
                 targets.add(self.cell_of(shard))
@@ -156,13 +159,21 @@ class Shards:
         state = self._services.raft.state
         targets.update(cells.owner_of(state, each) or usual_cell for each in unaffected_queues)
         if len(targets) > 1:
-            raise ProblemError(
-                "spans_cells",
-                f"The jobs of this batch belong to the cells {', '.join(sorted(targets))}. Nothing "
-                f"was submitted. Send one batch for each {self.key}, or submit through "
-                f'Scheduler(shard_by="{self.key}"), which divides a batch.',
-            )
+            raise self._batch_error(f"belong to the cells {', '.join(sorted(targets))}")
         return targets.pop()
+
+    def require_one_value(self) -> None:
+        """Lets a map that lists only `home` refuse a checked batch that more cells could refuse."""
+        if self.map.cells == (HOME,) and len(self.values) > 1:
+            raise self._batch_error("would belong to several cells once the shard map has them")
+
+    def _batch_error(self, reason: str) -> ProblemError:
+        return ProblemError(
+            "spans_cells",
+            f"The jobs of this batch {reason}. Nothing was submitted. Send one batch for each "
+            f'{self.key}, or submit through Scheduler(shard_by="{self.key}"), which divides a '
+            "batch.",
+        )
 
     async def _dependency_fault(self, job: JobRequest, shard: Shard) -> str:
         table = cells.cells(self._services.raft.state)

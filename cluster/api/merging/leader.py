@@ -22,6 +22,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal, request_api_key
 from cluster.api.access.role_permissions import NODE
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import HANDLER_STATE, ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import common_headers
@@ -37,7 +38,7 @@ from quorate.wire.parsing.stored_secret_references import has_reference
 if TYPE_CHECKING:
     from cluster.api.http.fast_connection_acceptor import Acceptor
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 UNSENT_PARTS_MAX = 100_000  # A follower that leaves this many answers unread is disconnected.
 CLOSE_S = 0.25

@@ -13,6 +13,7 @@ from aiohttp import web
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.role_permissions import ADMIN
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import HISTORY_HEADER, ApiRequest, Consistency, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import read_barrier
@@ -26,7 +27,7 @@ from cluster.startup.consensus_settings import backup_folder_name
 from quorate.wire.parsing.job_fields import Instant
 
 log = logging.getLogger("quorate.api")
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 MEDIA = "application/x-tar"
 LOG_FROM_HEADER = "X-Quorate-Log-From"  # epoch milliseconds

@@ -9,6 +9,7 @@ from aiohttp import web
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import ReadError
@@ -54,6 +55,7 @@ async def get_stats(call: ApiRequest[None, Query]) -> bytes:
     "GET",
     "/metrics",
     "Get this node's Prometheus metrics",
+    cells=Cells.NODE,
     need=READ,
     response_media_type="text/plain",
     local=True,

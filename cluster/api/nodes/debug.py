@@ -16,6 +16,7 @@ from typing import Any
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.health import node_warnings, readiness_checks
@@ -24,7 +25,7 @@ from cluster.vitals.event_loop_watchdog import task_stacks, thread_stacks
 from quorate.wire.health import DebugAnswer, DebugFile
 from quorate.wire.installed_package_version import package_version
 
-routes = Routes("health")
+routes = Routes("health", cells=Cells.NODE)
 
 FILES_MAX = 500
 LINES_MAX = 500

@@ -17,6 +17,7 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import KEY_HEADER, Keyring
 from cluster.api.access.role_permissions import NODE
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import AUDIT_SECONDS, ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, no_leader
 from cluster.api.http.forwarding import SESSION
@@ -24,7 +25,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.audit.trail import Label, NoteAct
 
 log = logging.getLogger("quorate.access")
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 PATH = "/v1/cluster/downloads"
 

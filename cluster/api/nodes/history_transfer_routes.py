@@ -16,6 +16,7 @@ from cluster.actors.history.cluster_reads import (
 )
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import NODE, RequiredPermission
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -27,7 +28,7 @@ from cluster.history.transfer.send_and_receive_thread import HistoryBusyError, R
 from quorate.wire import decoders
 from quorate.wire.base import Time
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 MEDIA = "application/octet-stream"
 ENTRY_MAX = (1 << 62) - 1

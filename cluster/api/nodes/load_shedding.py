@@ -5,13 +5,14 @@ from __future__ import annotations
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ, RequiredPermission
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.consistency import confirm_leadership
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.policy.load_shedding import STAGES
 from quorate.wire.load_shedding import OverloadRequest, OverloadView
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 
 def _answer(services: Services) -> OverloadView:

@@ -17,6 +17,7 @@ from cluster.actors.errors import NotLeader
 from cluster.actors.history.member_removal_check import HistoryAtRisk
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE, RequiredPermission
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_disconnect import while_connected
@@ -38,7 +39,7 @@ from quorate.wire.cluster import (
     RegionsView,
 )
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 CHANGE_TIMEOUT_MS = 5_000
 # This wait plus CHANGE_TIMEOUT_MS must stay below the clients' request timeout.

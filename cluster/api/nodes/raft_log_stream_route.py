@@ -12,13 +12,14 @@ from msgspec import Meta
 from cluster.actors.maintenance.log_streaming_for_rehearsals import LogFeed, LogGoneError
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.nodes.download_audit import audit_download
 from cluster.machine import views
 from quorate.wire.archived_log_format import MAGIC
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 SILENT_S = 1.0  # After this idle time, the last index is sent again.
 WRITE_TIMEOUT_S = 30.0  # A reader that accepts no data for this long is disconnected.

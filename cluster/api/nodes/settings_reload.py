@@ -10,12 +10,13 @@ import msgspec
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import KEY_HEADER, Keyring
 from cluster.api.access.role_permissions import NODE, RequiredPermission
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.forwarding import SESSION
 from quorate.wire import decoders
 from quorate.wire.cluster import NodeReload, ReloadAnswer
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 NODE_PATH = "/v1/cluster/reload/node"
 ANSWER_S = 5.0

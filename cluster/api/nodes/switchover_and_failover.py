@@ -14,6 +14,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN, RequiredPermission
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, outcome_unknown
 from cluster.api.http.forwarding import SESSION
@@ -34,7 +35,7 @@ from quorate.wire.cluster import (
 
 log = logging.getLogger("quorate.regions")
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.NODE)
 
 
 def _require_regions(services: Services) -> RegionsView:

@@ -48,6 +48,19 @@ KINDS = {
         "`quorate cluster replace {subject} NEW`. For a successor at the same address, use "
         "`cluster remove` and `cluster add` instead.",
     ),
+    "cell_silent": Kind(
+        "critical", READ, "cluster", "silent-or-waiting-cell",
+        "the cell {subject} has been silent for over a minute, so its work may have stopped",
+        "Start or reconnect a majority of that cell's nodes. `quorate cells list` shows their "
+        "addresses.",
+    ),
+    "cell_differs": Kind(
+        "critical", READ, "cluster", "silent-or-waiting-cell",
+        "the cell {subject} starts no jobs until its pauses and secrets agree with the other "
+        "cells: {detail}",
+        "Repeat those commands with `--cell all`. To start the cell as it is, run "
+        "`quorate cells confirm --cell {subject}`.",
+    ),
     "api_unreachable": Kind(
         "critical", READ, "cluster", "unreachable-api",
         "node {subject}: {detail}",

@@ -7,6 +7,7 @@ from itertools import islice
 from operator import attrgetter
 
 from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
 from cluster.api.pagination import NamesQuery, page_by_name
@@ -15,7 +16,7 @@ from cluster.api.problems.survey import Survey
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 from quorate.wire.problems import ProblemsPage
 
-routes = Routes("cluster")
+routes = Routes("cluster", cells=Cells.EACH)
 
 
 @routes.add(

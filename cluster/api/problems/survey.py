@@ -15,6 +15,7 @@ from cluster.api.jobs.many.counts_and_blocked_jobs import find_held_jobs
 from cluster.api.problems.alerts_and_dates import firing_alerts, late_pipelines
 from cluster.api.problems.applications import application_problems
 from cluster.api.problems.calendars import ending_calendars
+from cluster.api.problems.cells import cell_problems
 from cluster.api.problems.finding import Finding, Findings
 from cluster.api.problems.follower_warnings import follower_warnings
 from cluster.api.problems.keys import expiring_keys, presented_ended_keys
@@ -26,6 +27,7 @@ from cluster.api.problems.shards import misplaced_jobs
 from cluster.api.problems.waiting_jobs import WaitingJobs
 from cluster.api.problems.workers import resting_workers, worker_problems
 
+BY_SUBJECT = {*NODE_KINDS, "cell_silent", "cell_differs"}  # Each further one pages again.
 REUSE_FACTOR = 50
 REUSE_MAX_MS = 15_000
 
@@ -90,7 +92,7 @@ async def critical_problems(services: Services) -> dict[str, CriticalProblem]:
         for finding in await _find_all(services):
             if KINDS[finding.kind].severity == "critical":
                 view = finding.view()
-                subject = f"{view.kind} {view.subject}" if view.kind in NODE_KINDS else view.kind
+                subject = f"{view.kind} {view.subject}" if view.kind in BY_SUBJECT else view.kind
                 found[view.id] = CriticalProblem(subject, f"{view.text} (see {view.runbook})")
             await slicer.step()
     finally:
@@ -103,6 +105,7 @@ async def _find_all(services: Services, *further: Findings) -> list[Finding]:
     due_ms = await asyncio.to_thread(services.ready.oldest())
     sources = chain(
         node_problems(services),
+        cell_problems(services),
         worker_problems(services),
         application_problems(services),
         WaitingJobs(services, due_ms).problems(held),

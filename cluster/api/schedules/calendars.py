@@ -18,6 +18,7 @@ from aiohttp import web
 from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE, READ
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import (
     ApiRequest,
     ExtraResponse,
@@ -47,7 +48,7 @@ from quorate.wire import decoders
 from quorate.wire.base import Page
 from quorate.wire.calendars import ImportRequest
 
-routes = Routes("calendars")
+routes = Routes("calendars", cells=Cells.EACH)
 
 CHANGE_TRIES = 5
 IMPORTS_KEPT = 50

@@ -12,6 +12,7 @@ from cluster.actors.chore_scheduler import next_slice
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS
 from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.request_body_decoding import SentBodyDecoder
 from cluster.api.job_rendering import time_field
@@ -39,7 +40,7 @@ from cluster.policy.timing import (
 from cluster.settings import Settings
 from quorate.wire import schedules as wire
 
-routes = Routes("schedules")
+routes = Routes("schedules", cells=Cells.NAMED)
 
 _decode_fields: SentBodyDecoder[dict[str, Raw]] = SentBodyDecoder(
     dict[str, Raw], False, wire.ScheduleRequest

@@ -18,6 +18,7 @@ from cluster.actors.history.cluster_reads import (
 from cluster.actors.schedules.reason_texts import REASONS
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -41,7 +42,7 @@ from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.views import JobView
 from quorate.wire import schedules as wire
 
-routes = Routes("schedules")
+routes = Routes("schedules", cells=Cells.NAMED)
 
 KINDS = {
     "launched": "started",

@@ -8,6 +8,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT
 from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import check_label
@@ -30,7 +31,7 @@ from cluster.api.templates.validation_and_filling import decrypted_content, vali
 from cluster.machine.templates import ActivateTemplate, ShareTemplate, Template, TemplateVersion
 from quorate.wire import templates as wire
 
-routes = Routes("templates", PATH_PARAMETERS)
+routes = Routes("templates", PATH_PARAMETERS, cells=Cells.EACH)
 
 
 @routes.add(

@@ -14,6 +14,7 @@ from cluster.api.access.payload_redaction import HIDDEN_FIELDS, USER_DATA_FIELDS
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.http.request_body_decoding import encode_json, escape_pointer_segment
 from cluster.api.templates.lookup import find_own, version_of
@@ -31,7 +32,7 @@ from quorate.wire.applications import DECLARED
 from quorate.wire.schedules import FieldChange
 from quorate.wire.template_digest import floats_to_ints
 
-routes = Routes("templates", PATH_PARAMETERS)
+routes = Routes("templates", PATH_PARAMETERS, cells=Cells.EACH)
 ABSENT = object()
 # Every change repeats its path, so a value below a longer path is reported as one change.
 POINTER_CHARACTERS_MAX = 200
@@ -149,7 +150,7 @@ async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.T
 
 @routes.add(
     "POST", "/v1/templates/compare", "Find the templates that differ from the client's copies",
-    need=READ_TENANT,
+    cells=Cells.NAMED, need=READ_TENANT,
 )  # fmt: skip
 async def compare_templates(call: ApiRequest[wire.CompareRequest, Query]) -> wire.ComparedTemplates:
     """Compares digests, so one small request covers all templates of a folder or an application."""

@@ -21,6 +21,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_this_cell, served_queues
 from cluster.api.access.role_permissions import REPORT, WORK
 from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.cell_coverage import Cells
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import on_client_disconnect
@@ -66,7 +67,7 @@ from quorate.wire.workers import (
     WorkerRequest,
 )
 
-routes = Routes("workers")
+routes = Routes("workers", cells=Cells.NAMED)
 
 NULL_TEXT = Raw(b"null")
 NO_ATTEMPT = 0  # Attempts are numbered from 1.

@@ -335,6 +335,7 @@ KEPT_SECTIONS = {
             "cell_identity",
             "cells",
             "shard_map",
+            "shard_change",
             "cell_clusters",
             "placements",
             "tenant_records",

@@ -92,7 +92,8 @@ def add(verbs: Subparsers) -> None:
         action="append",
         default=[],
         metavar="TASK",
-        help="let this task's stored work finish in its old cell; can be repeated",
+        help="let this task's stored work stay in its old cell, except for unfinished jobs with a "
+        "unique key; can be repeated",
     )
     sharding.add_argument(
         "--remove", action="store_true", help="remove a shard map that lists only home"
@@ -108,7 +109,8 @@ def add(verbs: Subparsers) -> None:
         verbs,
         "confirm",
         run_confirm,
-        "let the restored cell at --nodes work although it cannot reach the other cells",
+        "let the restored cell at --nodes work although it differs from the other cells, or "
+        "cannot reach them",
     )
 
 

@@ -77,9 +77,9 @@ class Cells(Readable[CellView]):
         await self._transport.request("DELETE", f"{self._item_path(name)}/split")
 
     async def confirm(self) -> CellView:
-        """Lets a restored cell start working without comparing its directory with the other cells.
-        It then trusts the directory in its backup. This applies to the cell that the client talks
-        to."""
+        """Lets a restored cell start working without comparing it with the other cells. It then
+        trusts the directory, pauses and secrets in its backup. This applies to the cell that the
+        client talks to."""
         return await self._request(CellView, "POST", "/v1/cells/confirm")
 
     async def place(self, tenant: str, cell: str) -> TenantCellView:
@@ -99,7 +99,8 @@ class Cells(Readable[CellView]):
         Args:
             key: The limit key that applications name in `shard_by`.
             cells: All cells that get a share of the values.
-            accept: The tasks whose stored work may finish in its old cell.
+            accept: The tasks whose stored work may finish in its old cell. That never covers
+                an unfinished job with a unique key.
 
         Raises:
             Conflict: Stored work, a definition or a limit stands in the way.

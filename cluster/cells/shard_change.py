@@ -1,0 +1,49 @@
+"""Keeps keyed submissions from slipping between the check of a new shard map and its use.
+
+`home` records the change, and the other cells copy that record with the directory. A cell that has
+the record admits no unique key whose value would move (`cluster.api.jobs.moving_keys`). `home` then
+surveys the cells, stores the map or gives up, and deletes the record. A cell copies the map before
+it deletes its own record, so at no time do two cells admit the same key.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from cluster.actors.services_for_api import Services
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.machine.shards import SetShardChange, ShardChange, ShardChanges, ShardMap
+
+
+class ShardChangeLock:
+    """Lets this node run one change at a time."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._is_held = False
+
+    @asynccontextmanager
+    async def holding_keys(self, new: ShardMap) -> AsyncIterator[ShardChange]:
+        """Records the change for the duration of the block. Raises ProblemError."""
+        if self._is_held:
+            raise ProblemError(
+                "conflict",
+                "Another request is changing the shard map. Nothing was changed. Try again.",
+            )
+        self._is_held = True
+        try:
+            change = ShardChange(1 + secrets.randbits(52), new)
+            await propose(self._services, SetShardChange(change))
+            yield change
+        finally:
+            self._is_held = False
+            await self.release()
+
+    async def release(self) -> None:
+        """Deletes a record for which no request works, such as that of a former leader."""
+        raft = self._services.raft
+        if raft.is_leader and not self._is_held and raft.state.tables[ShardChanges].current:
+            await propose(self._services, SetShardChange(None))
