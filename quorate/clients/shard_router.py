@@ -42,8 +42,9 @@ class ShardRouter:
         self._reads: LoopLocal[dict[object, asyncio.Task[Any]]] = LoopLocal(dict)
 
     @property
-    def lists_only_home(self) -> bool:
-        return self.map is not None and [cell.name for cell in self.map.cells] == [HOME.name]
+    def has_other_cells(self) -> bool:
+        """Whether the map is known to list a cell besides `home`."""
+        return self.map is not None and any(cell.number for cell in self.map.cells)
 
     def mark_outdated(self) -> None:
         self._is_outdated = True

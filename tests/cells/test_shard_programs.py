@@ -55,8 +55,8 @@ REQUESTS = ("ship", "ship", "batch", "plain", "deposit", "refer", "move", "move"
 FAULTS = ("kill_leader", "stop_cell", "deploy", "roll_back")
 MOVES = ("ship", "receipt", "event", "again", "none")
 PATIENCE_S = 300.0
-ROUNDS = 16
-CHANGE_S = 0.15  # about as long as a change of the map takes
+ROUNDS = 60
+CHANGE_S = 0.08  # about as long as a change of the map takes
 
 
 class Step(NamedTuple):

@@ -48,9 +48,11 @@ class Shop:
         if name != "home":
             await quorate("cells", "add", name, cluster.nodes[0].url)
 
-    async def start_worker(self, cell: str, release: str) -> None:
-        argv = [*WORKER, TARGET, "--cell", cell, "--release", release, "--outbox", self.database]
-        worker = Child(f"{cell}-{release}", argv, self.folder, {"QUORATE_KEY": self.worker_key})
+    async def start_worker(self, cell: str, release: str, *, relays: bool = True) -> None:
+        argv = [*WORKER, TARGET, "--cell", cell, "--release", release]
+        argv += ["--outbox", self.database] if relays else []
+        name = f"{cell}-{release}-{len(self.cells[cell].workers)}"
+        worker = Child(name, argv, self.folder, {"QUORATE_KEY": self.worker_key})
         self.cells[cell].workers.append(worker)
         self.workers.append(worker)
         await worker.start()
@@ -133,6 +135,14 @@ async def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 @pytest.mark.extended
 @pytest.mark.timeout(400)
 async def test_a_shop_grows_from_two_cells_to_three(shop: Shop) -> None:
+    async def is_grown() -> bool:
+        try:
+            await quorate(*grow)
+        except AssertionError as error:
+            assert "cannot be accepted" in str(error)
+            return False
+        return True
+
     await shop.deploy("1")
     await quorate("cells", "shard", "customer", "home,c2")
     grow = "cells", "shard", "customer", "home,c2,c3", "--accept", "ship", "--accept", "account"
@@ -154,7 +164,12 @@ async def test_a_shop_grows_from_two_cells_to_three(shop: Shop) -> None:
             sent = await client.messages.send(ByKey("account", customer), 0)
             assert await client.handle(sent.job_id).result() == shop.deposits[customer]
     async with shop.traffic(has_accounts=False):
-        await quorate(*grow)
+        await stop_children(shop.workers)  # They are the relays.
+        shop.workers = []
+        for cell in shop.cells:
+            await shop.start_worker(cell, "3", relays=False)
+        await shop.cells["home"].until(is_grown, "the keyed jobs to end", 120)
+        await shop.start_worker("home", "3")
     await shop.wait_for_receipts()
 
     shipped, receipts = shop.jobs_by_order("shipped"), shop.jobs_by_order("receipt")
