@@ -288,7 +288,7 @@ def client_from(args: argparse.Namespace) -> Client:
         )
     except ValueError as error:
         raise UsageError(str(error)) from error
-    client.transport.on_omitted_cells = getattr(args, "on_omitted_cells", None)
+    client.transport._on_omitted_cells = getattr(args, "on_omitted_cells", None)
     return client
 
 

@@ -42,7 +42,7 @@ class ShardRouter:
         self._reads: LoopLocal[dict[object, asyncio.Task[Any]]] = LoopLocal(dict)
 
     @property
-    def has_other_cells(self) -> bool:
+    def _has_other_cells(self) -> bool:
         """Whether the map is known to list a cell besides `home`."""
         return self.map is not None and any(cell.number for cell in self.map.cells)
 

@@ -91,7 +91,7 @@ class _HomeTransport(_CellTransport):
             return await transport.request(method, path, body, **options)
         # A submission with a header takes no detour, so it has one only where a node needs it.
         is_submission = method == "POST" and path in SUBMISSION_PATHS
-        if not is_submission or not self.router.has_other_cells:
+        if not is_submission or not self.router._has_other_cells:
             named = {SHARD_KEY_HEADER: quote(client._shard_key)}
             options["headers"] = {**(options.get("headers") or {}), **named}
         return await super().request(method, path, body, **options)

@@ -142,7 +142,7 @@ def test_a_golden_snapshot_is_written_back_unchanged() -> None:
 def test_the_golden_logs_contain_every_command() -> None:
     told = {
         type(command)
-        for name in LOGS
+        for name in ALL_LOGS
         for entry in entries_of(name)
         for command in c.decode_batch(entry).commands
     }

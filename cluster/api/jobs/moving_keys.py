@@ -39,7 +39,7 @@ def require_staying_key(services: Services, task: str, queue: str, unique_key: s
 
 def _present_or_next(services: Services) -> Shards | None:
     change = services.raft.state.tables[ShardChanges].current
-    return Shards.of(services) or (change and Shards.of(services, change.map))
+    return Shards.of(services) or (None if change is None else Shards.of(services, change.map))
 
 
 def _require_staying(services: Services, shards: Shards, unique_key: str) -> None:

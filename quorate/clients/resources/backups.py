@@ -185,7 +185,7 @@ class Backups:
                         )
                         last_error = error_from_response(response)
                         continue
-                    self._transport.note_omitted_cells(method, path, http_response.headers)
+                    self._transport._note_omitted_cells(method, path, http_response.headers)
                     async for chunk in http_response.content.iter_chunked(CHUNK_BYTES):
                         has_received = True
                         yield chunk

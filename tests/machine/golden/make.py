@@ -13,6 +13,8 @@ Release 0.7.0 wrote the final states of all logs up to `v18`.
 Each was held at an old level, without the commands and fields of later levels, and then shortened.
 That release replayed them and wrote the expected results.
 
+`shard-change` is one short run at level 18, which begins and ends a change of the shard map.
+
     PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """
 
