@@ -30,6 +30,7 @@ from .column_types import (
 from .errors import LoadRefused
 
 PARAMETER_MARK = "\0"
+READER_NAME = "quorate reader"  # PostgreSQL's `application_name` while a load streams rows
 Row = Sequence[Any]
 
 
@@ -730,7 +731,10 @@ class PostgreSQLConnection(SqlConnection):
                 copying.write_row(row)
 
     def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
-        self.connection.execute(f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {self.SETTINGS}")
+        self.connection.execute(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "
+            f"SET LOCAL application_name = '{READER_NAME}'; {self.SETTINGS}"
+        )
         with self.connection.cursor(name="quorate_rows") as cursor, self._decoding():
             cursor.execute(self.marked(statement) if values else statement, values or None)
             while rows := cursor.fetchmany(size):

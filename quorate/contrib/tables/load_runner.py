@@ -95,6 +95,8 @@ class TableLoad:
             start, self._last_value = checks.start(self._cursor), checks.last
             if not start:
                 self._cursor, progress = (), progress._replace(cursor="")
+            if not self._await_late_commits():
+                checks = None  # The cursor stays.
         elif self._job is not None:
             self._total = self._reader.count()
         earlier_rejected = (
@@ -120,6 +122,20 @@ class TableLoad:
         if progress.rejected:  # The next load counts towards rejected_max from zero.
             empty_batch = Batch([], [], [])
             self._target.write(empty_batch, progress._replace(rejected=0), 0, self._locate([]))
+
+    def _await_late_commits(self) -> bool:
+        """Return whether the cursor may advance. With a key, the load can go ahead without that."""
+        still_open = self._reader.await_late_commits(self._stop_if_asked)
+        if not still_open:
+            return True
+        problem = (
+            "These transactions of the source stay open, and can still commit rows behind the "
+            f"cursor: {', '.join(still_open)}."
+        )
+        if not self._order.key:
+            raise TimeoutError(f"{problem} Load again when they have ended, or pass `key`.")
+        self._warn(f"{problem} The cursor does not advance, so the next load reads the rows again.")
+        return False
 
     def count(self, rows: int) -> None:
         """Record rows that a single statement has loaded."""

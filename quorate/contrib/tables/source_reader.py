@@ -10,12 +10,14 @@ from . import incremental_cursors
 from .column_types import Column, ColumnKind
 from .database_connection import (
     PARAMETER_MARK,
+    PostgreSQLConnection,
     Row,
     SqlConnection,
     SQLiteConnection,
     quote_identifier,
 )
 from .errors import LoadRefused
+from .open_transactions import wait_for_open_transactions
 
 # The kinds that have values which Python cannot represent.
 _VERBATIM = ("nested", "other", "json", "date", "time", "timestamp", "timestamptz")
@@ -46,6 +48,7 @@ class SourceReader:
         self._store, self._relation, self._order = store, relation, order
         self._declared = {column.name: column for column in declared}
         self.is_loosely_typed = isinstance(store, SQLiteConnection)
+        self._end: Row | None = None  # the cursor value up to which `batches` reads, if any
         self._names = names = [column.name for column in declared]
         for name in order.by:
             if name not in names:
@@ -142,25 +145,50 @@ class SourceReader:
             *incremental_cursors.decode(low), *incremental_cursors.decode(high),
         )  # fmt: skip
 
+    def await_late_commits(self, stop_if_asked: Callable[[], None]) -> list[str]:
+        """Make `batches` end at a cursor value behind which no row can appear later. Return the
+        transactions that have not ended in time, for which this does not hold."""
+        if not isinstance(self._store, PostgreSQLConnection):
+            return []  # SQLite has one writer at a time, and a DuckDB file has no other writer.
+        by = self._order.by
+        values = ", ".join(self._store.readable(self._declared[name]) for name in by)
+        descending = ", ".join(f"r.{quote_identifier(name)} DESC" for name in by)
+        greatest = self._store.ask(
+            f"SELECT {values} FROM {self._relation} AS r ORDER BY {descending} LIMIT 1"
+        )
+        self._end = greatest[0] if greatest else ()
+        if not greatest:
+            return []
+        are_ids = all(
+            incremental_cursors.is_number(value) and not incremental_cursors.epoch_unit(value)
+            for value in self._end
+        )
+        return wait_for_open_transactions(self._store, stop_if_asked, only_writers=are_ids)
+
     def batches(self, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
         """Yield each row after `start` once. With a key, rows equal to `start` are included."""
         if not self._order.by:
             yield from self._store.stream(self.select, (), size)
             return
+        if self._end == ():
+            return  # The source was empty.
         includes_start = bool(self._order.key)
         statement = self._query_after(self._order.by[: len(start)], ">=" if includes_start else ">")
         row_batches = (
             self._pages(statement, start, size)
             if self._store.is_ordered(statement, *start)
-            else self._store.stream(statement, start, size)
+            else self._store.stream(statement, (*start, *(self._end or ())), size)
         )
         yield from self._require_unique_cursors(row_batches)
 
     def _query_after(self, names: Sequence[str], operator: str) -> str:
         """Return the query for the rows after a cursor position, with one parameter for
-        each name.
+        each name, and then one for each value of `_end`.
         """
-        condition = f" WHERE {self._comparison(names, operator)}" if names else ""
+        conditions = [self._comparison(names, operator)] if names else []
+        if self._end:
+            conditions.append(self._comparison(self._order.by, "<="))
+        condition = f" WHERE {' AND '.join(conditions)}" if conditions else ""
         return f"{self.select}{condition} {self._order_by()}"
 
     def _comparison(self, names: Sequence[str], operator: str) -> str:
