@@ -46,7 +46,6 @@ HOOKS = {
     "outbox.submit_sync": "quorate.contrib.outbox:submit_sync",
     "after_commit.submit": "quorate.contrib.outbox.after_commit:submit",
     "after_commit.submit_sync": "quorate.contrib.outbox.after_commit:submit_sync",
-    "after_commit.start_recording": "quorate.contrib.outbox.read_only_transactions:start_recording",
     "outbox.relay": "quorate.contrib.outbox:Relay",
     "schedules.import": "quorate.contrib.importers.cli.schedules_import_command:add",
     "metrics.serve": "quorate.contrib.integrations.prometheus:serve",

@@ -28,7 +28,7 @@ from ..outbox.database_drivers import (
     configure_sqlite,
     mysql_timeouts,
 )
-from ..outbox.django_commits import hold_in, open_transactions
+from ..outbox.django_commits import followed_database, hold_in
 from ..outbox.held_jobs import HeldJobs
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
 from .django_tasks_imports import (
@@ -100,20 +100,28 @@ class TaskBackend(BaseTaskBackend):
         task_result = result(task, self.alias, "", call)
         # Django has normalised them to JSON types.
         call.args, call.kwargs = task_result.args, task_result.kwargs
-        open_aliases = open_transactions() if self.settings.enqueue_on_commit else []
-        if self.settings.outbox or open_aliases:
+        followed = self._followed_database()
+        if self.settings.outbox or followed:
             call.id = new_id(task.module_path)
             object.__setattr__(task_result, "id", call.id)
         request = self._request(task, call)
         announce = partial(signal("task_enqueued").send, type(self), task_result=task_result)
-        if open_aliases and not self.settings.outbox:
-            hold_in(open_aliases, HeldJobs(self.scheduler, [request], announce))
+        if followed:
+            hold_in(followed, HeldJobs(self.scheduler, [request], announce))
             return task_result
         job_id = self._submit(request)
         if call.id is None:
             object.__setattr__(task_result, "id", job_id)
         announce()
         return task_result
+
+    def _followed_database(self) -> str | None:
+        """Returns the alias of the database whose commit submits a job that is enqueued now."""
+        setting = self.settings.enqueue_on_commit
+        if self.settings.outbox or not setting:
+            return None
+        alias = setting if isinstance(setting, str) else None
+        return followed_database(alias, 'set "enqueue_on_commit": "{}" in the OPTIONS of TASKS')
 
     def _request(self, task: Any, call: Call) -> JobRequest:
         options = dict(self._options(task, call))

@@ -39,7 +39,8 @@ class Options(Struct, frozen=True):
     """The parsed `OPTIONS` of a backend.
 
     * `nodes`, `key`, `retry_seconds`, `large_outputs`: as for `Scheduler`.
-    * `enqueue_on_commit`: a job enqueued inside a transaction is submitted after the commit.
+    * `enqueue_on_commit`: a job enqueued inside a transaction is submitted after the commit. If
+      several databases can have a transaction, give the alias of the one to follow.
     * `outbox`: the alias of the database whose outbox receives the jobs.
     * `result_ttl`: how long after its end a job can be found by an id assigned in a transaction.
     * `application`: the project's name, as in `Scheduler(name=...)`. A worker needs it, unless the
@@ -51,7 +52,7 @@ class Options(Struct, frozen=True):
     key: str | None = None
     retry_seconds: float | None = None
     large_outputs: str | None = None
-    enqueue_on_commit: bool = True
+    enqueue_on_commit: bool | str = True
     outbox: str | None = None
     result_ttl: Any = "1d"
     job: Mapping[str, Any] = {}

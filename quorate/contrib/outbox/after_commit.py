@@ -15,30 +15,30 @@ from ...clients.sync import SyncHandle
 from ...errors import QuorateError
 from .held_jobs import HeldJobs
 from .placeholder_handles import uncommitted_handle, without_loop_thread
-from .read_only_transactions import start_recording
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
+    from ...application.tasks import AfterCommit
 
 TAKES = "after_commit() takes a SQLAlchemy session or the alias of a Django database"
 BLOCKED_SECONDS_MAX = 10
 
 
 async def submit(
-    app: Scheduler, requests: Sequence[JobRequest], transaction: Any
+    app: Scheduler, requests: Sequence[JobRequest], target: AfterCommit
 ) -> list[Handle[Any]]:
     """Defers the jobs until the commit. Returns no handles if no transaction is open."""
-    is_held = _hold(app, requests, transaction)
+    is_held = _hold(app, requests, target)
     if isinstance(is_held, Future):
         is_held = await asyncio.wrap_future(is_held)
     return [uncommitted_handle(request.name) for request in requests if is_held]
 
 
 def submit_sync(
-    app: Scheduler, requests: Sequence[JobRequest], transaction: Any
+    app: Scheduler, requests: Sequence[JobRequest], target: AfterCommit
 ) -> list[SyncHandle[Any]]:
     """Does what `submit` does, for code without an event loop."""
-    is_held = _hold(app, requests, transaction)
+    is_held = _hold(app, requests, target)
     if isinstance(is_held, Future):
         # The other thread may itself be waiting for the event loop, which this call blocks.
         if wait([is_held], BLOCKED_SECONDS_MAX).not_done and is_held.cancel():
@@ -51,13 +51,20 @@ def submit_sync(
     return [without_loop_thread(handle) for handle in handles]
 
 
-def _hold(app: Scheduler, requests: Sequence[JobRequest], transaction: Any) -> bool | Future[bool]:
+def _hold(
+    app: Scheduler, requests: Sequence[JobRequest], target: AfterCommit
+) -> bool | Future[bool]:
     """Returns whether the jobs wait for a commit, or a future if another thread decides that."""
     if not requests:
         return False
-    start_recording()  # The program may have imported its framework after its tasks.
+    transaction, using = target
     held = HeldJobs(app, requests)
     if transaction is None or isinstance(transaction, str):
+        if using is not None:
+            raise TypeError(
+                "`using` names a database of a SQLAlchemy session. For Django, write "
+                'after_commit("default")'
+            )
         if "django.db" not in sys.modules:
             raise TypeError(f"{TAKES}. This program does not use Django, so pass its session")
         from .django_commits import hold_for_caller
@@ -70,4 +77,4 @@ def _hold(app: Scheduler, requests: Sequence[JobRequest], transaction: Any) -> b
     session, is_async = session_of(transaction)
     if session is None:
         raise TypeError(f"{TAKES}, not {type(transaction).__name__}")
-    return hold(session, held, is_async)
+    return hold(session, held, is_async, using)

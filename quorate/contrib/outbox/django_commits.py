@@ -16,13 +16,13 @@ from traceback import walk_stack
 from typing import Any
 
 from asgiref.sync import AsyncToSync
+from django import VERSION
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.db.backends.signals import connection_created
 
 from ...errors import QuorateError
 from . import transaction_status
 from .held_jobs import COMMIT_FAILED, ROLLED_BACK_BY_DATABASE, HeldJobs, Loss, submit_committed
-from .read_only_transactions import django_connections, is_read
 
 ROLLED_BACK_BY_DJANGO = Loss(
     "Django rolled the atomic block back after a database error or a caught exception",
@@ -40,7 +40,7 @@ CLOSED = Loss(
 
 
 def hold_for_caller(held: HeldJobs, alias: str | None) -> bool | Future[bool]:
-    """Holds the jobs until this database has committed, or by default all databases with an open
+    """Holds the jobs until this database has committed, or by default the one with an open
     transaction. The result is False if no transaction is open.
 
     Async code, such as a signal's receiver, does not see the connections of the blocking code that
@@ -67,23 +67,25 @@ def hold_for_caller(held: HeldJobs, alias: str | None) -> bool | Future[bool]:
 
 
 def _hold(held: HeldJobs, alias: str | None, *, follows_tests: bool = True) -> bool:
-    known = django_connections() if alias is None else [connections[alias]]
-    for connection in known:
+    for connection in _candidates(alias):
         _refuse_manual_commits(connection)
-    if not follows_tests:
-        aliases = [each.alias for each in known if _has_own_transaction(each)]
-    elif alias is None:
-        aliases = open_transactions()
-    else:
-        aliases = [each.alias for each in known if each.in_atomic_block]
-    hold_in(aliases, held)
-    return bool(aliases)
+    followed = followed_database(alias, 'after_commit("{}")', follows_tests=follows_tests)
+    if followed is not None:
+        hold_in(followed, held)
+    return followed is not None
 
 
-def hold_in(aliases: list[str], held: HeldJobs) -> None:
-    """Submits the jobs once all these databases have committed, and never if one rolls back."""
-    for alias in aliases:
-        watch(connections[alias]).add(held)
+def hold_in(alias: str, held: HeldJobs) -> None:
+    """Submits the jobs once this database has committed, and never if it rolls back."""
+    watch(connections[alias]).add(held)
+
+
+def _candidates(alias: str | None) -> list[Any]:
+    """Returns the named connection, or else this thread's connections. Django before 4.1 also
+    returns the unused ones."""
+    if alias is not None:
+        return [connections[alias]]
+    return [*(connections.all() if VERSION < (4, 1) else connections.all(initialized_only=True))]
 
 
 def watch(connection: Any, **_: object) -> ConnectionWatcher:
@@ -118,18 +120,24 @@ def _has_own_transaction(connection: Any) -> bool:
     return any(not getattr(block, "_from_testcase", False) for block in blocks)
 
 
-def open_transactions() -> list[str]:
-    """Returns the aliases of the Django databases with an open transaction.
+def followed_database(alias: str | None, naming: str, *, follows_tests: bool = True) -> str | None:
+    """Returns the alias of the database whose open transaction a job waits for, or None. If the
+    caller names no database and several are possible, raises QuorateError. `naming` is the code
+    that names one, with `{}` for the alias.
 
-    Transactions that Django's `TestCase` opened are ignored. If there are no other transactions,
-    the result has one of the test's databases, preferably the default database.
+    A transaction of Django's `TestCase` counts only if there is no other one. The default database
+    is then preferred.
     """
-    in_transaction = [each for each in django_connections() if each.in_atomic_block]
-    app_aliases = [each.alias for each in in_transaction if _has_own_transaction(each)]
-    test_aliases = sorted(
-        (each.alias for each in in_transaction), key=lambda name: name != DEFAULT_DB_ALIAS
-    )
-    return app_aliases or test_aliases[:1]
+    in_transaction = [each for each in _candidates(alias) if each.in_atomic_block]
+    in_transaction.sort(key=lambda each: each.alias != DEFAULT_DB_ALIAS)
+    own = [each.alias for each in in_transaction if _has_own_transaction(each)]
+    if len(own) > 1:
+        raise QuorateError(
+            f"The databases {' and '.join(map(repr, own))} have open transactions, so the job is "
+            f"not submitted. Name the database whose data the job needs: {naming.format(own[0])}"
+        )
+    of_tests = [each.alias for each in in_transaction if follows_tests]
+    return next(iter(own or of_tests), None)
 
 
 def _is_leaving_block_normally() -> bool:
@@ -152,8 +160,6 @@ class ConnectionWatcher:
         # How many submissions were waiting when each savepoint was created.
         self._savepoints: dict[str, int] = {}
         self._undone: set[HeldJobs] = set()  # The database has rolled back their changes.
-        self._has_several_databases = len(connections.settings) > 1
-        self._has_only_read = self._has_several_databases and not connection.in_atomic_block
         self._is_rollback_requested = False
         self._has_missed_cause: bool = connection.needs_rollback
         wrappers: dict[str, Callable[..., Any]] = {
@@ -172,7 +178,6 @@ class ConnectionWatcher:
 
     def add(self, held: HeldJobs) -> None:
         held.hold()
-        held.has_known_write |= not self._has_only_read
         self._waiting.append(held)
         self._connection.on_commit(partial(self._hook, held))
 
@@ -197,7 +202,6 @@ class ConnectionWatcher:
     def _forget_transaction(self) -> None:
         self._savepoints.clear()
         self._undone.clear()
-        self._has_only_read = self._has_several_databases
 
     def _loss_by_rollback(self) -> Loss | None:
         """Returns None if the rollback that is under way is explicit."""
@@ -214,35 +218,20 @@ class ConnectionWatcher:
             held.discard(loss)
         del self._waiting[start:]
 
-    def _mark_undone(self) -> None:
-        for held in self._waiting:
-            if not self._can_fail_harmlessly(held):
-                self._undone.add(held)
-
-    def _can_fail_harmlessly(self, held: HeldJobs) -> bool:
-        """If no write is known, the default database may have had one that looks like a read."""
-        if not (held.has_several_databases and self._has_only_read):
-            return False
-        return held.has_known_write or self._connection.alias != DEFAULT_DB_ALIAS
-
-    def _execute(self, execute: Callable[..., Any], sql: object, *args: Any) -> Any:
-        if self._has_only_read and self._connection.in_atomic_block and not is_read(sql):
-            self._has_only_read = False
-            for held in self._waiting:
-                held.has_known_write = True
+    def _execute(self, execute: Callable[..., Any], *args: Any) -> Any:
         try:
-            return execute(sql, *args)
+            return execute(*args)
         except DatabaseError as error:
             link = self._connection.connection
             cause = error.__cause__ or error
             if transaction_status.has_rolled_back(self._connection.vendor, link, cause):
-                self._mark_undone()
+                self._undone.update(self._waiting)
             raise
 
     def _commit(self, commit: Callable[[], None]) -> None:
         link = self._connection.connection
         if self._waiting and transaction_status.is_aborted(self._connection.vendor, link, link):
-            self._mark_undone()
+            self._undone.update(self._waiting)
         try:
             commit()
         except Exception:

@@ -7,7 +7,8 @@ class, so without help its rows would go to the default bind or to a read replic
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -63,22 +64,29 @@ def _declared_bind(binds: dict[Any, Any]) -> Any:
     return candidates.pop() if len(candidates) == 1 else None
 
 
+@contextmanager
+def asking_about_writes(session: Session) -> Iterator[None]:
+    """Sets the session's `_flushing` for calls of `get_bind`. The recipe in SQLAlchemy's manual
+    recognises a write by that flag, while others use the type of the statement."""
+    was_flushing, session._flushing = session._flushing, True
+    try:
+        yield
+    finally:
+        session._flushing = was_flushing
+
+
 def _routed_bind(session: Session) -> Any:
     """Returns the bind that a session's custom `get_bind` chooses for writes to the outbox.
 
     `get_bind` is asked about an INSERT for each model that shares the outbox's metadata, or else
-    for the outbox table. The session's `_flushing` is set meanwhile: the recipe in SQLAlchemy's
-    manual recognises a write by that flag, while others use the type of the statement.
+    for the outbox table.
     """
     declared = list(declared_tables)
     table = declared[0] if len(declared) == 1 else sqlalchemy.Table(TABLE, sqlalchemy.MetaData())
-    was_flushing, session._flushing = session._flushing, True
-    try:
+    with asking_about_writes(session):
         models = _models_by_bind(session, declared)
         if not models:
             return session.get_bind(mapper=None, clause=sqlalchemy.insert(table))
-    finally:
-        session._flushing = was_flushing
     if len(models) > 1:
         raise TypeError(
             f"this session writes {' and '.join(sorted(models.values()))} to different databases, "

@@ -58,20 +58,14 @@ class HeldJobs:
         self.app = app
         self.requests = requests
         self.on_accepted = on_accepted
-        self.commits_missing = 0
-        self.has_several_databases = False
-        self.has_known_write = False  # in any of those databases
         count = "a job" if len(requests) == 1 else f"{len(requests)} jobs"
         self._subject = f"{count} of task {requests[0].name} from {_submitting_line()}"
         self._unsettled: weakref.finalize[..., HeldJobs] | None = None
 
     def hold(self) -> None:
-        """Makes the jobs wait for one more transaction. If that transaction is garbage-collected,
+        """Makes the jobs wait for a transaction. If that transaction is garbage-collected,
         or is still open when the program exits, the jobs are reported as lost."""
-        self.commits_missing += 1
-        self.has_several_databases = self.commits_missing > 1
-        if self._unsettled is None:
-            self._unsettled = weakref.finalize(self, _log_forgotten, self._subject, os.getpid())
+        self._unsettled = weakref.finalize(self, _log_forgotten, self._subject, os.getpid())
 
     def settle(self) -> bool:
         """Ends the wait. Returns False if it has ended before."""
@@ -115,12 +109,11 @@ def submit_committed(
     committed: Iterable[HeldJobs],
     sender: Callable[[Scheduler], Send] = lambda app: app.submit_many_sync,
 ) -> None:
-    """Records one commit, and submits the jobs that wait for no other, in one request for each
-    application. Logs each failed submission, and then raises the first error."""
+    """Submits the jobs of a commit, in one request for each application. Logs each failed
+    submission, and then raises the first error."""
     groups: dict[Scheduler, list[HeldJobs]] = {}
     for held in committed:
-        held.commits_missing -= 1
-        if not held.commits_missing and held.settle():
+        if held.settle():
             groups.setdefault(held.app, []).append(held)
     errors: dict[HeldJobs, BaseException] = {}
     for app, group in groups.items():

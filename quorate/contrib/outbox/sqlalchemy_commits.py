@@ -10,13 +10,14 @@ from traceback import walk_stack
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, ref
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Engine, Pool, Table, event, insert, inspect
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 from sqlalchemy.util import await_only
 
 from ...errors import QuorateError
 from . import transaction_status
+from .find_sqlalchemy_bind import asking_about_writes
 from .held_jobs import (
     COMMIT_FAILED,
     ROLLED_BACK_BY_DATABASE,
@@ -25,7 +26,6 @@ from .held_jobs import (
     Send,
     submit_committed,
 )
-from .read_only_transactions import reading_connections
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -55,19 +55,51 @@ def session_of(given: Any) -> tuple[Session | None, bool]:
     return session if isinstance(session, Session) else None, session is not target
 
 
-def hold(session: Session, held: HeldJobs, is_async: bool) -> bool:
+def hold(session: Session, held: HeldJobs, is_async: bool, using: Any) -> bool:
     """Holds the jobs until the session commits. Returns False, and does nothing, if there is
-    nothing to wait for."""
+    nothing to wait for. `using` is the argument of `after_commit`."""
     _refuse_outer_transaction(session, [held])
+    database = None if using is None else _database_of(session, using)
     if not session.in_transaction():
         return False
-    is_idle = _is_in_autocommit(session) and not (session.new or session.dirty or session.deleted)
-    if is_idle and not _may_write_elsewhere(session):
+    has_changes = session.new or session.dirty or session.deleted
+    is_idle = _is_in_autocommit(session, database) and not has_changes
+    if database is None and _may_have_several_databases(session, is_idle=is_idle):
+        raise QuorateError(
+            "This session can use several databases, so the job is not submitted. Name the "
+            "database whose data the job needs, by a mapped class or an engine: "
+            "after_commit(session, using=Order)"
+        )
+    if is_idle:
         return False
     if not hasattr(session, WATCHER):
         setattr(session, WATCHER, SessionWatcher(session))
-    getattr(session, WATCHER).add(session, held, is_async, is_idle=is_idle)
+    getattr(session, WATCHER).add(session, held, is_async, database)
     return True
+
+
+def _database_of(session: Session, using: Any) -> Pool:
+    """Returns the pool of the named database. Unlike an engine, a pool stays the same through
+    `execution_options`."""
+    engine = getattr(using, "sync_engine", using)
+    if isinstance(engine, Engine | Connection):
+        return engine.engine.pool
+    subject = inspect(using, raiseerr=False)
+    table = getattr(subject, "local_table", subject)
+    if not isinstance(table, Table):
+        raise TypeError(f"`using` takes an engine, a mapped class or a table, not {using!r}")
+    mapper = None if subject is table else subject
+    with asking_about_writes(session):
+        return session.get_bind(mapper=mapper, clause=insert(table)).engine.pool
+
+
+def _may_have_several_databases(session: Session, *, is_idle: bool) -> bool:
+    """A custom `get_bind`, as in Flask-SQLAlchemy, does not show its databases. The jobs then
+    follow every database that the session goes on to use. That is impossible if the session
+    `is_idle`, because the jobs would be submitted at once."""
+    private_binds = getattr(session, "_Session__binds", {})  # in SQLAlchemy 2.0
+    pools = {bind.engine.pool for bind in [*_binds_of(session), *private_binds.values()]}
+    return len(pools) > 1 or (is_idle and type(session).get_bind is not Session.get_bind)
 
 
 def _refuse_outer_transaction(session: Session, jobs: list[HeldJobs]) -> None:
@@ -92,26 +124,20 @@ def _innermost(session: Session) -> SessionTransaction | None:
     return session.get_nested_transaction() or session.get_transaction()
 
 
-def _connections_of(session: Session) -> set[Connection]:
+def _is_in(database: Pool | None, connection: Connection) -> bool:
+    return database is None or connection.engine.pool is database
+
+
+def _connections_of(session: Session, database: Pool | None = None) -> set[Connection]:
     root = session.get_transaction()
     joined = [] if root is None else root._connections.values()
-    return {connection for connection, *_ in joined}
+    return {connection for connection, *_ in joined if _is_in(database, connection)}
 
 
 def _binds_of(session: Session) -> list[Any]:
     """Returns the engines and connections that the session is configured with or has used."""
     binds = [session.bind, *getattr(session, "binds", {}).values(), *_connections_of(session)]
     return [bind for bind in binds if bind is not None]
-
-
-def _can_fail_harmlessly(session: Session, connection: Connection) -> bool:
-    """Whether the connection has only read, and the session's changes are in another database.
-    If no write is known, the main database may have had one that looks like a read."""
-    if connection not in reading_connections:
-        return False
-    if session.bind is not None and session.bind.engine is not connection.engine:
-        return True
-    return any(other not in reading_connections for other in _connections_of(session))
 
 
 def _listen(session: Session, name: str, listener: Callable[..., None]) -> None:
@@ -126,10 +152,10 @@ def _has_committed(transaction: SessionTransaction) -> bool:
     return bool(transaction._state.name == "COMMITTED")
 
 
-def _connection_savepoints(session: Session) -> set[tuple[Connection, str]]:
+def _connection_savepoints(session: Session, database: Pool | None) -> set[tuple[Connection, str]]:
     """Returns the open savepoints of `Connection.begin_nested`, which the session does not know."""
     found = set()
-    for connection in _connections_of(session):
+    for connection in _connections_of(session, database):
         savepoint = connection.get_nested_transaction()
         while savepoint is not None:
             found.add(savepoint)
@@ -147,22 +173,10 @@ def _link_of(connection: Connection) -> Any:
     return None if is_lost else connection.connection.driver_connection
 
 
-def _is_in_autocommit(session: Session) -> bool:
+def _is_in_autocommit(session: Session, database: Pool | None) -> bool:
     """Whether the session has run statements, and the database has committed each by itself."""
-    connections = _connections_of(session)
+    connections = _connections_of(session, database)
     return bool(connections) and all(map(_commits_each_statement, connections))
-
-
-def _may_write_elsewhere(session: Session) -> bool:
-    """Whether the session has only read, and may have a database that it has not used yet."""
-    connections = _connections_of(session)
-    if not all(connection in reading_connections for connection in connections):
-        return False
-    if type(session).get_bind is not Session.get_bind:
-        return True
-    private_binds = getattr(session, "_Session__binds", {})  # in SQLAlchemy 2.0
-    engines = {bind.engine for bind in [*_binds_of(session), *private_binds.values()]}
-    return bool(engines - {connection.engine for connection in connections})
 
 
 def _commits_each_statement(connection: Connection) -> bool:
@@ -205,19 +219,10 @@ class Waiting:
     held: HeldJobs
     transaction: SessionTransaction  # the innermost one, which may be a savepoint
     is_async: bool
+    database: Pool | None  # None if the caller has named none
     savepoints: set[tuple[Connection, str]]  # those of the connections that precede the jobs
     is_stored: bool = False  # With autocommit, a flush has stored the changes before the jobs.
     is_undone: bool = False  # The database has rolled back the changes before the jobs.
-    # If the jobs follow only reads in autocommit mode: the transactions that have begun since.
-    later_transactions: list[Connection] | None = None
-    has_later_changes: bool = False  # The session has been given changes since the jobs.
-
-    def needs_no_commit(self, *, has_failed: bool) -> bool:
-        if self.later_transactions is None:
-            return self.is_stored
-        if any(connection not in reading_connections for connection in self.later_transactions):
-            return False
-        return self.is_stored or not (has_failed and self.has_later_changes)
 
 
 class SessionWatcher:
@@ -232,30 +237,26 @@ class SessionWatcher:
         self._committing: SessionTransaction | None = None
         _listen(session, "after_begin", self._on_begin)
         _listen(session, "after_flush_postexec", self._on_flush)
-        _listen(session, "transient_to_pending", self._on_change)
         for connection in _connections_of(session):
             self._watch(connection)
 
-    def add(self, session: Session, held: HeldJobs, is_async: bool, *, is_idle: bool) -> None:
+    def add(self, session: Session, held: HeldJobs, is_async: bool, database: Pool | None) -> None:
         held.hold()
         transaction = self._follow_innermost(session)
-        waiting = Waiting(held, transaction, is_async, _connection_savepoints(session))
-        if is_idle:
-            waiting.later_transactions = []
-        self.waiting.append(waiting)
+        savepoints = _connection_savepoints(session, database)
+        self.waiting.append(Waiting(held, transaction, is_async, database, savepoints))
 
     def _follow_innermost(self, session: Session) -> SessionTransaction:
         transaction: Any = _innermost(session)
         if "close" not in vars(transaction):
             transaction.commit = partial(self._commit, transaction)
-            transaction.rollback = partial(self._rollback, transaction)
             transaction.close = partial(self._close, transaction)
         return transaction
 
     def mark_undone(self, connection: Connection) -> None:
         for each in self.waiting:
-            if not _can_fail_harmlessly(each.transaction.session, connection):
-                each.is_undone = not each.needs_no_commit(has_failed=True)
+            if _is_in(each.database, connection):
+                each.is_undone = not each.is_stored
 
     def before_commit_of(self, connection: Connection) -> None:
         if not self.waiting:
@@ -272,9 +273,6 @@ class SessionWatcher:
 
     def _on_begin(self, session: Session, transaction: object, connection: Connection) -> None:
         self._watch(connection)
-        for each in self.waiting:
-            if each.later_transactions is not None and not _commits_each_statement(connection):
-                each.later_transactions.append(connection)
 
     def _watch(self, connection: Connection) -> None:
         if connection not in _watchers:
@@ -286,18 +284,10 @@ class SessionWatcher:
             event.listen(connection.dialect, "handle_error", _on_error)
 
     def _on_flush(self, session: Session, context: object) -> None:
-        if self.waiting and _is_in_autocommit(session):
-            for each in self.waiting:
-                each.is_stored = True
-
-    def _on_change(self, *_: object) -> None:
-        for each in self.waiting:
-            each.has_later_changes = True
-
-    def _rollback(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
-        if transaction.session.dirty or transaction.session.deleted:
-            self._on_change()
-        type(transaction).rollback(transaction, *args, **options)
+        databases = {each.database for each in self.waiting}
+        stored = {each for each in databases if _is_in_autocommit(session, each)}
+        for each in self.waiting if stored else ():
+            each.is_stored |= each.database in stored
 
     def _commit(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
         self._committing = transaction
@@ -309,7 +299,7 @@ class SessionWatcher:
                 self._end(transaction, is_committed=True)
 
     def _close(self, transaction: SessionTransaction, *args: Any, **options: Any) -> None:
-        del transaction.commit, transaction.rollback, transaction.close
+        del transaction.commit, transaction.close
         is_committed = _has_committed(transaction)
         if is_committed:
             for connection, _, commits, _ in set(transaction._connections.values()):
@@ -339,10 +329,9 @@ def _settle(
     is_explicit = not is_committed and _is_rolling_back(session)
     unfinished = NOT_COMMITTED if sys.exception() is None else CLOSED_BY_EXCEPTION
     loss = COMMIT_FAILED if has_tried_commit else unfinished
-    has_failed = is_explicit or loss is not NOT_COMMITTED
     ready = []
     for each in ended:
-        if each.needs_no_commit(has_failed=has_failed) or (is_committed and not each.is_undone):
+        if each.is_stored or (is_committed and not each.is_undone):
             ready.append(each.held)
         elif is_explicit:
             each.held.discard(None)

@@ -218,14 +218,16 @@ def test_a_refused_job_is_raised_and_loses_no_other_job_or_hook(ledger: Any) -> 
 
 
 @pytest.mark.parametrize("rolls_back", [None, "default", "other"])
-def test_a_job_waits_for_all_open_databases(ledger: Any, rolls_back: str | None) -> None:
+def test_a_job_follows_the_database_that_it_names(ledger: Any, rolls_back: str | None) -> None:
     with transaction.atomic():
         with transaction.atomic("other"):
-            later.submit_sync(1)
+            with pytest.raises(QuorateError, match=r'Name the .* after_commit\("default"\)'):
+                later.submit_sync(0)
+            confirm.after_commit("default").submit_sync(1)
             if rolls_back:
                 transaction.set_rollback(True, rolls_back)
         assert ledger() == ([], 0)
-    assert ledger() == ([] if rolls_back else [1], 0)
+    assert ledger() == ([] if rolls_back == "default" else [1], 0)
 
 
 async def submit(**_: Any) -> None:

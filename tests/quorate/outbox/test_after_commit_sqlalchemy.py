@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, sessionmaker
 
 from quorate import Scheduler
-from quorate.errors import AccessDenied, BatchRefused, Unavailable
+from quorate.errors import AccessDenied, BatchRefused, QuorateError, Unavailable
 from quorate.testing import SubmittedJobs, eager, submitted
 
 app = Scheduler("http://127.0.0.1:1", name="shop")
@@ -582,24 +582,23 @@ def test_a_listener_that_raises_after_the_commit_loses_no_job(
         assert (count_orders(session), payloads(jobs), errors(caplog)) == (1, [1], [])
 
 
-@pytest.mark.parametrize("has_written", [False, True])
-def test_an_interrupted_query_of_a_second_database_matters_only_after_a_write(
-    jobs: SubmittedJobs, session: Session, has_written: bool
+@pytest.mark.parametrize("is_named", [False, True])
+def test_a_rollback_by_a_later_database_discards_only_the_jobs_that_name_none(
+    jobs: SubmittedJobs, session: Session, is_named: bool
 ) -> None:
     other = create_engine("sqlite://")
     Base.metadata.create_all(other)
     session.execute(INSERT)
-    confirm.after_commit(session).submit_sync(1)
+    confirm.after_commit(session, using=Order if is_named else None).submit_sync(1)
     connection = session.connection(bind_arguments={"bind": other})
-    if has_written:
-        connection.execute(INSERT)
+    connection.execute(INSERT)
     connection.connection.set_progress_handler(lambda: True, 1)
     with pytest.raises(DBAPIError, match="interrupted"):
-        connection.execute(text("DELETE FROM orders") if has_written else select(Order))
+        connection.execute(text("DELETE FROM orders"))
     connection.connection.set_progress_handler(None, 1)
     session.commit()
     other.dispose()
-    assert payloads(jobs) == ([] if has_written else [1])
+    assert payloads(jobs) == ([1] if is_named else [])
 
 
 @pytest.mark.parametrize("driver", BLOCKING[:2])
@@ -671,10 +670,7 @@ def test_eager_jobs_of_a_flask_factory_see_the_committed_rows_of_each_site(tmp_p
         ("write rollback", []),
         ("write close", []),
         ("add rollback", []),
-        ("rollback", [1]),  # The job may follow a row that was committed earlier.
-        ("read rollback", [1]),
-        ("close", [1]),
-        ("read close", [1]),
+        ("commit", [1]),
     ],
 )
 def test_a_read_with_autocommit_may_precede_a_write_to_another_database(
@@ -687,14 +683,35 @@ def test_a_read_with_autocommit_may_precede_a_write_to_another_database(
     replica = create_engine("sqlite://", isolation_level="AUTOCOMMIT")
     session = Session(replica, binds={Order: engine}) if routing == "binds" else Routing()
     actions = {
-        "read": lambda: session.get(Order, 1),
         "add": lambda: session.add(Order(id=1)),
         "write": lambda: (session.add(Order(id=1)), session.flush()),
     }
     with session:
         session.execute(text("SELECT 1"))
-        confirm.after_commit(session).submit_sync(1)
+        with pytest.raises(QuorateError, match="using=Order"):
+            confirm.after_commit(session).submit_sync(0)
+        confirm.after_commit(session, using=Order).submit_sync(1)
         for step in steps.split():
             (actions.get(step) or getattr(session, step))()
     replica.dispose()
     assert payloads(jobs) == expected
+
+
+def test_a_named_database_in_autocommit_mode_needs_no_commit(
+    jobs: SubmittedJobs, session: Session
+) -> None:
+    other = create_engine("sqlite://", isolation_level="AUTOCOMMIT")
+    session.execute(INSERT)
+    session.execute(text("SELECT 1"), bind_arguments={"bind": other})
+    confirm.after_commit(session, using=other).submit_sync(1)
+    assert payloads(jobs) == [1]
+    session.close()
+    other.dispose()
+
+
+def test_an_invalid_database_is_refused(jobs: SubmittedJobs, session: Session) -> None:
+    with pytest.raises(TypeError, match="takes an engine, a mapped class or a table"):
+        confirm.after_commit(session, using="orders").submit_sync(1)
+    with pytest.raises(TypeError, match="For Django, write"):
+        confirm.after_commit(using="orders").submit_sync(1)
+    assert payloads(jobs) == []

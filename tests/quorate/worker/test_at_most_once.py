@@ -242,7 +242,7 @@ def with_step(ctx: SyncContext):
 async def test_the_rule_holds_in_pool_processes(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
-    flags = "--grace-seconds", "0.1", "--slots", "3"
+    flags = "--grace-seconds", "0.1", "--processes", "3"
     worker = await start_process(IN_PROCESSES, *flags, cwd=tmp_path)
     jobs = {name: await observed.add(name) for name in ("plain", "with_checkpoint", "with_step")}
     await observed.until(lambda: all((tmp_path / name).exists() for name in jobs))

@@ -72,6 +72,7 @@ STATIC_URL = "static/"
 OURS = {"BACKEND": "quorate.django.TaskBackend", "QUEUES": ["default", "mail"]}
 TASKS = {
     "default": OURS,
+    "on_default": {**OURS, "OPTIONS": {"enqueue_on_commit": "default"}},
     "at_once": {**OURS, "OPTIONS": {"enqueue_on_commit": False}},
     "outbox": {**OURS, "OPTIONS": {"outbox": "default"}},
 }

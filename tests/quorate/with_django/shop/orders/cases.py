@@ -14,7 +14,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
 from shop_settings import OURS
 
-from quorate import Unavailable, Worker
+from quorate import QuorateError, Unavailable, Worker
 from quorate.clients.sync import LoopThread
 from quorate.contrib.django.django_tasks_imports import (
     InvalidTaskBackend,
@@ -115,7 +115,9 @@ class Running(TransactionTestCase):
             User.objects.create(username="ann")
             kept = count.enqueue()
             with transaction.atomic("other"):
-                both = count.enqueue()
+                with self.assertRaisesRegex(QuorateError, '"enqueue_on_commit": "default"'):
+                    count.enqueue()
+                both = count.using(backend="on_default").enqueue()
             with self.assertRaises(TaskResultDoesNotExist):
                 count.get_result(kept.id)
             self.assertEqual(ended(count.using(backend="at_once").enqueue()).return_value, 0)
