@@ -32,6 +32,7 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.jobs import lock_handover, same_entry_assignment
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
+from cluster.machine.jobs.keys.debounced_options import drop_outdated_limit_keys
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_packed_keys
 from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.locks import extend_all_leases
@@ -139,7 +140,9 @@ def apply_batch_in_steps(state: State, batch: Batch) -> Yielding[tuple[list[Resu
 def _end_batch(state: State, effects: Effects) -> None:
     """Reset the fields of the state that are valid for one batch only."""
     state.new_jobs, state.submitted = NO_JOBS, None
-    state.unblocked_jobs, state.results = [], []
+    state.unblocked_jobs, state.results, state.option_takers = [], [], ()
+    if state.outdated_limit_keys:
+        drop_outdated_limit_keys(state, effects)
     if state.ready_in_bulk:
         state.ready_in_bulk = set()
     if state.slotless_ms:

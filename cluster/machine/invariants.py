@@ -207,6 +207,8 @@ def _check_keys(state: State) -> None:
     for key, unique in tables.uniques.plain.items():
         job = tables.jobs.get(unique.job_id)
         workflow = tables.workflows.by_id.get(unique.job_id)
+        is_live = job is not None or (workflow is not None and workflow.state == lifecycle.RUNNING)
+        assert not (is_live and unique.end), f"unique key {key}: a live holder may lose it"
         if unique.expires_ms == 0 and workflow is not None:
             assert stored_key(workflow.key) == key, f"unique key {key}: its workflow has another"
         elif unique.expires_ms == 0:

@@ -93,6 +93,9 @@ class State:
             str, None
         ] = {}  # schedules whose next occurrence must be recomputed
         self.submitted: Submitted | None = None  # within a batch: its last submission
+        # For each job of that submission, the id of the job that has got its options, or 0.
+        self.option_takers: Sequence[int] = ()
+        self.outdated_limit_keys: set[int] = set()  # within a batch: see `debounced_options`
         self.results: list[Result] = []  # within a batch: the results so far
         self.new_jobs = NO_JOBS  # within a batch: unassigned jobs of its last submission
         # Valid within one command, until `overlap.settle_ended_runs`:

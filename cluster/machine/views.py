@@ -19,6 +19,7 @@ from cluster.machine.jobs.dead_letters import DeadJob, Failure, scan_dead_letter
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
 from cluster.machine.jobs.key_and_date_filter import ALWAYS, END_MS, KeysAndDates
+from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.storage.listing import (
     MatchingSpecs,
@@ -241,10 +242,16 @@ def _with_locks(state: State, view: JobView) -> JobView:
 
 
 def key_holder(state: State, unique_key: str) -> int:
-    """Return the id of the job that holds a unique key (in its stored form), or 0 if the key is
-    free."""
+    """Return the id of the job that holds a unique key (in its stored form), or has held it
+    last within its TTL, or else 0."""
     record = state.tables.uniques.get(unique_key)
     return 0 if record is None else record.job_id
+
+
+def key_keeper(state: State, unique_key: str) -> int:
+    """Return the `key_holder`, unless its end has freed the key for a new job."""
+    record = state.tables.uniques.get(unique_key)
+    return 0 if record is None or is_free(state, record) else record.job_id
 
 
 def was_issued(state: State, job_id: int) -> bool:

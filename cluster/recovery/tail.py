@@ -263,7 +263,7 @@ class Tail:
             for position, (job_id, group) in enumerate(zip(ids, groups, strict=True)):
                 if job_id >= first_id or job_id in self.lost:
                     self._note_submitted_job(job_id, group, key, position)
-                elif job_id and group.on_conflict == ON_CONFLICT_AFTER:
+                elif job_id > 0 and group.on_conflict == ON_CONFLICT_AFTER:
                     self.other_changes["ReplaceJob"] += 1  # A replicated job got a new payload.
                     self.edited.add(job_id)
 

@@ -65,13 +65,14 @@ OnConflict = Annotated[
         description=(
             "What to do if another job holds unique_key. return: respond with that job. "
             "reject: respond with 409. replace: cancel that job and create this one; if that "
-            "job is already running, it continues and is returned, and this payload is "
-            "dropped. after: one job runs and one waits for it, taking the payload of the "
+            "job has begun, it continues, and this one waits for its end. "
+            "after: one job runs and one waits for it, taking the payload and options of the "
             "latest request. in_order: each job starts when the previous one has ended. "
             "in_strict_order: each job starts when the previous one has completed, so a dead "
-            "letter blocks the rest until it is retried or purged. cache: like return, but a "
-            "job that fails or is cancelled frees the key at once, so only a successful result "
-            "is reused for unique_ttl_seconds."
+            "letter blocks the rest until it is retried or purged. cache: like return, but only "
+            "a result that is still readable is reused for unique_ttl_seconds. A job that fails, "
+            "expires or is cancelled frees the key. But a dead letter that may have had effects "
+            "keeps it, and return then responds with 409 too."
         )
     ),
 ]
@@ -149,8 +150,9 @@ class JobRequest(LaterRequest, omit_defaults=True, kw_only=True):
             Meta(
                 ge=0,
                 le=10 * YEAR_SECONDS,
-                description="How long unique_key stays taken once the job is finished; 0 frees it "
-                "at once. Default: the node's idempotency_ttl_seconds, a day.",
+                description="How long unique_key stays taken after the job has completed, or has "
+                "failed with possible effects; 0 frees it at once. Default: the node's "
+                "idempotency_ttl_seconds, a day.",
             ),
         ]
         | None

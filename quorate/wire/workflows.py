@@ -278,7 +278,8 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
 
 class WorkflowRequest(Request):
     """Submits a workflow. If another workflow holds `key`, that one is returned instead. A key is
-    held until `key_ttl_seconds` after its workflow ends."""
+    held until `key_ttl_seconds` after its workflow ends, unless the workflow was cancelled or has
+    failed without effects. While another failed workflow holds the key, the response is 409."""
 
     RULES = FieldRules(only_with("key_ttl_seconds", "key", "key_ttl_seconds needs a key"))
 

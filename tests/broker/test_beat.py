@@ -91,6 +91,16 @@ def test_each_site_sends_each_run_once(beats: Beats, any_key: None, caplog: Any)
     assert "quorate_beat_site" not in caplog.text
 
 
+def test_a_cancelled_run_is_not_sent_again(beats: Beats, any_key: None) -> None:
+    first, second = beats.start("a"), beats.start("b")
+    beats.tick(first)
+    for job in beats.project.client.jobs.iterate(name="echo", status="pending"):
+        if job.queue.startswith(f"{beats.project.name}:"):
+            beats.project.client.jobs.cancel(job.id)
+    beats.tick(second, hours=0)
+    assert beats.sent().total() == 1
+
+
 def test_naming_a_site_neither_repeats_nor_skips_a_run(beats: Beats, any_key: None) -> None:
     unnamed = beats.start("a")
     named = beats.start("b", site="north")

@@ -19,13 +19,17 @@ from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
+from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
+from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.storage.submit_commands import (
     IN_ORDER_POLICIES,
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
     ON_CONFLICT_IN_STRICT_ORDER,
     ON_CONFLICT_REPLACE,
+    ON_CONFLICT_RETURN,
 )
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -38,9 +42,33 @@ MODES = {
     "strict": (ON_CONFLICT_IN_STRICT_ORDER,),
     "mixed": (ON_CONFLICT_AFTER, ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_STRICT_ORDER),
     "replaced": (ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_STRICT_ORDER, ON_CONFLICT_REPLACE),
+    "plain": (ON_CONFLICT_RETURN, ON_CONFLICT_REPLACE, ON_CONFLICT_AFTER),
     "any": tuple(range(6)),
 }
 WORKER = WorkerSpec("host", 1_000, ("*",), ("t",), {})
+
+
+def limit_keys_of(payload: bytes) -> tuple[JobKey, ...]:
+    number = int(payload) % 3
+    return (JobKey("customer", str(number)),) if number else ()
+
+
+def notes_of(payload: bytes) -> bytes:
+    return Notes(payload.decode()).text if int(payload) % 2 else b""
+
+
+def with_attachments(command: c.Command) -> list[c.Command]:
+    """Returns a submission with the limit keys and notes that its payloads stand for."""
+    if not isinstance(command, c.SubmitJobs | c.SubmitLinked):
+        return [command]
+    payloads = [payload for group in command.groups for payload in group.payloads]
+    commands: list[c.Command] = [command]
+    if any(keys := [limit_keys_of(each) for each in payloads]):
+        places = [n if each else 0 for n, each in enumerate(keys, 1)]
+        commands.append(KeyJobs([KeySet(each) for each in keys], places))
+    if any(notes := [notes_of(each) for each in payloads]):
+        commands.append(NoteJobs(notes, [n if each else 0 for n, each in enumerate(notes, 1)]))
+    return commands
 
 
 class Life:
@@ -50,6 +78,7 @@ class Life:
         self.rng, self.state, self.now_ms = random.Random(seed), State(), 1_000_003
         self.keys: dict[int, str] = {}  # the unique key of every job
         self.newest: dict[str, tuple[int, bytes]] = {}
+        self.groups: dict[bytes, c.JobGroup] = {}  # the options of each payload
         self.tell(c.RaiseLevel(HIGHEST_LEVEL))
         self.tell(c.RegisterWorker(WORKER))
 
@@ -67,12 +96,13 @@ class Life:
                 ]
                 for job_id, (key, payload) in zip(result.ids or (), said, strict=True):
                     self.keys[job_id], self.newest[key] = key, (job_id, payload)
+                self.groups |= {each: group for group in command.groups for each in group.payloads}
 
     # -- what may happen ---------------------------------------------------------------------------
 
     def submit(self) -> c.Command:
         rng, groups = self.rng, []
-        is_linked = rng.random() < 0.2
+        is_linked = rng.random() < 0.4
         for _ in range(rng.choice((1, 1, 2))):
             name = rng.choice([*MODES])
             keys = [name + str(rng.randrange(2)) for _ in range(rng.choice((1, 1, 1, 3)))]
@@ -82,7 +112,7 @@ class Life:
             deadline_ms = self.now_ms + rng.randrange(3_001, 9_000) if rng.random() < 0.1 else 0
             mode = rng.choice(MODES[name])
             ttl_ms = rng.choice((0, 4_000))
-            spec = JobSpec("t", priority=rng.choice((5, 5, 5, 2)))
+            spec = JobSpec("t", rng.choice("aab"), rng.choice((5, 5, 5, 2)), rng.choice((0, 3)))
             fields = (spec, payloads, due_ms, expires_ms, deadline_ms, keys, mode, ttl_ms)
             if is_linked:
                 locks = rng.choice(((), ("db",)))
@@ -92,7 +122,8 @@ class Life:
                     else []
                 )
                 waits_for = tuple(Dependency(i) for i in self.some(live)[: rng.randrange(3)])
-                groups.append(LinkedGroup(*fields, waits_for, locks=locks))
+                callback = rng.choice((None, Callback(JobSpec("t"), b'{"n":%b,' % payloads[0])))
+                groups.append(LinkedGroup(*fields, waits_for, on_success=callback, locks=locks))
             else:
                 groups.append(c.JobGroup(*fields))
         return c.SubmitLinked(groups) if is_linked else c.SubmitJobs(groups)
@@ -155,7 +186,7 @@ class Life:
         weights = (6, 6, 6, 1, 1, 0.5, 0.5, 0.1, 0.1)
         made = [make() for make in rng.choices(kinds, weights, k=rng.choice((1, 1, 3)))]
         self.now_ms += rng.choice((0, 0, 1, 300, 1_700))
-        self.tell(*made)
+        self.tell(*(each for command in made for each in with_attachments(command)))
         if not self.state.tables.workers:
             self.tell(c.RegisterWorker(WORKER))
         if rng.random() < 0.03:
@@ -167,16 +198,20 @@ class Life:
         tables = self.state.tables
         lines: dict[str, list[int]] = defaultdict(list)
         for job_id in sorted([*tables.jobs, *tables.stopping.by_job]):
-            lines[self.keys[job_id]].append(job_id)
+            if job_id in self.keys:  # Callbacks have no keys.
+                lines[self.keys[job_id]].append(job_id)
         for key, ids in lines.items():
             live = [i for i in ids if i in tables.jobs]
             fresh = [i for i in live if not tables.jobs[i].attempt]
-            # The job that replaces a cancelled job does not wait for the end of its attempt.
             begun = [
                 i
-                for i in (live if key.startswith("replaced") else ids)
+                for i in ids
                 if not tables.dependents.predecessor(i) or i in tables.stopping.by_job
             ]
+            for job_id in fresh:
+                self.check_options(job_id)
+            running = [i for i in ids if i not in live or tables.jobs[i].state == lifecycle.RUNNING]
+            assert len(running) <= 1, f"{key}: {running} run side by side"
             if key.startswith("any"):
                 continue  # Some of these wait only for jobs with other keys.
             assert len(begun) <= 1, f"{key}: {begun} go on side by side"
@@ -185,13 +220,30 @@ class Life:
                 assert tables.uniques[key].job_id == live[-1], f"{key}: another one has it"
             if key.startswith("after"):
                 assert len(live) <= 2, f"{key}: {live} wait"
+            if key.startswith(("after", "replaced")):
                 job_id, payload = self.newest[key]
                 if job_id in tables.jobs:
                     assert tables.jobs[job_id].payload == payload, f"{key}: an old payload"
             begins = [i for i in begun if i in tables.jobs and not tables.jobs[i].attempt]
             if key.startswith("strict") and begins:
-                dead = [i for i in tables.dead if self.keys[i] == key and i < begun[0]]
+                dead = [i for i in tables.dead if self.keys.get(i) == key and i < begun[0]]
                 assert not dead, f"{key}: {begun} begins behind dead letters {dead}"
+
+    def check_options(self, job_id: int) -> None:
+        """A job has all options of the submission whose payload it has."""
+        tables = self.state.tables
+        job = tables.jobs[job_id]
+        payload, spec = bytes(job.payload), job.spec_row.spec
+        group = self.groups[payload]
+        turn = tables.lock_queues.get(job_id)
+        rows = [
+            tables.callbacks.get(w.id) for w in tables.watched.of(job_id) if w.kind == CALLBACKS
+        ]
+        assert (spec.queue, spec.max_retries) == (group.spec.queue, group.spec.max_retries)
+        assert (turn.locks if turn else ()) == getattr(group, "locks", ())
+        assert (rows[0].on_success if rows else None) == getattr(group, "on_success", None)
+        assert tables.job_keys.of(job_id) == limit_keys_of(payload)
+        assert tables.job_notes.of(job_id) == notes_of(payload)
 
     def come_to_an_end(self) -> None:
         """Runs all remaining jobs and purges the dead letters. Nothing may be left afterwards."""

@@ -42,7 +42,7 @@ async def submit_message(call: ApiRequest[JobRequest, Query]) -> None:
         checked_payload(call.body.payload, settings, "/payload")
     limits = replace(settings, payload_max_bytes=settings.message_max_bytes)
     job_id = submitted_ids(await submit_one_job(call, limits))[0]
-    if not job_id:
-        raise unique_conflict()
+    if job_id < 1:
+        raise unique_conflict(job_id)
     if call.body.delay_seconds:
         await cancel_if_revoked(call, job_id)

@@ -36,6 +36,7 @@ from cluster.machine.erasures.table import erasures
 from cluster.machine.jobs.description_and_metadata import Notes, Search, decode_notes
 from cluster.machine.views import JobFilter, JobView
 from cluster.machine.workflows.table import Workflow
+from cluster.machine.workflows.unique_keys import stored_key
 from quorate.wire.broker import TASK_ID
 from quorate.wire.erasures import WORK_MAX, NotErased
 from quorate.wire.parsing import encoded_attributes as attributes
@@ -63,6 +64,7 @@ class Work:
     called_ids: list[int] = field(default_factory=list)
     files: list[str] = field(default_factory=list)
     cache_key: str = ""
+    unique_key: str = ""  # in its stored form, unless it is a cache key
     celery_task_id: str = ""
     # Without a filter, a child is selected only if all its metadata is among these pairs.
     metadata: Mapping[str, str] = field(default_factory=dict)
@@ -374,6 +376,7 @@ class Selection:
         work = Work(flow.id, "workflow", flow.plans[0].spec.queue, files=files)
         work.metadata = agreed_metadata(self._services, notes_of_steps(flow))
         work.end_times = {flow.ended_ms} - {0}
+        work.unique_key = flow.key and stored_key(flow.key)
         self._add(work)
 
     def _add_evicted_workflow(self, step: JobView) -> None:
@@ -396,6 +399,7 @@ class Selection:
             failure_times=_failure_times(view),
             files=files_in(self._services, (view.payload, view.output or b"")),
             cache_key=view.unique_key if attributes.is_cache_key(view.unique_key) else "",
+            unique_key="" if attributes.is_cache_key(view.unique_key) else view.unique_key,
             celery_task_id=metadata.get(TASK_ID, ""),
             metadata={} if self.metadata else metadata,
         )

@@ -391,8 +391,8 @@ class Acceptor:
             reply(self._job_response(b"201 Created", result.first, body))
         elif result.count and (view := views.job(self._raft.state, result.first)):
             reply(self._render(b"201 Created", view))
-        elif not submitted_ids(result)[0]:
-            reply(self._problem(unique_conflict()))
+        elif (job_id := submitted_ids(result)[0]) < 1:
+            reply(self._problem(unique_conflict(job_id)))
         else:
             task = asyncio.create_task(self._respond_after_lookup(principal, head, reply, result))
             self._history_lookups.add(task)

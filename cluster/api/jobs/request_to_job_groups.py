@@ -301,11 +301,9 @@ def _expires_ms(request: JobRequest, starts_ms: int) -> int:
         ends_ms = (
             0 if (wait_s := request.queue_timeout_seconds) is None else starts_ms + to_ms(wait_s)
         )
-        return (
-            mark_as_computed(ends_ms)
-            if ON_CONFLICT[request.on_conflict] in IN_ORDER_POLICIES
-            else ends_ms
-        )
+        policy = ON_CONFLICT[request.on_conflict]
+        may_wait = policy in IN_ORDER_POLICIES or policy == ON_CONFLICT_REPLACE
+        return mark_as_computed(ends_ms) if may_wait else ends_ms
     expires_ms = to_epoch_ms(request.expires_at, "/expires_at")
     if expires_ms <= starts_ms:
         raise validation_error("/expires_at", "expires_at must be later than the job's start time")

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_18
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import (
@@ -59,6 +59,8 @@ from cluster.machine.jobs.create_cancel_expire import (
     logical_time_of,
 )
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
+from cluster.machine.jobs.keys.debounced_options import replace_limit_keys
+from cluster.machine.jobs.keys.in_order_and_debounce import is_debounced_whole
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import free_unique
 from cluster.machine.jobs.links.commands import LinkedGroup, SubmitLinked
 from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
@@ -76,6 +78,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
 )
 from cluster.machine.jobs.links.priority_inheritance import raise_priority
 from cluster.machine.jobs.links.tables import Dependents
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_REJECT
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
@@ -155,6 +158,8 @@ def _spec_of(caller: Job, move: Call) -> JobSpec:
 def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
     """Submit the called job and return its id."""
     group: LinkedGroup = replace(move.groups[0], spec=_spec_of(job, move))
+    if state.level >= LEVEL_18 and _has_key_of(job, group):
+        return Rejected.CONFLICT  # The child would wait for the end of its caller.
     first_new_id = state.next_job_id
     result = run_to_end(as_yielding(submit_linked(state, SubmitLinked([group]), effects)))
     state.new_jobs, state.submitted = NO_JOBS, None
@@ -162,6 +167,8 @@ def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int |
         assert isinstance(result, Rejected)
         return result
     child_id = result.first if result.ids is None else result.ids[0]
+    if child_id < 0:  # The call gets the failure of the dead letter that keeps its key.
+        return 0 if group.on_conflict == ON_CONFLICT_REJECT else -child_id
     if child_id >= first_new_id:
         if (logical_time := logical_time_of(job)) is not None:
             attach_logical_time(state, range(child_id, child_id + 1), logical_time)
@@ -171,7 +178,16 @@ def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int |
             state.tables.job_keys.put(child_id, move.keys)
         else:
             state.unblocked_jobs.append(child_id)  # The job may be assigned in this log entry.
+    elif is_debounced_whole(state, group):
+        state.tables.job_notes.put(child_id, move.notes)
+        replace_limit_keys(state, child_id, move.keys, effects)
+        if (logical_time := logical_time_of(job)) is not None:
+            attach_logical_time(state, range(child_id, child_id + 1), logical_time)
     return child_id
+
+
+def _has_key_of(caller: Job, group: LinkedGroup) -> bool:
+    return caller.extra is not None and group.unique_keys == [caller.extra.unique_key]
 
 
 # -- the end of what was called --------------------------------------------------------------------

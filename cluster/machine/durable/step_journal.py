@@ -372,6 +372,14 @@ class Function(Struct, array_like=True, gc=False):
             return True
         return sum(each.is_result for each in self.records) > sum(map(marks.count, UNDO_MARKS))
 
+    def has_done_work(self) -> bool:
+        """Return whether a step or call has completed or used its key, even if it was undone."""
+        if self.repair is not None and self.repair.key_round:  # Earlier records are discarded.
+            return True
+        if any(each.kind == TRIED and each.event_number == KEY_MARK for each in self.records):
+            return True
+        return any(each.is_result for each in self.records) or self.may_have_effects()
+
     def wait(self, number: int) -> Wait | None:
         return next((wait for wait in self.waits if wait.number == number), None)
 

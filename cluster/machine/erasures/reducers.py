@@ -31,7 +31,7 @@ from cluster.machine.erasures.table import (
     pack_ids,
 )
 from cluster.machine.jobs.dead_letters import delete_dead_letter
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import free_unique
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import free_unique, keep_erased_key
 from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
 from cluster.machine.state import State
 from cluster.machine.undo.deleted_tenant_cleanup import drop_lone_follow_ups
@@ -48,6 +48,9 @@ def erase_work(state: State, command: EraseWork, effects: Effects) -> Yielding[R
     for work_id in (*command.job_ids, *command.workflow_ids, *command.parent_ids):
         if work_id >= state.next_job_id or is_unfinished(state, work_id):
             return Rejected.IN_USE
+    for work_id, key in command.unique_keys.items():
+        keep_erased_key(state, key, work_id)
+        yield
     yield from _erase_jobs(state, command)
     for flow in filter(None, map(state.tables.workflows.by_id.get, command.workflow_ids)):
         state.tables.workflows.forget(flow)

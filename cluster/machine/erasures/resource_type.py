@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.machine.audit.trail import Label
-from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_17
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_17, LEVEL_18
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Id
 from cluster.machine.command_results import Rejected
@@ -27,6 +27,7 @@ class EraseWork(Struct, array_like=True, frozen=True, gc=False, tag=430):
     files: tuple[str, ...] = ()
     tenant: Label = ""
     by: Label = ""
+    unique_keys: dict[Id, str] = {}  # the keys that the end of this work may have freed
 
 
 class SettleErasedFiles(Struct, array_like=True, frozen=True, gc=False, tag=431):
@@ -50,7 +51,10 @@ class NoteCleanedStore(Struct, array_like=True, frozen=True, gc=False, tag=491):
 RESOURCE_TYPE = ResourceType(
     name="erasure",
     level=LEVEL_16,
-    later={LEVEL_17: (ScrubRequests, CleanedStores, RequestScrub, NoteCleanedStore)},
+    later={
+        LEVEL_17: (ScrubRequests, CleanedStores, RequestScrub, NoteCleanedStore),
+        LEVEL_18: ("EraseWork.unique_keys",),
+    },
     counts_as="audit",
     tables=(Erasures, ScrubRequests, CleanedStores),
     commands=(EraseWork, SettleErasedFiles, RequestScrub, NoteCleanedStore),

@@ -19,8 +19,8 @@ from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of, fail
 from cluster.machine.jobs.dead_letters import DeadJob, delete_dead_letter
 from cluster.machine.jobs.ending.failed_attempts import make_due_now
 from cluster.machine.jobs.keys import unique_and_idempotency_keys as keys
+from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.keys.in_order_and_debounce import was_debounced_since
-from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.links.dependencies_and_callbacks import skip_dependents
 from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
 from cluster.machine.jobs.links.tables import DEPENDENTS, Dependents
@@ -300,8 +300,10 @@ def _add_finished(
         start_retention(state, job.id)
         if item.function is not None:
             effects.functions_ended.append((job, item.function))
-    if item.key_expires_ms > state.now_ms and key not in tables.uniques:
-        keys.keep_until_expiry(state, keys.UNIQUE, key, UniqueRecord(job.id, item.key_expires_ms))
+    if item.key_expires_ms > state.now_ms and is_free(state, tables.uniques.get(key)):
+        has_completed = job.state == lifecycle.COMPLETED
+        record = keys.ended_record(state, job.id, item.key_expires_ms, has_completed)
+        keys.keep_until_expiry(state, keys.UNIQUE, key, record)
     finished = Finished(
         job, letter.finished_ms, item.output, letter.error_type, str(letter.error_message),
         str(letter.log), needs if needs.locks or needs.keys else None, needs.notes,

@@ -62,7 +62,7 @@ def repeated_as(state: State, command: ImportLost, origin: Origin) -> int:
     if not isinstance(result, Submitted):
         return 0
     ids = range(result.first, result.first + result.count) if result.ids is None else result.ids
-    found = ids[origin.position] if origin.position < len(ids) else 0
+    found = max(ids[origin.position], 0) if origin.position < len(ids) else 0
     is_redirected = len(ids) == 1 and result.first != found == imported_as(state, result.first)
     return 0 if found == origin.id or is_redirected else found
 

@@ -291,20 +291,19 @@ class NoteJobs(Struct, array_like=True, frozen=True, gc=False, tag=147):
 
 @reduces(NoteJobs)
 def attach_notes(state: State, command: NoteJobs, effects: Effects) -> Yielding[Result]:
-    """Attach the notes. A job that already existed under its unique key keeps its own. A job that
-    was skipped on submission gets them in its `Finished` effect."""
+    """Attach the notes. A job that already existed under its unique key keeps its own, unless
+    it is debounced. A job that was skipped on submission gets them in its `Finished` effect."""
     submitted, notes = state.submitted, state.tables.job_notes
     if submitted is None or submitted.replayed:
         return DONE
-    end = submitted.first + submitted.count
-    new_ids = range(submitted.first, end)
+    new_ids = range(submitted.first, submitted.first + submitted.count)
     if submitted.are_all_new and state.tables.jobs.holds_all(new_ids) and all(command.texts):
         yield from notes.put_all(new_ids, command)
         return DONE
-    ids = submitted.ids or new_ids
+    ids = state.option_takers
     finished_notes: dict[int, bytes] = {}
     for count, (job_id, text_number) in enumerate(zip(ids, command.places, strict=False), 1):
-        if text_number and submitted.first <= job_id < end:
+        if text_number and job_id:
             text = command.texts[text_number - 1]
             if job_id in state.tables.jobs:
                 notes.put(job_id, text)

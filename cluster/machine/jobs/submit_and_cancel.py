@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import compress, repeat
 
 from msgspec.structs import replace
 
 from cluster.machine.applications.assigned_contracts import group_with_contract
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted, SubmittedEach
 from cluster.machine.commands import (
     IN_ORDER_POLICIES,
+    ON_CONFLICT_AFTER,
     ON_CONFLICT_REJECT,
     ON_CONFLICT_REPLACE,
     CancelJobs,
@@ -35,10 +37,17 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CancelWithoutCleanUp
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, create_job
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
-from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
+from cluster.machine.jobs.keys.dead_holders import awaits_repair, is_free
+from cluster.machine.jobs.keys.debounced_options import replace_limit_keys
+from cluster.machine.jobs.keys.in_order_and_debounce import (
+    create_behind,
+    is_debounced_whole,
+    submit_in_order,
+)
 from cluster.machine.jobs.keys.key_table import UniqueRecord
+from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.keys.request_runs import are_unique_keys_free, remember_if_all_new
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import forms_in_use
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import forms_in_use, stopping_predecessor
 from cluster.machine.jobs.single_submissions import RUN_JOBS_MIN, SingleJob, SubmitEach
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.attempt_start import start_attempts
@@ -75,9 +84,30 @@ def _record_submission(
 ) -> Result:
     state.new_jobs = range(first_id, state.next_job_id)
     result = state.submitted = Submitted(first_id, len(state.new_jobs), ids)
+    state.option_takers = state.new_jobs if ids is None else _option_takers(state, command, result)
     if command.request_key:
         unique_and_idempotency_keys.remember_request(state, command, result)
     return result
+
+
+def _option_takers(state: State, command: SubmitJobs, result: Submitted) -> Sequence[int]:
+    """Return `State.option_takers`. A job has the options of the submission whose payload it has.
+    Below level 18, only new jobs take options, from each submission of their key."""
+    ids, new_ids = result.ids or [], state.new_jobs
+    if result.are_all_new:
+        return new_ids
+    if state.level < LEVEL_18:
+        return [job_id if job_id in new_ids else 0 for job_id in ids]
+    position_of: dict[int, int] = {}
+    start = 0
+    for group in command.groups:
+        overwrites = is_debounced_whole(state, group)
+        for position in range(start, start + len(group.payloads)):
+            job_id = ids[position]
+            if overwrites or (job_id in new_ids and job_id not in position_of):
+                position_of[job_id] = position
+        start += len(group.payloads)
+    return [job_id if position_of.get(job_id) == n else 0 for n, job_id in enumerate(ids)]
 
 
 def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Yielding[Result]:
@@ -200,6 +230,13 @@ def _submit_single(
             (key,) = forms_in_use(state, options.spec.queue, [key])
         holder_id = _create_one_unique(state, options, key, job.payload, effects)
         result = Submitted(new_id, state.next_job_id - new_id, [holder_id])
+        if (
+            not result.count
+            and options.on_conflict == ON_CONFLICT_AFTER
+            and state.level >= LEVEL_18
+        ):
+            replace_limit_keys(state, holder_id, KeySet(job.keys) if job.keys else None, effects)
+            tables.job_notes.put(holder_id, job.notes)
     else:
         create_job(state, options, job.payload, effects)
         result = Submitted(new_id, 1)
@@ -234,7 +271,7 @@ def _assign_new(
 def _create_unique(
     state: State, group: JobGroup, ids: list[int], effects: Effects
 ) -> Yielding[None]:
-    """Create jobs under their unique keys, and append their ids to `ids` (0: refused)."""
+    """Create jobs under their unique keys, and append their ids to `ids` (see `Submitted`)."""
     assert group.unique_keys is not None
     keys = group.unique_keys
     if state.tables.keys.limited:
@@ -260,24 +297,13 @@ def _create_one_unique(
     if key and group.on_conflict in IN_ORDER_POLICIES and not is_linked:
         return submit_in_order(state, group, key, payload, effects)
     unique_record = state.tables.uniques.get(key) if key else None
-    if unique_record is not None:
-        if group.on_conflict == ON_CONFLICT_REJECT:
-            return 0
-        if group.on_conflict != ON_CONFLICT_REPLACE:
-            return unique_record.job_id
-        old = state.tables.jobs.row(unique_record.job_id)
-        if old is not None:
-            has_predecessor = state.tables.dependents.predecessor(old.id) > 0
-            is_running = old.state == lifecycle.RUNNING or steps_kept_on_retry.has_begun(
-                state, old.id
-            )
-            if is_running or (has_predecessor and is_linked) or is_cache_key(key):
-                # Never replace a started job, a queued one by a job with dependencies, or a job
-                # whose result other callers share.
-                return unique_record.job_id
-            cancel_one(state, old, "replaced", effects)
-            if has_predecessor:
-                return replace_waiting_job(state, group, key, payload, old.id, effects)
+    if unique_record is not None and not is_free(state, unique_record):
+        job_id = _settle_conflict(state, group, key, payload, unique_record, effects)
+        if job_id is not None:
+            return job_id
+    # A job with dependencies looks for a stopping attempt when they have completed.
+    if not is_linked and (stopping_id := stopping_predecessor(state, key, state.next_job_id)):
+        return create_behind(state, group, key, payload, stopping_id, effects)
     job = create_job(state, group, payload, effects)
     if key:
         ttl_ms = shared_number(group.unique_ttl_ms)
@@ -290,6 +316,59 @@ def _create_one_unique(
         else:
             unique_and_idempotency_keys.acquire_unique(state, key, job.id)
     return job.id
+
+
+def _settle_conflict(
+    state: State, group: JobGroup, key: str, payload: bytes, record: UniqueRecord, effects: Effects
+) -> int | None:
+    """Apply the group's policy to a taken key. Return the id for `Submitted`, or None if the key
+    has become free."""
+    holder = state.tables.jobs.row(record.job_id)
+    is_replacing = group.on_conflict == ON_CONFLICT_REPLACE
+    if holder is not None and state.level >= LEVEL_18 and _is_being_cancelled(state, holder):
+        return _follow(state, group, key, payload, holder.id, effects)
+    if not is_replacing:
+        if awaits_repair(state, record):
+            return -record.job_id
+        return 0 if group.on_conflict == ON_CONFLICT_REJECT else record.job_id
+    if holder is None:
+        return None
+    if is_cache_key(key):  # Other callers share the job's result.
+        return holder.id
+    predecessor_id = state.tables.dependents.predecessor(holder.id)
+    has_begun = holder.state == lifecycle.RUNNING or steps_kept_on_retry.has_begun(state, holder.id)
+    if has_begun or (predecessor_id and getattr(group, "depends_on", ())):
+        if state.level < LEVEL_18:
+            return holder.id
+        return _follow(state, group, key, payload, holder.id, effects)
+    cancel_one(state, holder, "replaced", effects)
+    if not predecessor_id:
+        return None
+    is_strict = state.tables.dependents.get(holder.id).is_strict
+    return create_behind(state, group, key, payload, predecessor_id, effects, is_strict=is_strict)
+
+
+def _follow(
+    state: State, group: JobGroup, key: str, payload: bytes, holder_id: int, effects: Effects
+) -> int:
+    """Queue a job behind a live holder. Refuse it if it has dependencies, because a job cannot wait
+    for both."""
+    if getattr(group, "depends_on", ()):
+        return 0
+    return create_behind(state, group, key, payload, holder_id, effects)
+
+
+def _is_being_cancelled(state: State, job: Job) -> bool:
+    """Return whether a cancelled job is still live, because it cleans up or is yet to report. A job
+    that its caller has abandoned does not count, because the next caller takes it over."""
+    function = state.tables.functions.find(job.id)
+    if function is not None and (record := function.cancellation()) is not None:
+        return not (record.event or record.event_number)  # Otherwise it is about to fail.
+    if job.extra is None or not job.extra.stop_by_ms:
+        return False
+    return not any(
+        row.calls[job.id].is_abandoned for row in state.tables.callers.callers_of(job.id)
+    )
 
 
 def _running_ids(rows: Iterable[Job | None]) -> set[int]:

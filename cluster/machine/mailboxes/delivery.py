@@ -26,9 +26,11 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.durable.wakeups import end_wait, may_expire, may_replay_early
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, make_due_now
+from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
     form_in_use,
+    live_predecessor,
     remember_request,
 )
 from cluster.machine.jobs.links.commands import SubmitLinked
@@ -265,19 +267,41 @@ def _has_missed_deploy(state: State, job_id: int) -> bool:
 
 
 def recipient(state: State, group: JobGroup) -> int:
-    """Return the job that holds the group's unique key, or 0 if a new job is to be created.
+    """Return the job that gets messages for the group's key, or 0 if a new job is to be created.
 
-    With ON_CONFLICT_REPLACE, a job that has completed or was cancelled gives its key up. A dead
-    letter does not, because it may have unread messages for its retry.
+    With ON_CONFLICT_REPLACE, a job that has completed gives its key up. A dead letter that keeps
+    its key does not, because it may have unread messages for its retry.
     """
     tables = state.tables
     if not group.unique_keys:
         return 0
     unique_record = tables.uniques.get(form_in_use(state, group.spec.queue, group.unique_keys[0]))
-    if unique_record is None:
+    if unique_record is None or is_free(state, unique_record):
         return 0
     has_ended = unique_record.job_id not in tables.jobs and unique_record.job_id not in tables.dead
-    return 0 if has_ended and group.on_conflict == ON_CONFLICT_REPLACE else unique_record.job_id
+    if has_ended and group.on_conflict == ON_CONFLICT_REPLACE:
+        return 0
+    return addressee(state, unique_record.job_id)
+
+
+def addressee(state: State, holder_id: int) -> int:
+    """Return the job that gets the messages for a holder's key. While a debounced or replacing job
+    waits for a job that has begun, that job gets them, unless it takes no more messages."""
+    tables = state.tables
+    row, holder = tables.dependents.of(holder_id), tables.jobs.get(holder_id)
+    if row is None or not row.supersedes or holder is None or holder.extra is None:
+        return holder_id
+    begun = tables.jobs.get(live_predecessor(state, holder.extra.unique_key, holder_id))
+    if begun is None or _is_closed(state, begun):
+        return holder_id
+    return begun.id
+
+
+def _is_closed(state: State, job: Job) -> bool:
+    mailbox = state.tables.mailboxes.by_job.get(job.id)
+    return (mailbox is not None and mailbox.is_closed) or cancellation_reason(
+        state, job
+    ) is not None
 
 
 def why_not_deliverable(state: State, job_id: int, queue: str, size: int) -> Rejected | None:
@@ -288,7 +312,7 @@ def why_not_deliverable(state: State, job_id: int, queue: str, size: int) -> Rej
     if prefix_owner(job.spec_row.spec.queue) != prefix_owner(queue):
         return Rejected.STALE_VERSION  # The payload may be encrypted for another tenant.
     mailbox = mailbox_of(state, job_id)
-    if (mailbox is not None and mailbox.is_closed) or cancellation_reason(state, job) is not None:
+    if _is_closed(state, job):
         return Rejected.MAILBOX_CLOSED
     if mailbox is not None and len(mailbox.unread) >= limits.UNREAD_MAX:
         return Rejected.MAILBOX_FULL

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14, LEVEL_15, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import CreatedId, Rejected, Result, UndoResult
 from cluster.machine.durable.declarations import Declaration
@@ -51,6 +51,7 @@ from cluster.machine.undo.log import PREFIX, RETENTION_MS, UndoEntry, UndoLog
 from cluster.machine.workflows.compensation import add_outcomes
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.teardowns import scopes_to_repeat
+from cluster.machine.workflows.unique_keys import has_lost_key
 from cluster.machine.workflows.which_failures_are_handled import would_begin_without
 
 if TYPE_CHECKING:
@@ -555,6 +556,8 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: UndoPageData) -
         return Rejected.IN_USE
     if not _can_rejoin(state, job.id, side_data):
         return Rejected.UNDONE
+    if _has_workflow_lost_key(state, job.id, side_data):
+        return Rejected.CONFLICT
     function = side_data.functions.get(job.id)
     if function is not None and any(i in tables.jobs for i in interrupted_calls(function).values()):
         return Rejected.IN_USE  # Its end decides which keys the next call gets.
@@ -581,6 +584,15 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: UndoPageData) -
         if any(each not in side_data.completed for each in ended_ids):
             return Rejected.JOB_OVER
     return None
+
+
+def _has_workflow_lost_key(state: State, job_id: int, side_data: UndoPageData) -> bool:
+    """Return whether the job is a step of a finished workflow whose key a new run has taken."""
+    flow_id, step_index = side_data.before_image.steps.get(job_id, (0, 0))
+    flow = state.tables.workflows.by_id.get(flow_id)
+    if flow is None or step_index < 0 or state.level < LEVEL_18:
+        return False
+    return flow.state != lifecycle.RUNNING and has_lost_key(state, flow)
 
 
 def _is_key_free(

@@ -18,7 +18,7 @@ from cluster.machine.base.cold_values import (
     push_values,
     take_last,
 )
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_18
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.repair_decisions import Decision
@@ -94,7 +94,7 @@ from cluster.machine.workflows.teardowns import (
     scopes_to_repeat,
     teardown_verdict,
 )
-from cluster.machine.workflows.unique_keys import hold_key, start_key_ttl
+from cluster.machine.workflows.unique_keys import has_lost_key, hold_key, holder, start_key_ttl
 from cluster.machine.workflows.wait_steps import arm_pause_deadline, begin_waiting
 from cluster.machine.workflows.which_failures_are_handled import (
     NOT_NEEDED,
@@ -123,8 +123,22 @@ def advance(
     evaluated.
     """
     yield from _advance(state, flow, effects, changed_step)
+    yield from _start_successors(state, flow, effects)
+
+
+def _start_successors(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
+    """If the workflow has ended, start the runs that have waited for its end."""
     if flow.rerun_limit and flow.state != RUNNING:
         yield from start_queued_reruns(state, flow.schedule_id, effects)
+    if flow.cancelled is not None and flow.state != RUNNING:
+        yield from start_next_run_of_key(state, flow, effects)
+
+
+def start_next_run_of_key(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
+    """Continue the run that has taken a cancelled workflow's key, and may have waited for it."""
+    later = state.tables.workflows.by_id.get(holder(state, flow.key))
+    if later is not None and later.state == RUNNING and flow.id in later.awaited_runs:
+        yield from advance(state, later, effects)
 
 
 def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Yielding[None]:
@@ -423,8 +437,7 @@ def job_ended(
         else:
             flow.steps[~step_index].undo = job.state
         _end_if_finished(state, flow, effects)
-        if flow.rerun_limit and flow.state != RUNNING:
-            yield from start_queued_reruns(state, flow.schedule_id, effects)
+        yield from _start_successors(state, flow, effects)
         return
     if flow.undoes:
         return  # The job was retried after its workflow was undone.
@@ -710,6 +723,8 @@ def _retry_veto(state: State, watcher: JobWatcher) -> Rejected | None:
     flow, graph = table.by_id[watcher.id], table.graphs[watcher.id]
     if watcher.place < 0:
         return None
+    if state.level >= LEVEL_18 and flow.state != RUNNING and has_lost_key(state, flow):
+        return Rejected.CONFLICT
     step = flow.steps[watcher.place]
     awaits_setup = step.awaits_item_retry or (step.total > 0 and step.state == lifecycle.SKIPPED)
     if flow.undoes or awaits_setup or scopes_to_repeat(flow, graph, [watcher.place]):

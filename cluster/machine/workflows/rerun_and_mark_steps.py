@@ -64,7 +64,7 @@ from cluster.machine.workflows.step_ending import end_step, is_outcome_read
 from cluster.machine.workflows.step_readiness import map_step_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.teardowns import note_owed_teardowns, scopes_to_repeat
-from cluster.machine.workflows.unique_keys import holder
+from cluster.machine.workflows.unique_keys import has_lost_key, holder
 from cluster.machine.workflows.wait_steps import record_bypassed_wait
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, NOT_NEEDED
 
@@ -219,7 +219,7 @@ def refusal_reason(state: State, flow: Workflow, step_indexes: Collection[int]) 
         )
     if flow.state == RUNNING and flow.cancelled is not None:
         return "It is being cancelled. Try again when it has finished."
-    if holder(state, flow.key) not in (0, flow.id):
+    if has_lost_key(state, flow):
         return f"Its key now belongs to workflow {holder(state, flow.key)}. Use that workflow."
     for step_index in step_indexes if state.tables.functions.by_job else ():
         for job_id in job_ids_of(flow.steps[step_index]):

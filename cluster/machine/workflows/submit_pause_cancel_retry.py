@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
@@ -21,6 +21,7 @@ from cluster.machine.jobs.dead_letters import (
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
+    free_unique,
     remember_request,
 )
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
@@ -33,6 +34,7 @@ from cluster.machine.workflows.advancing import (
     reopen,
     reset_step,
     retry_items,
+    start_next_run_of_key,
     start_timeout,
 )
 from cluster.machine.workflows.commands import (
@@ -50,7 +52,14 @@ from cluster.machine.workflows.dag_index import NO_STEP
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.table import RUNNING, WAITING, Step, Workflow
 from cluster.machine.workflows.teardowns import note_owed_teardowns, scopes_to_repeat
-from cluster.machine.workflows.unique_keys import hold_key, holder
+from cluster.machine.workflows.unique_keys import (
+    cancelled_runs,
+    has_failed_holder,
+    has_lost_key,
+    hold_key,
+    stored_key,
+    taken_by,
+)
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 from cluster.machine.workflows.which_failures_are_handled import (
     FAILED_STATES,
@@ -69,11 +78,16 @@ def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> 
     request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
     if command.request_key and (earlier_result := find_prior_result(state, request)) is not None:
         return earlier_result
-    if holder_id := holder(state, command.key):
-        return Submitted(holder_id, 0)
+    holder_id, awaited_runs = taken_by(state, command.key), cancelled_runs(state, command.key)
+    if holder_id and holder_id not in awaited_runs:
+        is_refused = has_failed_holder(state, command.key)
+        return Rejected.CONFLICT if is_refused else Submitted(holder_id, 0)
     if not table.has_room(state, command.steps):
         return Rejected.FULL
+    if holder_id:  # It is being cancelled.
+        free_unique(state, stored_key(command.key), holder_id)
     flow = add_workflow(state, command)
+    flow.awaited_runs = awaited_runs
     state.tables.own_calls.note("workflow", flow.name, flow.plans[0].spec.queue)
     yield from advance(state, flow, effects)
     result = Submitted(flow.id, 1)
@@ -231,8 +245,8 @@ def workflow_retry_refusal(state: State, flow: Workflow, command: RetryWorkflow)
     """Return a reason against the retry that does not depend on durable functions, or None."""
     if flow.state == RUNNING:
         return Rejected.NOT_READY
-    has_lost_key = state.level >= LEVEL_9 and holder(state, flow.key) not in (0, flow.id)
-    if refusal := Rejected.CONFLICT if has_lost_key else workflow_refusal(state, flow):
+    is_superseded = state.level >= LEVEL_9 and has_lost_key(state, flow)
+    if refusal := Rejected.CONFLICT if is_superseded else workflow_refusal(state, flow):
         return refusal
     failed = steps_to_retry(state, flow)
     if command.failed_only and flow.state == lifecycle.COMPLETED and not failed:
@@ -359,7 +373,8 @@ def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Yielding
 
 
 def on_attempts_stopped(state: State, workflow_id: int, effects: Effects) -> Yielding[None]:
-    """Continue a workflow whose cancelled attempts have stopped, and the later runs of its date."""
+    """Continue a workflow whose cancelled attempts have stopped, and the later runs of its date
+    or key."""
     by_id, runs = state.tables.workflows.by_id, state.tables.runs
     if (flow := by_id.get(workflow_id)) is not None:
         yield from start_held_steps(state, flow, effects)
@@ -367,6 +382,13 @@ def on_attempts_stopped(state: State, workflow_id: int, effects: Effects) -> Yie
     for run_id in sorted(run_id for each in schedule_ids for run_id in runs.get(each, ())):
         if (later := by_id.get(run_id)) is not None and workflow_id in later.awaited_runs:
             yield from start_held_steps(state, later, effects)
+    if flow is None and state.level >= LEVEL_18:  # Its key is no longer known.
+        waiting = [i for i, each in by_id.items() if each.key and workflow_id in each.awaited_runs]
+        for run_id in sorted(waiting):
+            if (later := by_id.get(run_id)) is not None:
+                yield from start_held_steps(state, later, effects)
+    elif flow is not None:
+        yield from start_next_run_of_key(state, flow, effects)
 
 
 def end_pause(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:

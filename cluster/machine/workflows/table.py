@@ -169,6 +169,7 @@ class Workflow(Struct, array_like=True, gc=False):
     was_reopened: bool = False
     is_superseded: bool = False  # A later run of its schedule has replaced it; from level 13 on.
     # From level 13 on: earlier runs of its date whose attempts were stopping when it was created.
+    # From level 18 on, for a submitted run: the cancelled runs of its key that had not ended.
     awaited_runs: tuple[int, ...] = ()
     replaced_graphs: int = 0  # how many reruns have changed its graph; from level 14 on
     continued_step: int | None = None  # only in snapshots, from level 14 on; see `_snapshot_rows`
@@ -353,7 +354,14 @@ class WorkflowTable:
     def awaits_old_attempts(self, row: Workflow) -> bool:
         """Return whether cancelled attempts still run that could overwrite a new job's work."""
         is_stopping = self._stopping.has_workflow
-        return is_stopping(row.id) or any(map(is_stopping, row.awaited_runs))
+        is_awaited = is_stopping if row.schedule_id else self.is_winding_down
+        return is_stopping(row.id) or any(map(is_awaited, row.awaited_runs))
+
+    def is_winding_down(self, workflow_id: int) -> bool:
+        """Return whether a cancelled workflow still has attempts, teardowns or undos that run."""
+        row = self.by_id.get(workflow_id)
+        is_cleaning_up = row is not None and row.state == RUNNING and row.cancelled is not None
+        return is_cleaning_up or self._stopping.has_workflow(workflow_id)
 
     def records_in_parts(self) -> RecordsInParts:
         others = dict.fromkeys(sorted(self.by_id.keys() - self._finished_sizes.keys()))

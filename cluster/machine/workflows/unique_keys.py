@@ -1,10 +1,13 @@
 """Unique keys of workflows. As with jobs, a workflow holds its key while it runs and for a ttl
-after its end, even if its row has been evicted by then."""
+after its end, even if its row has been evicted by then. From level 18 on, a cancellation frees the
+key, and so does a failure without effects."""
 
 from __future__ import annotations
 
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.dead_holders import may_have_had_effects
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     UNIQUE,
@@ -34,9 +37,57 @@ def holder(state: State, key: str) -> int:
     return 0 if record is None else record.job_id
 
 
+def taken_by(state: State, key: str) -> int:
+    """Return the `holder` of this key, or 0 if its end has freed the key."""
+    holder_id = holder(state, key)
+    if not holder_id or state.level < LEVEL_18:
+        return holder_id
+    end = state.tables.uniques[stored_key(key)].end
+    is_free = end == lifecycle.CANCELLED or (
+        end == lifecycle.FAILED and not _may_have_had_effects(state, holder_id)
+    )
+    return 0 if is_free else holder_id
+
+
+def has_lost_key(state: State, flow: Workflow) -> bool:
+    """Return whether another run has this workflow's key, so that it must not run again."""
+    return taken_by(state, flow.key) not in (0, flow.id)
+
+
+def has_failed_holder(state: State, key: str) -> bool:
+    record = state.tables.uniques.get(stored_key(key)) if state.level >= LEVEL_18 else None
+    return record is not None and record.end == lifecycle.FAILED
+
+
+def _may_have_had_effects(state: State, workflow_id: int) -> bool:
+    """Return whether a new run could repeat the effects of a failed one. That is assumed for a run
+    that has been evicted."""
+    flow = state.tables.workflows.by_id.get(workflow_id)
+    if flow is None or flow.reruns:
+        return True
+    for plan, step in zip(flow.plans, flow.steps, strict=True):
+        if plan.has_job and (step.state == lifecycle.COMPLETED or step.completed):
+            return True
+        if any(may_have_had_effects(state, job_id) for job_id in (step.job_id, *step.bad)):
+            return True
+    return False
+
+
+def cancelled_runs(state: State, key: str) -> tuple[int, ...]:
+    """Return the cancelled runs of this key that a new run must wait for."""
+    if not key or state.level < LEVEL_18:
+        return ()
+    table = state.tables.workflows
+    stopping = filter(None, map(table.by_id.get, state.tables.stopping.workflow_ids()))
+    run_ids = {holder(state, key), *(flow.id for flow in stopping if flow.key == key)}
+    if (last := table.by_id.get(holder(state, key))) is not None:
+        run_ids.update(last.awaited_runs)
+    return tuple(sorted(filter(table.is_winding_down, run_ids)))
+
+
 def hold_key(state: State, flow: Workflow) -> None:
     """Take the key for a workflow that starts or reopens, unless another workflow holds it."""
-    if flow.key and state.level >= LEVEL_9 and holder(state, flow.key) in (0, flow.id):
+    if flow.key and state.level >= LEVEL_9 and not has_lost_key(state, flow):
         acquire_unique(state, stored_key(flow.key), flow.id)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.key_table import ERASED
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
@@ -143,7 +144,7 @@ def end_of_key(state: State, key: str) -> tuple[str, Sequence[tuple[str, int]]]:
     record = state.tables.uniques.get(stored_key(key))
     if record is None or not record.end:
         return "", ()
-    return lifecycle.STATUS[record.end], record.results
+    return lifecycle.STATUS[record.end & ~ERASED], record.results
 
 
 def is_over(state: State, workflow_id: int) -> bool:

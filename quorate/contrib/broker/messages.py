@@ -174,6 +174,8 @@ def submit(
     if task is not None:
         job["name"] = label(task["task"])
         job["metadata"] = {**job.get("metadata", {}), TASK_ID: label(str(task["id"]))}
+    if is_sent_once := "unique_key" in job:
+        headers = _headers_of_key(job)
     # The broker's own route takes large messages, and cancels a countdown whose task is revoked.
     is_ordinary = len(payload) <= SMALL_BYTES and "delay_seconds" not in job
     with (lock := threading.Lock()):
@@ -181,8 +183,19 @@ def submit(
         try:
             if not is_ordinary or not _submit_small(cluster, job, headers):
                 _post(cluster, "/v1/broker/messages", job, headers)
+        except Refused as error:
+            if not (is_sent_once and error.code == "idempotency_mismatch"):
+                raise
         finally:
             _sending.pop(tag, None)
+
+
+def _headers_of_key(job: Mapping[str, Any]) -> dict[str, str]:
+    """A job that fails or is revoked frees its unique key, but must not be sent again either. So
+    all its senders use one idempotency key, with which only the first message is accepted."""
+    parts = job["unique_key"], job["name"], job["queue"]
+    key = hashlib.sha256(repr(parts).encode()).hexdigest()[:32]
+    return {"Idempotency-Key": key, "X-Quorate-Key-TTL": str(job["unique_ttl_seconds"])}
 
 
 def wait_until_sent(tag: str) -> None:

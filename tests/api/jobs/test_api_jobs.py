@@ -9,6 +9,7 @@ from api_fakes import continuing, until
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.http import idempotency
+from cluster.machine.commands import RemoveWorker
 
 
 async def test_a_submitted_job_is_shown_with_what_it_was_given(api):
@@ -155,13 +156,62 @@ async def test_a_key_of_an_older_release_answers_for_its_task(tmp_path, key):
         assert (await api("POST", "/v1/jobs", {"name": "other", "unique_key": key})).status == 201
 
 
-async def test_a_running_job_is_not_replaced_and_the_new_payload_is_not_stored(api):
+async def test_a_replacing_job_waits_for_the_running_job(api):
     worker = await api.worker()
     first = await api.submit(unique_key="k", payload="old")
     await worker.take()
     body = {"name": "t", "unique_key": "k", "on_conflict": "replace", "payload": "new"}
     answer = await api("POST", "/v1/jobs", body)
-    assert (answer.status, answer.json["job_id"], answer.json["payload"]) == (200, first, "old")
+    assert (answer.status, answer.json["reason"]) == (201, "dependencies")
+    await api.node.registry.complete(worker.id, [int(first)], [1], None, None)
+    assert [bytes(job.payload) for job in await worker.take()] == [b'"new"']
+
+
+async def keep_key(api, key):
+    """Returns a dead letter that keeps this key, because its only attempt was lost."""
+    worker = await api.worker()
+    job_id = await api.submit(unique_key=key, max_retries=0)
+    await worker.take()
+    await api.node.proposer.propose(RemoveWorker(worker.id, True, "gone"))
+    return job_id
+
+
+@pytest.mark.parametrize(
+    "headers", [{}, {"Idempotency_Key": "relay.1", "X_Quorate_Key_Number": "1"}]
+)
+async def test_a_kept_key_refuses_only_its_own_job_of_a_batch(api, headers):
+    dead = await keep_key(api, "k")
+    jobs = [{"name": "t", "unique_key": key, "metadata": {"key": key}} for key in "akb"]
+    for _ in range(2 if headers else 1):  # The outbox relay may repeat a batch.
+        answer = await api("POST", "/v1/jobs/batch", jobs, **headers)
+        (error,) = answer.json["errors"]
+        assert (answer.status, error["index"], error["code"]) == (207, 1, "conflict")
+        assert f"quorate jobs retry {dead}" in error["detail"]
+        assert [bool(each) for each in answer.json["ids"]] == [True, False, True]
+    assert (await api.get(f"/v1/jobs/{answer.json['ids'][2]}"))["metadata"] == {"key": "b"}
+
+
+async def test_a_duplicate_in_a_batch_leaves_the_first_jobs_metadata(api):
+    jobs = [{"name": "t", "unique_key": "k", "metadata": {"user": who}} for who in ("ann", "bob")]
+    job_id, _ = (await api("POST", "/v1/jobs/batch", jobs)).json["ids"]
+    assert (await api.get(f"/v1/jobs/{job_id}"))["metadata"] == {"user": "ann"}
+
+
+async def test_a_rule_is_not_refused_by_a_kept_key(api):
+    dead = await keep_key(api, "k")
+    rule = {"event": "paid", "job": {"name": "t", "key": "/id", "on_conflict": "return"}}
+    assert (await api("PUT", "/v1/rules/book", rule)).status == 200
+    api.node.wall.advance(1)
+    answer = await api("POST", "/v1/events/paid", {"payload": {"id": "k"}})
+    assert (answer.status, answer.json["job_ids"]) == (200, [dead])
+
+
+async def test_the_undo_of_a_purge_lets_a_dead_letter_keep_its_key_again(api):
+    dead = await keep_key(api, "k")
+    purged = await api("POST", "/v1/dlq/purge", {"ids": [dead]})
+    undo_id = purged.json["undo"]
+    assert (await api("POST", f"/v1/undo/{undo_id}", {})).status == 200
+    assert (await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})).status == 409
 
 
 @pytest.mark.slow

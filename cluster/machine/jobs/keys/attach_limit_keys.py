@@ -10,6 +10,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.effects import Effects
+from cluster.machine.jobs.keys.debounced_options import replace_limit_keys
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyJobs, KeyRow, KeySet
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.state import State
@@ -46,12 +47,12 @@ def key_columns(state: State, command: KeyColumns, effects: Effects) -> Yielding
 
 def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> Yielding[bool]:
     """Attach key rows to the jobs of the latest submission. A job that already existed under its
-    unique key keeps its keys. Returns True only if every row was attached."""
+    unique key keeps its keys, unless it is debounced. Returns True only if every row was
+    attached."""
     submitted, table = state.submitted, state.tables.job_keys
     if submitted is None or submitted.replayed:
         return False
-    end = submitted.first + submitted.count
-    new_ids = range(submitted.first, end)
+    new_ids = range(submitted.first, submitted.first + submitted.count)
     if state.tables.lock_queues.by_job:
         state.lanes_changed = new_ids
     if submitted.are_all_new and len(rows) == len(new_ids) and state.tables.jobs.holds_all(new_ids):
@@ -60,12 +61,14 @@ def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> Yi
             table.attach_all(new_ids, present_rows)
             return True
     finished_keys: dict[int, KeySet] = {}
-    for count, (job_id, row) in enumerate(zip(submitted.ids or new_ids, rows, strict=False), 1):
+    for count, (job_id, row) in enumerate(zip(state.option_takers, rows, strict=False), 1):
         if not count % SETS_PER_YIELD:
             yield
-        if row is None or not submitted.first <= job_id < end:
+        if row is None or not job_id:
             continue
-        if job_id in state.tables.jobs:
+        if job_id < submitted.first:
+            replace_limit_keys(state, job_id, row.keys, effects)
+        elif job_id in state.tables.jobs:
             table.drop(job_id)  # a unique key may be submitted twice in a batch
             table.put(job_id, row.keys)
         else:

@@ -1,7 +1,8 @@
 """Submits jobs that share a unique key and run one after another.
 
 With ON_CONFLICT_IN_ORDER all jobs run, in order of submission. With ON_CONFLICT_AFTER (debounce) at
-most one job runs and one waits, and each new submission replaces the waiting job's payload.
+most one job runs and one waits, and each new submission replaces the waiting job's payload and
+options (see `debounced_options`).
 
 The newest job holds the key. It starts when its predecessor has ended with any outcome, including
 all retries. With ON_CONFLICT_IN_STRICT_ORDER it also waits while the predecessor is a dead letter.
@@ -15,11 +16,17 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster.machine.access.views import is_tenant
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_16, LEVEL_18
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_group, extra_of
+from cluster.machine.jobs.create_cancel_expire import (
+    attach_time_limits,
+    cancel_one,
+    create_group,
+    extra_of,
+)
 from cluster.machine.jobs.keys.argument_keys import change_keys, keys_for_payload
+from cluster.machine.jobs.keys.debounced_options import attach_links, can_take_options, take_options
 from cluster.machine.jobs.keys.key_table import KeyRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     REQUEST,
@@ -27,11 +34,17 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     keep_until_expiry,
     next_predecessor,
 )
-from cluster.machine.jobs.links.priority_inheritance import change_spec, withdraw_ready_job
+from cluster.machine.jobs.links.priority_inheritance import (
+    SHORT_DELAY_MS,
+    change_spec,
+    withdraw_ready_job,
+)
 from cluster.machine.jobs.links.tables import Dependents
+from cluster.machine.jobs.storage.rows import shared_number
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_STRICT_ORDER,
+    ON_CONFLICT_REPLACE,
     JobGroup,
 )
 from cluster.machine.time.correct_one_timestamp import is_user_chosen
@@ -55,33 +68,65 @@ def submit_in_order(
     Returns the job's id. A cancelled predecessor is awaited until its attempt has stopped."""
     unique_record = state.tables.uniques.get(key)
     holder = state.tables.jobs.get(unique_record.job_id) if unique_record is not None else None
-    is_strict = group.on_conflict == ON_CONFLICT_IN_STRICT_ORDER
+    holder_id = holder.id if holder is not None else 0
     if (
         group.on_conflict == ON_CONFLICT_AFTER
         and holder is not None
         and _is_unstarted(state, holder)
     ):
-        job = state.mutable_job(holder.id)
+        job = state.mutable_job(holder_id)
         assert job is not None
-        if job.spec_row.spec.contract != group.spec.contract:  # It belongs to the payload.
-            if job.state == lifecycle.READY:
-                job = withdraw_ready_job(state, job, effects)
-            change_spec(state, job, replace(job.spec_row.spec, contract=group.spec.contract))
-        if key_changes := keys_for_payload(state, job.spec_row.spec, job.id, payload):
-            if job.state == lifecycle.READY:
-                job = withdraw_ready_job(state, job, effects)
-            change_keys(state.tables.job_keys, job.id, key_changes)
-        job.payload = payload
-        if state.level >= LEVEL_16:
-            _set_creator(state, job, group.spec.created_by)
-        state.tables.warm.jobs.add(job.id)
-        if job.id < state.first_id_after_restore and state.level >= LEVEL_13:
-            _note_debounced(state, job.id)
-        _defer(state, job, group, effects)
-        return job.id
-    holder_id = holder.id if holder is not None else 0
+        if state.level < LEVEL_18 or can_take_options(state, holder_id, group):
+            _debounce(state, job, group, payload, effects)
+            return holder_id
+        cancel_one(state, job, "replaced", effects)
+    is_strict = group.on_conflict == ON_CONFLICT_IN_STRICT_ORDER
     predecessor_id = next_predecessor(state, key, state.next_job_id, holder_id, is_strict=is_strict)
-    return _create(state, group, key, payload, predecessor_id, is_strict, effects)
+    job = _create(state, group, key, payload, predecessor_id, is_strict, effects)
+    if is_debounced_whole(state, group):
+        attach_links(state, job, group)
+    return job.id
+
+
+def is_debounced_whole(state: State, group: JobGroup) -> bool:
+    """Return whether the group's jobs give all their options to the waiting jobs of their keys.
+    Such a job gets its links in this module."""
+    if group.on_conflict != ON_CONFLICT_AFTER or state.level < LEVEL_18:
+        return False
+    has_keys = group.unique_keys is not None and all(group.unique_keys)
+    return has_keys and not getattr(group, "depends_on", ())
+
+
+def _debounce(state: State, job: Job, group: JobGroup, payload: bytes, effects: Effects) -> None:
+    was_ready = job.state == lifecycle.READY
+    if state.level >= LEVEL_18:
+        job = take_options(state, job, group, effects)
+    else:
+        job = _take_options_of_payload(state, job, group, payload, effects)
+    job.payload = payload
+    if state.level >= LEVEL_16:
+        _set_creator(state, job, group.spec.created_by)
+    state.tables.warm.jobs.add(job.id)
+    if job.id < state.first_id_after_restore and state.level >= LEVEL_13:
+        _note_debounced(state, job.id)
+    # An assignment in flight, which was based on the old options, must find the job withdrawn.
+    pause_ms = SHORT_DELAY_MS if was_ready and state.level >= LEVEL_18 else 0
+    _defer(state, job, group, state.now_ms + pause_ms, effects)
+
+
+def _take_options_of_payload(
+    state: State, job: Job, group: JobGroup, payload: bytes, effects: Effects
+) -> Job:
+    """Below level 18, a debounce changes only the contract and the limit keys from arguments."""
+    if job.spec_row.spec.contract != group.spec.contract:
+        if job.state == lifecycle.READY:
+            job = withdraw_ready_job(state, job, effects)
+        change_spec(state, job, replace(job.spec_row.spec, contract=group.spec.contract))
+    if key_changes := keys_for_payload(state, job.spec_row.spec, job.id, payload):
+        if job.state == lifecycle.READY:
+            job = withdraw_ready_job(state, job, effects)
+        change_keys(state.tables.job_keys, job.id, key_changes)
+    return job
 
 
 def _set_creator(state: State, job: Job, creator: str | None) -> None:
@@ -127,17 +172,21 @@ def was_debounced_since(state: State, job_id: int, skipped_id: int) -> bool:
     return record is not None and record.first > skipped_id
 
 
-def replace_waiting_job(
-    state: State, group: JobGroup, key: str, payload: bytes, old_id: int, effects: Effects
+def create_behind(
+    state: State,
+    group: JobGroup,
+    key: str,
+    payload: bytes,
+    predecessor_id: int,
+    effects: Effects,
+    *,
+    is_strict: bool = False,
 ) -> int:
-    """Create a job that replaces the waiting job `old_id` in the order of their unique key, so that
-    it waits for the same predecessor. Return the new id."""
-    row = state.tables.dependents.get(old_id)
-    job_id = _create(state, group, key, payload, row.open[0], row.is_strict, effects)
-    job = state.mutable_job(job_id)
-    assert job is not None
-    extra_of(job).unique_ttl_ms = group.unique_ttl_ms
-    return job_id
+    """Create a job that waits for a predecessor, although its policy does not order jobs. Return
+    the new id."""
+    job = _create(state, group, key, payload, predecessor_id, is_strict, effects)
+    extra_of(job).unique_ttl_ms = shared_number(group.unique_ttl_ms)
+    return job.id
 
 
 def _is_unstarted(state: State, job: Job) -> bool:
@@ -154,7 +203,7 @@ def _create(
     predecessor_id: int,
     is_strict: bool,
     effects: Effects,
-) -> int:
+) -> Job:
     due_ms, expires_at_ms = group.run_at_ms, group.expires_at_ms
     queue_timeout_ms = _queue_timeout_ms(state, group) if predecessor_id else 0
     if predecessor_id:
@@ -166,6 +215,7 @@ def _create(
     extra_of(job).unique_key = key
     acquire_unique(state, key, job_id)
     if predecessor_id:
+        supersedes = group.on_conflict in (ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE)
         state.tables.dependents.put(
             Dependents(
                 job_id,
@@ -175,9 +225,10 @@ def _create(
                 queue_timeout_ms,
                 in_order=True,
                 is_strict=is_strict,
+                supersedes=supersedes and state.level >= LEVEL_18,
             )
         )
-    return job_id
+    return job
 
 
 def _queue_timeout_ms(state: State, group: JobGroup) -> int:
@@ -187,12 +238,12 @@ def _queue_timeout_ms(state: State, group: JobGroup) -> int:
     return max(group.expires_at_ms - max(group.run_at_ms, state.now_ms), 1)
 
 
-def _defer(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
+def _defer(state: State, job: Job, group: JobGroup, earliest_ms: int, effects: Effects) -> None:
     """Defer a debounced job to the new due time, at most `deferred_ms` after its first
     submission."""
     due_ms = group.run_at_ms
     if due_ms == lifecycle.BLOCKED_DUE_MS:
-        return  # a job that needs locks keeps the time of its first submission
+        return  # below level 18, a job that needs locks keeps the time of its first submission
     if group.deferred_ms:
         due_ms = min(due_ms, job.created_ms + group.deferred_ms)
     dependents = state.tables.dependents
@@ -207,9 +258,9 @@ def _defer(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
         dependents.put(replace(dependency_row, run_at_ms=due_ms, queue_timeout_ms=queue_timeout_ms))
     elif job.state == lifecycle.SCHEDULED and job.run_at_ms != lifecycle.BLOCKED_DUE_MS:
         state.timers.release(job)  # it is not in a lock wait queue
-        job.run_at_ms = max(due_ms, state.now_ms)
-        if due_ms > state.now_ms:
-            job.timer = state.timers.add(due_ms, DUE, [job.id])
+        job.run_at_ms = max(due_ms, earliest_ms)
+        if job.run_at_ms > state.now_ms:
+            job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
         else:
             state.make_ready(job, WAKE[job.state], effects)
 

@@ -37,6 +37,7 @@ BUFFER_WEIGHT = 4 * PAGE_WEIGHT
 ITEMS_PER_WEIGHT = 16
 SPARSE_DIVISOR = 8  # A page is dissolved when at most this part of its keys is left.
 PAGES_PER_YIELD = 8
+ERASED = 1 << 8  # a flag in `UniqueRecord.end`
 _SHARD_MASK = (1 << 10) - 1
 _PAGE_MASK = (1 << 32) - 1  # An entry of the index is 32 bits of the hash, then the page's number.
 _TAG_MASK = _PAGE_MASK << 32
@@ -61,7 +62,10 @@ class KeyRecord(Struct, array_like=True, gc=False):
 class UniqueRecord(Struct, array_like=True, gc=False):
     """The job or workflow that holds a unique key. `expires_ms` is 0 while the holder is live. A
     finished workflow may be pruned before its key expires, so `end` keeps its outcome, and
-    `results` the job id of each result step."""
+    `results` the job id of each result step.
+
+    From level 18 on, `end` is FAILED for a job that has ended in any way but completion: see
+    `dead_holders`. An erasure adds the flag `ERASED` to it, so that the key stays taken."""
 
     job_id: int
     expires_ms: int

@@ -68,6 +68,8 @@ def are_unique_keys_free(state: State, queue: str, keys: list[str]) -> bool:
     """Return whether these unique keys are distinct and unused, in each of their forms."""
     if not all(keys) or len({*keys}) < len(keys) or state.tables.uniques.has_any(keys):
         return False
+    if state.tables.stopping.has_any_key(keys):
+        return False
     if not state.tables.keys.limited:
         return True
     scoped = map((queue + SCOPE_SEPARATOR).__add__, keys)

@@ -1,9 +1,10 @@
 """Idempotency keys of requests and unique keys of jobs.
 
 An idempotency key stores the result of one submission. A unique key identifies one live job and
-outlives it by its TTL. Both are replicated, so they survive a failover.
+outlives it by its TTL, unless `dead_holders` frees it. Both are replicated, so they survive a
+failover.
 
-A cache key is a unique key that outlives its job only if the job has completed. Its stored form
+A cache key is a unique key that no dead letter keeps, whatever its effects. Its stored form
 ends with `CACHE_KEY_SUFFIX`, which the API writes from level 12 on.
 """
 
@@ -11,11 +12,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13
+from msgspec.structs import replace
+
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13, LEVEL_18
 from cluster.machine.base.schedule_timing_types import KEY_BUCKET_MS
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected, Submitted
-from cluster.machine.jobs.keys.key_table import KeyRecord, UniqueRecord
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.dead_holders import is_free
+from cluster.machine.jobs.keys.key_table import ERASED, KeyRecord, UniqueRecord
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, Relays
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, is_cache_key
 
@@ -105,7 +110,7 @@ def can_reacquire(state: State, extra: JobExtra, job_id: int) -> bool:
     """Return whether a finished job may be restored under its unique key. It may if no other job
     holds the key, or if a live job is queued behind this one."""
     record, live = state.tables.uniques.get(extra.unique_key), state.tables.jobs
-    if record is None or record.job_id == job_id:
+    if record is None or record.job_id == job_id or is_free(state, record):
         return True
     return any(
         successor_id in live for successor_id in state.tables.dependents.queued_behind(job_id)
@@ -114,8 +119,16 @@ def can_reacquire(state: State, extra: JobExtra, job_id: int) -> bool:
 
 def reacquire_unique(state: State, key: str, job_id: int) -> None:
     record = state.tables.uniques.get(key)
-    if record is None or record.job_id == job_id:
+    if record is None or record.job_id == job_id or is_free(state, record):
         acquire_unique(state, key, job_id)
+
+
+def keep_erased_key(state: State, key: str, erased_id: int) -> None:
+    """Keep the key of an erased job or workflow taken for the rest of its TTL, however the work
+    has ended, so that a late duplicate does not bring its data back."""
+    record = state.tables.uniques.get(key)
+    if record is not None and record.job_id == erased_id and record.end:
+        keep_until_expiry(state, UNIQUE, key, replace(record, end=record.end | ERASED))
 
 
 def free_unique(state: State, key: str, job_id: int) -> None:
@@ -145,8 +158,13 @@ def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bo
     elif extra.unique_ttl_ms <= 0 or (not has_completed and is_cache_key(extra.unique_key)):
         del state.tables.uniques[extra.unique_key]
     else:
-        record = UniqueRecord(job_id, state.now_ms + extra.unique_ttl_ms)
+        record = ended_record(state, job_id, state.now_ms + extra.unique_ttl_ms, has_completed)
         keep_until_expiry(state, UNIQUE, extra.unique_key, record)
+
+
+def ended_record(state: State, job_id: int, expires_ms: int, has_completed: bool) -> UniqueRecord:
+    is_dead = not has_completed and state.level >= LEVEL_18
+    return UniqueRecord(job_id, expires_ms, lifecycle.FAILED if is_dead else 0)
 
 
 def keep_until_expiry(
@@ -239,6 +257,12 @@ def next_predecessor(
     if not predecessor_id and is_strict:
         predecessor_id = dead.last_of_key(key, job_id)
     return predecessor_id
+
+
+def stopping_predecessor(state: State, key: str, job_id: int) -> int:
+    """Return the cancelled job of this key whose attempt a new job must wait for, or 0."""
+    stopping = state.tables.stopping
+    return stopping.last_of_key(key, job_id) if stopping.by_job and state.level >= LEVEL_18 else 0
 
 
 def live_predecessor(state: State, key: str, job_id: int) -> int:

@@ -7,14 +7,14 @@ have completed. If one ends in another way, the job is skipped with the root cau
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from cluster.machine.applications.assigned_contracts import callback_with_contracts
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_15, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -32,9 +32,11 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     root_cause,
 )
 from cluster.machine.jobs.keys.argument_keys import add_argument_keys
+from cluster.machine.jobs.keys.in_order_and_debounce import is_debounced_whole
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
     next_predecessor,
+    stopping_predecessor,
 )
 from cluster.machine.jobs.links.commands import (
     Callback,
@@ -63,6 +65,7 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.submit_and_cancel import submit_jobs
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
+from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
 from quorate.wire.public_ids import cipher_of
 from quorate.wire.schedule_logical_time import LogicalTime
@@ -94,12 +97,7 @@ def submit_linked(
         # later commands must not use an earlier submission
         state.new_jobs, state.submitted = NO_JOBS, None
         return Rejected.FINISHED
-    waiting: list[JobGroup] = [
-        replace(group, run_at_ms=lifecycle.BLOCKED_DUE_MS)
-        if group.depends_on or group.locks
-        else group
-        for group in command.groups
-    ]
+    waiting: list[JobGroup] = [_as_created(state, group) for group in command.groups]
     result = yield from as_yielding(submit_jobs(state, replace(plain, groups=waiting), effects))
     assert isinstance(result, Submitted)
     offset = raised = 0
@@ -115,9 +113,10 @@ def submit_linked(
             ids = range(min(new_ids), max(new_ids) + 1) if new_ids else range(0)
             if ids and state.level >= LEVEL_10:
                 first_new = ids.stop
+        takers = state.option_takers[offset : offset + len(group.payloads)]
         offset += len(group.payloads)
-        if ids:
-            _link(state, group, ids, effects)
+        if ids and not is_debounced_whole(state, group):
+            _link(state, group, ids, takers, effects)
             waited_for = state.tables.dependents.open_dependencies(ids[0])
             if waited_for and raised < PRIORITY_RAISES_MAX:
                 raises_left, priority = PRIORITY_RAISES_MAX - raised, group.spec.priority
@@ -128,6 +127,17 @@ def submit_linked(
 
 reduces(SubmitLinked)(submit_linked)
 reduces(SubmitDated)(submit_linked)
+
+
+def _as_created(state: State, group: LinkedGroup) -> LinkedGroup:
+    """Return the group with the times that its jobs have until they are linked."""
+    if not is_debounced_whole(state, group):
+        is_blocked = group.depends_on or group.locks
+        return replace(group, run_at_ms=lifecycle.BLOCKED_DUE_MS) if is_blocked else group
+    if not group.queue_timeout_ms:
+        return group
+    expires_at_ms = max(group.run_at_ms, state.now_ms) + group.queue_timeout_ms
+    return replace(group, expires_at_ms=mark_as_computed(expires_at_ms))
 
 
 def _has_unknown_dependency(state: State, group: LinkedGroup) -> bool:
@@ -144,13 +154,25 @@ def attach_callbacks(state: State, group: LinkedGroup, ids: range) -> None:
         state.tables.callbacks.put(Callbacks(ids[0], len(ids), len(ids), on_success, on_failure))
 
 
-def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> None:
-    first, count = ids[0], len(ids)
+def _attach_links(state: State, group: LinkedGroup, ids: range) -> None:
     if isinstance(group, DatedGroup) and group.logical is not None:
         attach_logical_time(state, ids, group.logical)
     attach_callbacks(state, group, ids)
     for job_id in ids if group.locks else ():
         state.tables.lock_queues.add(job_id, group.locks)
+
+
+def _link(
+    state: State, group: LinkedGroup, ids: range, takers: Sequence[int], effects: Effects
+) -> None:
+    """Link the group's new jobs. A later group may have debounced those that `takers` lacks."""
+    first, count = ids[0], len(ids)
+    own_ids = [*filter(None, takers)]
+    if len(own_ids) == count or state.level < LEVEL_18:
+        _attach_links(state, group, ids)
+    else:
+        for job_id in own_ids:
+            _attach_links(state, group, range(job_id, job_id + 1))
     if not (group.depends_on or group.locks):
         return
     live, table = state.tables.jobs, state.tables.dependents
@@ -239,6 +261,8 @@ def _take_waiting_jobs(state: State, row: Dependents) -> Iterator[Job]:
 def _release(state: State, row: Dependents, effects: Effects) -> None:
     due_ms = max(row.run_at_ms, state.now_ms)
     for job in _take_waiting_jobs(state, row):
+        if job.extra is not None and _waits_for_stopping(state, job, job.extra.unique_key, row):
+            continue
         job.run_at_ms = due_ms
         if due_ms > state.now_ms:
             job.timer = state.timers.add(due_ms, DUE, [job.id])
@@ -250,6 +274,16 @@ def _release(state: State, row: Dependents, effects: Effects) -> None:
                 state.timers.drop(extra.expire_timer)
             extra.expires_at_ms = due_ms + row.queue_timeout_ms
             extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
+
+
+def _waits_for_stopping(state: State, job: Job, key: str, row: Dependents) -> bool:
+    """Queue a released job behind a cancelled attempt of its key, if one still runs."""
+    if not (stopping_id := stopping_predecessor(state, key, job.id)):
+        return False
+    job.timer = state.timers.add(lifecycle.BLOCKED_DUE_MS, DUE, [job.id])
+    own_row = replace(row, first=job.id, count=1, open=(stopping_id,), in_order=True)
+    state.tables.dependents.put(own_row)
+    return True
 
 
 def skip_dependents(state: State, row: Dependents, reason: str, effects: Effects) -> None:

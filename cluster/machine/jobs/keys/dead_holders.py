@@ -1,0 +1,58 @@
+"""Decides whether a job that has not completed still keeps its unique key, from level 18 on.
+
+The key's record stays for its TTL in any case, so that an erasure can make it final. The decision
+is made at each use of the key, and so follows a purge of the dead letter and the undo of a purge.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cluster.machine.jobs import lifecycle
+
+if TYPE_CHECKING:
+    from cluster.machine.jobs.dead_letters import DeadJob
+    from cluster.machine.jobs.keys.key_table import UniqueRecord
+    from cluster.machine.state import State
+
+WORKER_STOPPED = "worker_stopped"  # the error type of an attempt that a shutdown has interrupted
+
+
+def is_free(state: State, record: UniqueRecord | None) -> bool:
+    """Return whether a new job may take the key of a job that has this record."""
+    if record is None:
+        return True
+    return record.end == lifecycle.FAILED and not may_have_had_effects(state, record.job_id)
+
+
+def awaits_repair(state: State, record: UniqueRecord) -> bool:
+    """Return whether a dead letter keeps the key, because a new job could repeat its effects."""
+    return record.end == lifecycle.FAILED and may_have_had_effects(state, record.job_id)
+
+
+def may_have_had_effects(state: State, job_id: int) -> bool:
+    """Return whether the job is a dead letter whose work a retry continues, but a new job would
+    repeat or lose."""
+    tables = state.tables
+    if (letter := tables.dead.get(job_id)) is None:
+        return False
+    function = tables.functions.find(job_id)
+    if function is not None and function.has_done_work():
+        return True
+    mailbox = tables.mailboxes.by_job.get(job_id)
+    if mailbox is not None and (mailbox.unread or mailbox.received):
+        return True
+    if any(use.read_public_id for use in tables.spending.of(job_id).uses):
+        return True
+    return _has_unknown_outcome(letter)
+
+
+def _has_unknown_outcome(letter: DeadJob) -> bool:
+    """Return whether a job that must start only once was lost or stopped in the middle."""
+    job = letter.job
+    if job.spec_row.spec.max_retries or job.extra is None:
+        return False
+    return any(
+        each.outcome in ("lost", "timeout") or each.error_type == WORKER_STOPPED
+        for each in job.extra.attempts or ()
+    )
