@@ -14,7 +14,9 @@ from conformance_examples import FAR, taken
 from conformance_site import ENCRYPTED, WAYS, Answer, Caller, Site
 
 from cluster.machine import invariants
+from cluster.machine.commands import AssignJobs, CompleteJobs, RegisterWorker
 from cluster.machine.jobs.keys.key_table import BUFFER_WEIGHT
+from cluster.machine.shared_value_types import WorkerSpec
 from tests.api.api_fakes import continuing
 
 Use = Callable[[Caller, str], Awaitable[str]]  # returns the id of what the key leads to
@@ -122,11 +124,30 @@ async def test_every_caller_reaches_one_mailbox_and_repeats_no_message(
             assert (found["job_id"], found["unique_key"]) == (job_id, key)
 
 
+async def complete(site: Site, ids: list[str]) -> None:
+    propose, job_ids = site.node.proposer.propose, [*map(int, ids)]
+    worker: Any = await propose(RegisterWorker(WorkerSpec("w", len(ids), ("*",), ("t",))))
+    await propose(AssignJobs(worker.worker_id, job_ids))
+    await propose(CompleteJobs(worker.worker_id, job_ids, [1] * len(ids), None))
+
+
+@pytest.mark.parametrize("on_conflict", ["return", "replace"])
+async def test_a_freed_key_is_free_for_every_api_key(site: Site, on_conflict: str) -> None:
+    mail = await limited(site, "", "mail")
+    for key, first, second in (("a", site.admin, mail), ("b", mail, site.admin)):
+        cancelled = await unique(first, key, queue="mail")
+        await first.must("POST", "/v1/jobs/cancel", {"ids": [cancelled]})
+        job_id = await unique(second, key, queue="mail", on_conflict=on_conflict)
+        assert await unique(first, key, queue="mail") == job_id != cancelled
+        await complete(site, [job_id])
+        assert await unique(first, key, queue="mail") == job_id
+
+
 async def test_a_finished_job_is_found_only_in_its_own_queue(site: Site) -> None:
     same, other = await limited(site, "", "mail"), await limited(site, "", "other")
     for key, first, second in (("a", site.admin, same), ("b", same, site.admin)):
         job_id = await unique(first, key)
-        await first.must("POST", "/v1/jobs/cancel", {"ids": [job_id]})
+        await complete(site, [job_id])
         assert await unique(second, key) == job_id != await unique(other, key)
 
 
@@ -252,6 +273,6 @@ async def test_packed_keys_of_another_api_key_match(site: Site) -> None:
     caller = await limited(site, "", "mail")
     jobs = [job(caller, unique_key=f"k{number}") for number in range(BUFFER_WEIGHT)]
     ids = (await caller.must("POST", "/v1/jobs/batch", jobs))["ids"]
-    await caller.must("POST", "/v1/jobs/cancel", {"ids": ids})
+    await complete(site, ids)
     assert site.node.raft.state.tables.uniques.pages
     assert await unique(site.admin, "k7") == ids[7]

@@ -42,7 +42,7 @@ def on_rq() -> list[str]:
 
 
 def on_quorate() -> list[str]:
-    task = app.task()(remind).with_options(key="order-7", key_ttl=0, on_conflict="replace")
+    task = app.task()(remind).with_options(key="order-7", on_conflict="replace")
     with eager(app) as jobs:
         with jobs.held():
             task.submit_sync("cancelled").cancel()

@@ -71,8 +71,9 @@ async def test_a_malformed_filter_is_refused(api: Api, query: str) -> None:
 
 
 async def test_a_key_that_outlives_the_history_answers_with_the_id(api: Api) -> None:
-    job_id = await api.submit(unique_key="k")
-    await api("POST", f"/v1/jobs/{job_id}/cancel")
+    worker, job_id = await api.worker(), await api.submit(unique_key="k")
+    await worker.take()
+    await api.node.registry.complete(worker.id, [int(job_id)], [1], None, None)
     await api.node.history.flushed(api.node.raft.applied_index)
     api.node.history._writer_store.prune(1 << 60, 1_000)
     again = await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})

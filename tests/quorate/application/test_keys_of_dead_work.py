@@ -84,7 +84,13 @@ class Shop:
         async def caller(ctx: Context, what: str, on_conflict: str = "return") -> str:
             return await ctx.call("child", work, what, key="k", on_conflict=on_conflict)
 
-        flow = self.flow = app.workflow("order")
+        self.work, self.slow, self.tidy, self.tell = work, slow, tidy, tell
+        self.inbox, self.caller = inbox, caller
+        self._add_workflow(fail_if_broken)
+
+    def _add_workflow(self, fail_if_broken: Callable[[], None]) -> None:
+        flow, ledger = self.app.workflow("order"), self.ledger
+        self.flow = flow
 
         @flow.task()
         async def pay(what: str) -> str:
@@ -101,12 +107,9 @@ class Shop:
         @flow.task()
         async def ship(pay: str) -> None:
             if pay == "slow":
-                await slow.function("ship")
+                await self.slow.function("ship")
             else:
                 fail_if_broken()
-
-        self.work, self.slow, self.tidy, self.tell = work, slow, tidy, tell
-        self.inbox, self.caller = inbox, caller
 
 
 @pytest.fixture

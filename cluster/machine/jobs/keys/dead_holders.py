@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.keys.key_table import UniqueRecord
     from cluster.machine.state import State
 
-WORKER_STOPPED = "worker_stopped"  # the error type of an attempt that a shutdown has interrupted
+# The error types of an attempt that a shutdown has interrupted, or whose process has died.
+INTERRUPTIONS = ("worker_stopped", "ProcessCrashed")
 
 
 def is_free(state: State, record: UniqueRecord | None) -> bool:
@@ -53,6 +54,6 @@ def _has_unknown_outcome(letter: DeadJob) -> bool:
     if job.spec_row.spec.max_retries or job.extra is None:
         return False
     return any(
-        each.outcome in ("lost", "timeout") or each.error_type == WORKER_STOPPED
+        each.outcome in ("lost", "timeout") or each.error_type in INTERRUPTIONS
         for each in job.extra.attempts or ()
     )
