@@ -18,7 +18,7 @@ import signal
 import socket
 import sys
 from asyncio.subprocess import STDOUT, Process
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -200,7 +200,7 @@ class DevCluster:
     async def _shard(self) -> bool:
         """Divides the application's shard key among all cells, if its workers declare one."""
         cells = ["home", *self._tenant_keys]
-        async with Client(self._home_urls, retry_seconds=5) as client:
+        async with _home_client(self._home_urls) as client:
             try:
                 await _await_workers(client, self._args.workers)
                 if (key := await _declared_shard_key(client)) is None:
@@ -390,12 +390,19 @@ async def first_steps(urls: list[str], workers: int, job: str | None) -> str:
     (TASK=JSON), if there is one, and commands to try next."""
     task, payload = (job or "simulate").partition("=")[::2]
     lines = []
-    async with Client(urls, retry_seconds=5) as client:
+    async with _home_client(urls) as client:
         # Wait for the workers, or their startup logs would scroll this message away.
         await _await_workers(client, workers)
         if job:
             lines.append(await _run_first_job(client, task, payload))
     return "\n".join([*lines, *_next_steps(urls[0], task, payload)])
+
+
+def _home_client(urls: Sequence[str]) -> Client:
+    """Returns a client whose lists are meant to cover only `home`, so it does not warn of that."""
+    client = Client(urls, retry_seconds=5)
+    client.transport._on_omitted_cells = lambda coverage: None
+    return client
 
 
 async def _await_workers(client: Client, count: int) -> None:
