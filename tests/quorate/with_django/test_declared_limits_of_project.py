@@ -65,3 +65,39 @@ def test_every_task_of_the_project_has_the_limits() -> None:
     assert options["__main__.notify"]["costs"] == {"api": 2}
     # They also get the retries of an enqueued job.
     assert [options[f"__main__.{name}"]["max_retries"] for name in ("send", "notify")] == [1, 0]
+
+
+ARGUMENT_KEYS = """
+from quorate import Argument, TaskDefinitionError
+from quorate.contrib.django.backend import TaskBackend
+
+TaskBackend._submit = lambda self, request: print(request.keys) or "1"
+
+@tasks.task
+@job_options(keys={"account": Argument("account")})
+def bill(account="main"): ...
+
+@tasks.task
+@job_options(keys={"account": Argument("acount")})
+def refund(account): ...
+
+task_payloads_and_discovery.tasks.cache_clear()
+bill.enqueue()
+try:
+    refund.enqueue("main")
+except TaskDefinitionError as error:
+    print(error)
+"""
+
+
+@pytest.mark.real
+def test_a_key_comes_from_a_default_and_a_misspelt_argument_is_refused() -> None:
+    pytest.importorskip("django")
+    if find_spec("django.tasks") is None:
+        pytest.importorskip("django_tasks")
+    command = [sys.executable, "-c", PROGRAM + ARGUMENT_KEYS]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stderr
+    keys, refusal = result.stdout.splitlines()[-2:]
+    assert keys == "{'account': 'main'}"
+    assert "no argument `acount`" in refusal
