@@ -6,7 +6,7 @@ from datetime import date, timedelta
 
 from cluster.actors.services_for_api import Services
 from cluster.api.problems.finding import Finding, Findings, stored
-from cluster.machine.tables import ScheduleRow
+from cluster.machine.base.schedule_timing_types import TimingPlan
 
 DAY_MS = 86_400_000
 NOTICE_DAYS = 60
@@ -27,7 +27,9 @@ def ending_calendars(services: Services) -> Findings:
         for schedule_id in [*calendar.users]:
             yield None
             row = tables.schedules.get(schedule_id)
-            if row is not None and _needs_holidays_after(row, last):
+            if row is None or row.paused or row.ended:
+                continue
+            if _needs_holidays_after(row.plan, last):
                 key = (calendar.name, schedule_id)
                 yield Finding(
                     "calendar_ending",
@@ -39,6 +41,6 @@ def ending_calendars(services: Services) -> Findings:
                 )
 
 
-def _needs_holidays_after(row: ScheduleRow, day: int) -> bool:
-    ends_earlier = 0 < row.plan.end_ms <= (day + 1) * DAY_MS
-    return row.plan.on_holiday != "run" and not (row.paused or row.ended or ends_earlier)
+def _needs_holidays_after(plan: TimingPlan, day: int) -> bool:
+    ends_earlier = 0 < plan.end_ms <= (day + 1) * DAY_MS
+    return plan.on_holiday != "run" and not ends_earlier
