@@ -52,6 +52,7 @@ PROGRAM = re.compile(r"\b(?!test_|conftest)(?:\w+_\w+|\w+(?=\.py))")
 DELETED_NAMES = frozenset({"unnamed", "app_name", "feature_level_max", "ingest"})
 DELETED_TEXT = re.compile(
     r"^app_name\b|QUORATE_BEHAVE_AS|quorate\.(celery|aliases)|Scheduler\((?![^)]*name=)"
+    r"|Scheduler\(name=NAME\)|from quorate\.worker import signals"
 )
 EVERYTHING = "*"  # All tests of a module depend on a statement that defines this name.
 

@@ -75,7 +75,7 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
 
 def failures_of(python: Path, folder: Path, tests: list[str]) -> dict[str, str]:
     """Runs tests, and returns the report of each one that failed."""
-    options = ["-m", "not nightly", "--hypothesis-profile=ci"]
+    options = ["-m", "not nightly", "--hypothesis-profile=ci", "-p", "tests.releases.upgrade_steps"]
     with TemporaryDirectory() as short:  # Some tests fail with the long path of a nested folder.
         options += ["--results=results.json", "--tb=native", "-v", f"--basetemp={short}/t"]
         output = run(python, "-m", "pytest", *options, *tests, cwd=folder, exit_codes=(0, 1))
