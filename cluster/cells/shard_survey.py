@@ -32,6 +32,7 @@ from cluster.machine.cells import HOME
 from cluster.machine.commands import SubmitJobs
 from cluster.machine.event_rules import Rules
 from cluster.machine.incoming_webhooks import Hooks
+from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.shards import ShardChanges, ShardMap
@@ -253,6 +254,8 @@ def _kept_keys(
         for stored, record in part:
             key, _, task = stored.rpartition("\n")
             if not record.expires_ms or task not in tasks or is_cache_key(stored):
+                continue
+            if is_free(services.raft.state, record):
                 continue
             queue, is_scoped, in_queue = key.partition(SCOPE_SEPARATOR)
             if is_scoped and services.data_keys.owner_of(queue) != NO_TENANT:

@@ -337,7 +337,8 @@ def _settle_conflict(
         return holder.id
     predecessor_id = state.tables.dependents.predecessor(holder.id)
     has_begun = holder.state == lifecycle.RUNNING or steps_kept_on_retry.has_begun(state, holder.id)
-    if has_begun or (predecessor_id and getattr(group, "depends_on", ())):
+    is_linked = bool(getattr(group, "depends_on", ()))
+    if has_begun or (predecessor_id and is_linked):
         if state.level < LEVEL_18:
             return holder.id
         return _follow(state, group, key, payload, holder.id, effects)

@@ -16,7 +16,7 @@ from cluster.api.http import fast_connection_acceptor, fast_result_waits
 from cluster.api.jobs import validated_options_cache as one
 from cluster.api.jobs.lookup_and_listing import fetch_job_response, public_id_of
 from cluster.api.jobs.new_job_answer import NewJobAnswers
-from cluster.machine.commands import AssignJobs, RegisterWorker
+from cluster.machine.commands import AssignJobs, RegisterWorker, RemoveWorker
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate import Client
 
@@ -189,6 +189,26 @@ async def test_the_route_for_one_job_answers_as_the_ordinary_server_does(
     assert fast == await answers("slow", ORDINARY)
     assert {status for status, _, _ in fast} >= {200, 201, 409, 422}
     assert served.acceptor.submitted_total > 50
+
+
+async def test_a_kept_key_is_refused_as_the_ordinary_server_does(served: Served) -> None:
+    job, propose = {"name": "t", "unique_key": "k"}, served.node.proposer.propose
+    dead = (await ask(served, "POST", "/v1/jobs", job | {"max_retries": 0}))["id"]
+    await propose(RegisterWorker(WorkerSpec("w", 1, ("*",), ("t",))))
+    await propose(AssignJobs(1, [int(dead)]))
+    await propose(RemoveWorker(1, True, "gone"))
+    submitted_before = served.acceptor.submitted_total
+    for path, body, expected in ("/v1/jobs", job, 409), ("/v1/jobs/batch", [job], 207):
+        answers = []
+        for more in (), (ORDINARY,):
+            client = await served.connect()
+            client.send(request("POST", path, body, *more))
+            status, _, answer = await client.answer()
+            client.close()
+            assert status == expected
+            answers.append(answer.get("detail") or answer["errors"][0]["detail"])
+        assert answers[0] == answers[1] and f"quorate jobs retry {dead}" in answers[0]
+    assert served.acceptor.submitted_total > submitted_before
 
 
 async def test_a_new_job_is_encoded_as_the_reference_renders_it(served: Served) -> None:
