@@ -36,6 +36,7 @@ def view(steps: str) -> None:
 @scenario(real=True, steps=["close", "commit", "write_commit", "write_rollback"])
 async def read_first(stage: Stage, steps: str) -> None:
     await stage.start_worker()
-    await asyncio.to_thread(view, steps)
+    with stage.may_refuse("view"):
+        await asyncio.to_thread(view, steps)
     await stage.settle()
     effect("jobs", len(await stage.jobs()))

@@ -73,7 +73,7 @@ def notify() -> None:
     effect("notified")
 
 
-@app.task(max_retries=0)
+@app.task()
 async def raises(ctx: Context) -> None:
     effect("begun")
     if ctx.attempt == 1:
