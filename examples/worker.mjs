@@ -173,6 +173,8 @@ async function execute(attempt, job) {
   if (reason === "timeout")
     return fail(attempt, { name: reason, message: `ran longer than its timeout of ${job.timeout_seconds} s` }, true);
   if (outcome.status === "fulfilled") return complete(attempt, outcome.value);
+  if (reason === "shutdown" && !job.max_retries)
+    return fail(attempt, { name: "worker_stopped", message: "the worker shut down, and the job must not run twice" }, false);
   if (reason === "shutdown") return report(attempt, "release");
   if (reason === "cancelled") return fail(attempt, { name: reason, message: "stopped at the cluster's request" }, false);
   return fail(attempt, outcome.reason, true);

@@ -142,7 +142,7 @@ def _validated_spec(
             f"{TAGS_MAX} tags are allowed, and with `command` the name counts as one of them",
         )
     task = "command" if is_command else name
-    attributes["has_own_retries"] = has_own_retries
+    attributes["has_own_retries"] = has_own_retries and task != "command"  # It declares nothing.
     return JobSpec(task, tags=(*tags, *creator_tags(creator)), contract=contract, **attributes)
 
 

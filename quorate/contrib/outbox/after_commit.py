@@ -18,14 +18,14 @@ from .placeholder_handles import uncommitted_handle, without_loop_thread
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
-    from ...application.tasks import AfterCommit
 
 TAKES = "after_commit() takes a SQLAlchemy session or the alias of a Django database"
 BLOCKED_SECONDS_MAX = 10
+Target = tuple[Any, Any]  # the arguments `transaction` and `using` of `after_commit`
 
 
 async def submit(
-    app: Scheduler, requests: Sequence[JobRequest], target: AfterCommit
+    app: Scheduler, requests: Sequence[JobRequest], target: Target
 ) -> list[Handle[Any]]:
     """Defers the jobs until the commit. Returns no handles if no transaction is open."""
     is_held = _hold(app, requests, target)
@@ -35,7 +35,7 @@ async def submit(
 
 
 def submit_sync(
-    app: Scheduler, requests: Sequence[JobRequest], target: AfterCommit
+    app: Scheduler, requests: Sequence[JobRequest], target: Target
 ) -> list[SyncHandle[Any]]:
     """Does what `submit` does, for code without an event loop."""
     is_held = _hold(app, requests, target)
@@ -51,9 +51,7 @@ def submit_sync(
     return [without_loop_thread(handle) for handle in handles]
 
 
-def _hold(
-    app: Scheduler, requests: Sequence[JobRequest], target: AfterCommit
-) -> bool | Future[bool]:
+def _hold(app: Scheduler, requests: Sequence[JobRequest], target: Target) -> bool | Future[bool]:
     """Returns whether the jobs wait for a commit, or a future if another thread decides that."""
     if not requests:
         return False

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 from api_fakes import Api, serving
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 from tenants_rig import Tenants
 
 import quorate
@@ -24,6 +24,7 @@ from cluster.machine import feature_level_support as levels
 from cluster.machine import snapshot, views
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.storage.rows import JobExtra
+from cluster.machine.shared_value_types import JobSpec
 from quorate.clients.job_request_builder import DURATION_FIELDS, NeedsOptions
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
@@ -335,7 +336,19 @@ async def test_a_copy_keeps_every_field(tmp_path: Path, way: Way, sample: str) -
         expected = call.newest_job()
     async with new_cluster(tmp_path / "copied") as call:
         await way.copy(call, job)
-        assert call.newest_job() == expected
+        copied = call.newest_job()
+    if way.copy is exported_schedule:  # An export spells out every `max_retries`.
+        assert without_own_retries(copied) == without_own_retries(expected)
+    else:
+        assert copied == expected
+
+
+def without_own_retries(value: Any) -> Any:
+    if isinstance(value, JobSpec):
+        return replace(value, has_own_retries=False)
+    if isinstance(value, dict):
+        return {k: without_own_retries(v) for k, v in value.items() if k != "has_own_retries"}
+    return [*map(without_own_retries, value)] if isinstance(value, list) else value
 
 
 async def test_a_new_option_is_refused_below_its_level(

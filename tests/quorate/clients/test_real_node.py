@@ -84,7 +84,7 @@ async def test_declared_schedules_survive_being_declared_again(app: Scheduler) -
 async def test_a_stopping_worker_returns_jobs_without_a_failure(app: Scheduler) -> None:
     started = asyncio.Event()
 
-    @app.task(max_retries=0)
+    @app.task()
     async def wait(ctx: Context) -> int:
         if ctx.attempt == 1:
             started.set()

@@ -27,7 +27,7 @@ async def test_a_worker_that_ends_hands_its_load_to_the_next_one(shop: Shop) -> 
             time.sleep(0.001)
         return row
 
-    @app.task(max_retries=0)
+    @app.task()
     def load() -> Loaded:
         return copy(shop.source, shop.target, by="id", batch=10, transform=hangs)
 

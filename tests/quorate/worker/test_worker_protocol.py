@@ -241,7 +241,7 @@ async def test_a_removed_worker_drops_its_job_and_registers_again(
     worker: Subject, observed: ObservedNode
 ) -> None:
     await worker.start()
-    job_id = await worker.holding()
+    job_id = await worker.holding(max_retries=1)
     await observed.api("DELETE", "/v1/workers/w1")
     await observed.until(lambda: sorted(worker.notes) == ["end", "start", "start"])
     worker.open()
@@ -267,15 +267,16 @@ async def test_a_stopping_worker_finishes_its_job_and_deregisters(
 
 
 @pytest.mark.counts_work
-async def test_a_job_is_handed_back_after_the_grace_period(
-    worker: Subject, observed: ObservedNode
+@pytest.mark.parametrize(("max_retries", "result"), [(1, ("pending", 0)), (0, ("failed", 1))])
+async def test_a_job_is_handed_back_after_the_grace_period_unless_it_has_no_retries(
+    worker: Subject, observed: ObservedNode, max_retries: int, result: tuple[str, int]
 ) -> None:
     await worker.start(grace=0)
-    job_id = await worker.holding()
+    job_id = await worker.holding(max_retries=max_retries)
     worker.stop()
     assert not await worker.exit
     job = observed.job(job_id)
-    assert (job["status"], job["failures"], worker.notes) == ("pending", 0, ["start", "end"])
+    assert (job["status"], job["failures"], worker.notes) == (*result, ["start", "end"])
 
 
 async def test_the_worker_presents_its_key(worker: Subject, observed: ObservedNode) -> None:
