@@ -295,9 +295,9 @@ class NonRetryable(QuorateError):
 
 
 class ReplayDiverged(QuorateError):
-    """A durable function was stopped because its code does not match its saved steps, or has a bug
-    under `on_error="stop"`. The job keeps its steps and waits, uses up no retry, and continues when
-    the code is fixed."""
+    """A durable function was stopped because its code does not match its saved steps, or has raised
+    an unexpected exception between them. The job keeps its steps and waits, uses up no retry, and
+    continues when the code is fixed."""
 
     code = "replay_diverged"
 

@@ -158,7 +158,7 @@ if TYPE_CHECKING:
         metadata: Mapping[str, str] | None
         locks: Sequence[str] | None
         clean_up: bool
-        on_error: Literal["fail", "stop"]
+        on_error: Literal["fail", "stop"] | None
         on_shutdown: Literal["requeue", "fail"] | None
         children_must_finish: bool | None
         save_defaults: bool | None

@@ -28,7 +28,7 @@ from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, n
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverStarted, ProcessCrashed
 from ..wire.contracts import ARGUMENTS_DO_NOT_FIT
-from ..wire.durable import REPLAY_DIVERGED
+from ..wire.durable import FUNCTION_RAISES, REPLAY_DIVERGED
 from ..wire.jobs import RETURNED_AFTER_STOP
 from .argument_checks import refusal_of
 from .frame_decoding import AttemptKey
@@ -189,6 +189,8 @@ class OutcomeReporter:
 
     def _report_divergence(self, run: RunningAttempt, error: BaseException) -> None:
         message = exception_message(error)
+        if message.startswith(FUNCTION_RAISES) and (trace := traceback_for_log(error)):
+            run.context().keep_log(trace)
         self._log(run, REPLAY_DIVERGED, message, error)
         self._reports.add_failure(
             run.key,

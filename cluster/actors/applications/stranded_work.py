@@ -25,7 +25,7 @@ from cluster.machine.workers.job_requirements import RequirementChecker, Wants, 
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 DIFFERS = "their schedule or workflow differs from the code of the live workers"
-STOPPED = "their saved steps do not match the code of the live workers"
+STOPPED = "their replay stops on the code of the live workers"
 UNFIT = "their arguments do not fit the code of the live workers"
 NO_RELEASE = "they require a release that has no worker"
 

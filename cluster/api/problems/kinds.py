@@ -131,6 +131,11 @@ KINDS = {
         "To give them jobs, run `quorate apps promote {subject} {release}`. Or start the workers "
         "of {expected}.",
     ),
+    "functions_stopped": Kind(
+        "critical", READ_QUEUE, "jobs", "stopped-functions",
+        "{jobs} of {subject} in {queue}: the durable function has stopped, and waits for a fix",
+        "`quorate why {job}` names the cause. Deploy a fix, or cancel the jobs.",
+    ),
     "work_stranded": Kind(
         "critical", READ_QUEUE, "jobs", "incomplete-deploy",
         "{detail} (queue {queue})",

@@ -8,7 +8,7 @@ from functools import partial
 
 from cluster.actors.alerts.watched_values import QUEUE as NOTIFICATIONS
 from cluster.actors.applications.stored_work import Lane
-from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
+from cluster.actors.applications.stranded_work import STOPPED, Stranded, stranded_jobs
 from cluster.actors.services_for_api import Services
 from cluster.api.applications.keeper import ALERT_AFTER_MS
 from cluster.api.problems.finding import Finding, Findings, counted, pending_jobs, stored
@@ -37,9 +37,24 @@ class WaitingJobs:
         self._tasks_in_rollout = set[str]()
 
     def problems(self, held: Iterable[HeldJobs]) -> Findings:
+        yield from self._stopped()
         yield from self._stranded()
         yield from self._held(held)
         yield from self._delayed()
+
+    def _stopped(self) -> Findings:
+        tables = self._state.tables
+        stopped = dict[Lane, list[int]]()
+        for job_id in [*tables.functions.declarations.diverged]:
+            yield None
+            if (job := tables.jobs.get(job_id)) is not None:
+                spec = job.spec_row.spec
+                stopped.setdefault((spec.queue, spec.name), []).append(job_id)
+        for (queue, task), ids in stopped.items():
+            self._listed.add((queue, task))
+            facts = {"jobs": counted(len(ids), "job"), "queue": stored(queue), "job": str(min(ids))}
+            link = pending_jobs(queue, task)
+            yield Finding("functions_stopped", (queue, task), task, facts, link, queues=(queue,))
 
     def _stranded(self) -> Findings:
         services = self._services
@@ -54,7 +69,8 @@ class WaitingJobs:
         fit = services.registry.code_fit
         counts = Counter[tuple[str, str, str]]()
         for each in (yield from stranded_jobs(self._state, services.ready, fit, *settled)):
-            counts[each.queue, each.task, each.problem] += each.jobs
+            if each.problem != STOPPED:  # Those jobs have their own entry.
+                counts[each.queue, each.task, each.problem] += each.jobs
         for (queue, task, problem), jobs in counts.items():
             self._listed.add((queue, task))
             yield Finding(

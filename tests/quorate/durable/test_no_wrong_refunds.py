@@ -243,7 +243,7 @@ async def test_a_later_value_is_not_that_of_a_removed_call(shop: Shop, between: 
     assert len(seen["second"]) == 1 and seen["second"] != seen["first"]
 
 
-# -- on_error="stop" -------------------------------------------------------------------------------
+# -- bugs between steps ----------------------------------------------------------------------------
 
 
 def failing(shop: Shop, error: BaseException | None, *, is_plain: bool = False) -> Any:
@@ -264,11 +264,111 @@ def failing(shop: Shop, error: BaseException | None, *, is_plain: bool = False) 
 
 @pytest.mark.parametrize("is_plain", [False, True])
 async def test_a_bug_stops_the_function_until_it_is_fixed(shop: Shop, is_plain: bool) -> None:
-    shop.options["on_error"] = "stop"
     await shop.begin(failing(shop, KeyError("typo"), is_plain=is_plain))
     assert shop.done == ["charge"] and "KeyError: 'typo'" in await shop.why()
+    assert "raise error" in await log_of(shop)
     await shop.deploy(failing(shop, None, is_plain=is_plain))
     assert (shop.done, await shop.job.status()) == (["charge", "ship"], "completed")
+
+
+async def log_of(shop: Shop) -> str:
+    return repr(await shop.jobs.logs(shop.job.id))
+
+
+async def problems(shop: Shop) -> list[str]:
+    return [each.kind for each in await shop.site.client.problems.list()]
+
+
+async def test_a_bug_after_a_wait_refunds_nothing_and_is_listed_at_once(shop: Shop) -> None:
+    def with_bug(has_bug: bool) -> Any:
+        async def order(ctx: Context) -> None:
+            await shop.step("charge", "refund")
+            await shop.wait()
+            if has_bug:
+                raise KeyError("typo")
+            await shop.step("ship")
+
+        return order
+
+    await shop.begin(with_bug(False))
+    await shop.deploy(with_bug(True))
+    await shop.send()
+    (problem,) = await shop.site.client.problems.list()
+    assert problem.kind == "functions_stopped"
+    assert f"quorate why {shop.job.id}" in problem.fix
+    await asyncio.sleep(45)
+    assert "work_stranded" not in await problems(shop)
+    await shop.deploy(with_bug(False))
+    assert (shop.done, await problems(shop)) == (["charge", "ship"], [])
+
+
+async def test_a_bug_after_a_call_stops_the_function(shop: Shop) -> None:
+    async def order(ctx: Context) -> None:
+        await ctx.call("charge", "pay")
+        raise KeyError("typo")
+
+    app = shop.app(order)
+    app.task(name="pay")(lambda: None)
+    await shop.site.start(app, release="1")
+    shop.job = await app.submit("order")
+    await asyncio.sleep(2)
+    assert await is_stopped(shop)
+
+
+async def test_an_error_before_the_first_step_fails_the_job(shop: Shop) -> None:
+    async def order(ctx: Context) -> None:
+        await ctx.uuid()
+        await ctx.sleep("pause", 1)
+        raise KeyError("typo")
+
+    await shop.begin(order)
+    assert await shop.job.status() == "failed"
+
+
+async def test_a_task_can_choose_to_fail_and_undo(shop: Shop) -> None:
+    shop.options["on_error"] = "fail"
+    await shop.begin(failing(shop, KeyError("typo")))
+    assert (shop.done, await shop.job.status()) == (["charge", "refund"], "failed")
+
+
+@pytest.mark.parametrize("form", ["timeout", "wait_for", "gather", "task group", "finally"])
+async def test_the_timeout_of_a_durable_wait_fails_the_job(shop: Shop, form: str) -> None:
+    async def order(ctx: Context) -> None:
+        await shop.step("charge", "refund")
+        if form == "wait_for":
+            await asyncio.wait_for(shop.wait(), 1)
+        try:
+            async with asyncio.timeout(1):
+                if form == "gather":
+                    await asyncio.gather(shop.wait("a"), shop.wait("b"))
+                if form == "task group":
+                    async with asyncio.TaskGroup() as group:
+                        group.create_task(shop.wait("a"))
+                await shop.wait()
+        finally:
+            if form == "finally":
+                await ctx.run("close", int)
+
+    await shop.begin(order)
+    assert (shop.done, await shop.job.status()) == (["charge", "refund"], "failed")
+
+
+async def test_the_timeout_of_other_work_stops_the_function(shop: Shop) -> None:
+    async def order(ctx: Context) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(shop.wait(), 0.5)
+        await shop.step("charge", "refund")
+        await asyncio.wait_for(asyncio.sleep(10), 0.5)
+
+    await shop.begin(order)
+    assert shop.done == ["charge"] and await is_stopped(shop)
+
+
+async def test_a_dead_letter_that_would_raise_again_passes_the_replay_check(shop: Shop) -> None:
+    shop.options["on_error"] = "fail"
+    await shop.begin(failing(shop, KeyError("typo")))
+    del shop.options["on_error"]
+    assert (await shop.check(failing(shop, KeyError("typo")))).verdict == "resumes"
 
 
 async def test_an_operator_continues_a_function_that_a_bug_has_stopped(shop: Shop) -> None:
@@ -277,7 +377,7 @@ async def test_an_operator_continues_a_function_that_a_bug_has_stopped(shop: Sho
     async def order(ctx: Context) -> int:
         return settings["limit"]
 
-    shop.options["on_error"] = "stop"
+    shop.options["on_error"] = "stop"  # The function has no step.
     await shop.begin(order)
     assert await is_stopped(shop)
     settings["limit"] = 3
@@ -286,7 +386,6 @@ async def test_an_operator_continues_a_function_that_a_bug_has_stopped(shop: Sho
 
 
 async def test_a_function_that_a_bug_has_stopped_can_be_cancelled(shop: Shop) -> None:
-    shop.options["on_error"] = "stop"
     await shop.begin(failing(shop, KeyError("typo")))
     await shop.job.cancel()
     await asyncio.sleep(2)
@@ -306,7 +405,6 @@ async def test_a_step_in_the_handler_of_a_bug_needs_an_operator(shop: Shop) -> N
 
         return order
 
-    shop.options["on_error"] = "stop"
     await shop.begin(with_bug(True))
     await shop.deploy(with_bug(False))
     assert shop.done == ["charge", "alert"] and await is_stopped(shop)
@@ -331,17 +429,18 @@ async def test_deliberate_failures_still_run_the_undos(shop: Shop, cause: str) -
                 group.create_task(give_up())
         raise LookupError if cause == "non_retryable" else NonRetryable("sold out")
 
-    shop.options.update(on_error="stop", non_retryable=LookupError)
+    shop.options["non_retryable"] = LookupError
     await shop.begin(order)
     assert (shop.done, await shop.job.status()) == (["charge", "refund"], "failed")
 
 
 async def test_the_test_kit_names_the_bug() -> None:
     async def order(ctx: Context) -> None:
+        await ctx.run("charge", int)
         raise KeyError("typo")
 
     app = Scheduler(name="kit")
-    task = app.task(on_error="stop")(order)
+    task = app.task()(order)
     with eager(app), pytest.raises(QuorateError, match=r"has stopped: .* KeyError: 'typo'"):
         await (await task.submit()).result()
 
