@@ -32,32 +32,33 @@ class Undoable:
     def undo(self, function: Callable[..., Any], /) -> Task[Any]: ...
     @overload
     def undo(
-        self, /, *, finish_calls: bool = False, **options: Unpack[TaskOptions]
+        self, /, *, finish_calls: bool = True, **options: Unpack[TaskOptions]
     ) -> Callable[[Callable[..., Any]], Task[Any]]: ...
     def undo(
         self,
         function: Callable[..., Any] | None = None,
         /,
         *,
-        finish_calls: bool = False,
+        finish_calls: bool = True,
         **options: Unpack[TaskOptions],
     ) -> Any:
         """Declares the decorated function as the undo (saga compensation), which runs when a later
         part of the work fails.
 
-        The function takes `job: EndedJob`. The options are those of `app.task`.
+        The function takes `job: EndedJob`. The options are those of `app.task`. If the caller or
+        the workflow is cancelled, work that has begun finishes, with its retries, and is undone.
 
         Args:
-            finish_calls: Once a `ctx.call` of this task has begun, a cancellation lets it finish,
-                with its retries, and then undoes it. An interrupted call has no result to undo.
+            finish_calls: If False, a cancellation interrupts a `ctx.call` of this task. An
+                interrupted call has no result, and is not undone.
         """
-        if finish_calls:
-            self._let_calls_finish()
+        if not finish_calls:
+            self._interrupt_calls()
         if function is None:
             return partial(self._declare_undo, options)
         return self._declare_undo(options, function)
 
-    def _let_calls_finish(self) -> None:
+    def _interrupt_calls(self) -> None:
         raise TaskDefinitionError(
             f"{self._title}: finish_calls applies only to a task that ctx.call runs, so omit it"
         )

@@ -37,11 +37,6 @@ from .running_attempt import CANCELLED, RELEASED, STALE, STOPPED, SUSPENDED, TIM
 
 logger = logging.getLogger("quorate.worker")
 
-NOT_UNDONE = (
-    "job %d (%s) was cancelled before it had a result, so its undo does not run. If it may have "
-    "had an effect, declare the undo with finish_calls=True"
-)
-
 DIVERGED_DELAY_MS = 60_000  # The leader chooses the delay of a function that has declared itself.
 
 
@@ -97,8 +92,6 @@ class OutcomeReporter:
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else exception_message(error)
             message = message or "the attempt was stopped at the cluster's request"
-            if run.has_undo:
-                logger.warning(NOT_UNDONE, run.key[0], run.definition.name)
             self._reports.add_failure(run.key, "cancelled", message, False, run.log_text())
         elif reason == RELEASED and _is_interruption(run, error):
             self.hand_back(run, error)

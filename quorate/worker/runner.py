@@ -241,7 +241,6 @@ class Runner(AttemptTasks):
             run = self.running.get((job_id, attempt))
             if run is None:
                 continue
-            run.has_undo = True
             if run.stop_reason == STOPPED and not run.interrupted:
                 run.may_finish = run.definition.executor.is_plain and not self._is_releasing
 

@@ -98,7 +98,7 @@ STOP_TIMEOUT_MS = 24 * 3_600_000  # After this time the call is cancelled whatev
 
 
 def must_finish(state: State, job_id: int) -> bool:
-    """Return whether this job is a call that has begun, and whose undo has `finish_calls`."""
+    """Return whether this job is a call that has begun, and whose undo needs its result."""
     callers = state.tables.callers.callers_of(job_id)
     if not any(row.calls[job_id].must_finish for row in callers):
         return False

@@ -44,6 +44,7 @@ from cluster.machine.workflows.commands import (
     LimitFanOuts,
     PauseWorkflow,
     RetryWorkflow,
+    StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
@@ -123,17 +124,25 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
         return Rejected.FINISHED
     flow.cancelled, flow.paused_ms = command.reason or "cancelled", 0
     dequeue_rerun(state, flow)
-    for count, job_id in enumerate(list(_job_ids(flow)), 1):
+    for count, (job_id, plan) in enumerate(list(_jobs_of_steps(flow)), 1):
         if count % CANCELS_PER_YIELD == 0:
             yield
-        job = state.mutable_job(job_id)
+        job = None if _must_finish(state, job_id, plan) else state.mutable_job(job_id)
         if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
             cancel_one(state, job, flow.cancelled, effects)
     yield from advance(state, flow, effects)
     return DONE
 
 
-def _job_ids(flow: Workflow) -> Iterator[int]:
+def _must_finish(state: State, job_id: int, plan: StepPlan) -> bool:
+    """Return whether a step's job has begun and has an undo, which needs the job's result."""
+    if plan.undo is None or state.level < LEVEL_18:
+        return False
+    job = state.tables.jobs.get(job_id)
+    return job is not None and job.attempt > 0
+
+
+def _jobs_of_steps(flow: Workflow) -> Iterator[tuple[int, StepPlan]]:
     """Yield the ids of the current jobs of all steps except teardowns. Some may have ended."""
     for plan, step in zip(flow.plans, flow.steps, strict=True):
         if plan.teardown_of is not None:
@@ -141,7 +150,7 @@ def _job_ids(flow: Workflow) -> Iterator[int]:
         ids = [step.job_id, *step.bad]
         for first, (count, _) in step.runs.items():
             ids += range(first, first + count)
-        yield from dict.fromkeys(ids)
+        yield from dict.fromkeys(ids, plan).items()
 
 
 @reduces(RetryWorkflow)

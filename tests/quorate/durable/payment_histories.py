@@ -123,7 +123,7 @@ class Shop:
             await self._orders[number].refund(receipt, ctx.public_id)
 
         if release.has_undo:
-            pay.undo(finish_calls=True)(refund)
+            pay.undo(refund)
         else:
             app.task()(refund)  # Older orders may need it.
         return pay

@@ -145,7 +145,7 @@ async def start_paying(shop: Shop, *, timeouts: int) -> Any:
     async def pay(ctx: Context) -> None:
         await ctx.run("charge", charge)
 
-    @pay.undo(finish_calls=True)
+    @pay.undo
     async def refund(job: EndedJob) -> None:
         shop.done.append("refund")
 

@@ -11,6 +11,7 @@ from shop_releases import Shop, open_shop
 
 from quorate import Context, EndedJob, Retry, Scheduler
 from quorate.errors import Conflict, TaskDefinitionError
+from quorate.testing import eager
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +66,7 @@ async def payment(shop: Shop) -> Any:
     ("timeouts", "seconds"), [(0, CHARGING_S), (1, CHARGING_S), (1, BETWEEN_TRIES_S)]
 )
 async def test_a_begun_call_finishes_and_is_undone(shop: Shop, timeouts: int, seconds: int) -> None:
-    charges = await place_order(shop, timeouts, finish_calls=True)
+    charges = await place_order(shop, timeouts)
     await asyncio.sleep(seconds)
     await shop.job.cancel()
     await asyncio.sleep(20)
@@ -74,7 +75,7 @@ async def test_a_begun_call_finishes_and_is_undone(shop: Shop, timeouts: int, se
 
 
 async def test_a_call_that_has_not_begun_is_cancelled(shop: Shop) -> None:
-    charges = await place_order(shop, delay=5, finish_calls=True)
+    charges = await place_order(shop, delay=5)
     await asyncio.sleep(2)
     await shop.job.cancel()
     await asyncio.sleep(10)
@@ -82,20 +83,18 @@ async def test_a_call_that_has_not_begun_is_cancelled(shop: Shop) -> None:
     assert not charges
 
 
-async def test_an_interrupted_call_names_the_option(
-    shop: Shop, caplog: pytest.LogCaptureFixture
-) -> None:
-    await place_order(shop)
+async def test_a_task_can_let_its_calls_be_interrupted(shop: Shop) -> None:
+    await place_order(shop, finish_calls=False)
     await asyncio.sleep(CHARGING_S)
     await shop.job.cancel()
     await asyncio.sleep(10)
     assert (await payment(shop)).status == "cancelled"
-    assert caplog.text.count("finish_calls=True") == 1
+    assert shop.done == []
 
 
 @pytest.mark.parametrize("seconds", [CHARGING_S, BETWEEN_TRIES_S])
 async def test_only_skipping_the_clean_up_ends_a_begun_call(shop: Shop, seconds: int) -> None:
-    await place_order(shop, timeouts=1, finish_calls=True)
+    await place_order(shop, timeouts=1)
     await asyncio.sleep(seconds)
     job = await payment(shop)
     await shop.site.client.transport.json("POST", "/v1/jobs/cancel", {"filter": {"name": "pay"}})
@@ -107,7 +106,7 @@ async def test_only_skipping_the_clean_up_ends_a_begun_call(shop: Shop, seconds:
 
 
 async def test_the_retry_of_a_call_without_a_receipt_refunds(shop: Shop) -> None:
-    charges = await place_order(shop, timeouts=2, finish_calls=True)
+    charges = await place_order(shop, timeouts=2)
     await asyncio.sleep(CHARGING_S)
     await shop.job.cancel()
     await asyncio.sleep(20)
@@ -117,7 +116,7 @@ async def test_the_retry_of_a_call_without_a_receipt_refunds(shop: Shop) -> None
 
 
 async def test_a_retried_caller_continues_a_call_without_a_receipt(shop: Shop) -> None:
-    charges = await place_order(shop, timeouts=2, patience=BETWEEN_TRIES_S, finish_calls=True)
+    charges = await place_order(shop, timeouts=2, patience=BETWEEN_TRIES_S)
     await asyncio.sleep(25)
     await shop.retry(failed_steps="repeat")
     await asyncio.sleep(10)
@@ -127,7 +126,7 @@ async def test_a_retried_caller_continues_a_call_without_a_receipt(shop: Shop) -
 
 
 async def test_a_caller_is_not_restored_once_its_call_is_to_be_undone(shop: Shop) -> None:
-    charges = await place_order(shop, finish_calls=True)
+    charges = await place_order(shop)
     await asyncio.sleep(CHARGING_S)
     client = shop.site.client
     body = {"ids": [shop.job.id], "clean_up": False}
@@ -138,6 +137,104 @@ async def test_a_caller_is_not_restored_once_its_call_is_to_be_undone(shop: Shop
     assert shop.done == [*charges] != []
 
 
+async def start_workflow(shop: Shop, timeouts: int = 0, **step: Any) -> tuple[Any, set[str]]:
+    """Returns the run, and the keys of its charges. A charge takes five seconds."""
+    charges: set[str] = set()
+    app = shop.app(lambda: None)
+    flow = app.workflow("checkout")
+
+    @flow.task(max_retries=1, retry=Retry(strategy="fixed", base_seconds=5, jitter=False), **step)
+    async def pay(ctx: Context) -> str:
+        charges.add(ctx.public_id)
+        await asyncio.sleep(5)
+        if ctx.attempt <= timeouts:
+            raise TimeoutError
+        return ctx.public_id
+
+    @pay.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append(job.output)
+
+    @flow.task()
+    async def advertise() -> None:
+        await asyncio.sleep(15)
+        shop.done.append("advertised")
+
+    @flow.task(after=pay)
+    async def ship() -> None:
+        shop.done.append("shipped")
+
+    await shop.site.start(app, release="1")
+    return await flow.submit(), charges
+
+
+@pytest.mark.parametrize(
+    ("timeouts", "seconds"), [(0, CHARGING_S), (1, CHARGING_S), (1, BETWEEN_TRIES_S)]
+)
+async def test_a_begun_workflow_step_finishes_and_is_undone(
+    shop: Shop, timeouts: int, seconds: int
+) -> None:
+    run, charges = await start_workflow(shop, timeouts)
+    await asyncio.sleep(seconds)
+    await run.cancel()
+    await asyncio.sleep(20)
+    assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
+    assert shop.done == [*charges] != []
+
+
+async def test_only_the_begun_items_of_a_fan_out_finish(shop: Shop) -> None:
+    run, charges = await start_workflow(shop, each=range(5), max_parallel=2)
+    await asyncio.sleep(CHARGING_S)
+    await run.cancel()
+    await asyncio.sleep(20)
+    assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
+    assert len(charges) == 2
+    assert sorted(shop.done) == sorted(charges)
+
+
+async def test_a_workflow_step_that_has_not_begun_is_cancelled(shop: Shop) -> None:
+    await shop.site.client.queues.pause("payments")
+    run, charges = await start_workflow(shop, queue="payments")
+    await run.cancel()
+    await asyncio.sleep(1)
+    assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
+    assert not charges
+
+
+async def test_cancelling_its_job_ends_a_begun_workflow_step(shop: Shop) -> None:
+    run, _ = await start_workflow(shop)
+    await asyncio.sleep(CHARGING_S)
+    await run.cancel()
+    (job,) = (await shop.jobs.list(name="checkout.pay")).items
+    await shop.jobs.cancel(job.job_id)
+    await asyncio.sleep(1)
+    assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
+
+
+async def test_eager_undoes_a_call_during_which_its_caller_is_cancelled() -> None:
+    app, refunds = Scheduler(name="kit"), []
+
+    @app.task()
+    async def pay(caller: str) -> str:
+        await app.client.jobs.cancel(caller)
+        await asyncio.sleep(0.01)
+        return "receipt"
+
+    @pay.undo
+    async def refund(job: EndedJob) -> None:
+        refunds.append(job.output)
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.call("charge", pay, ctx.job_id)
+        await ctx.event("delivered", timeout="1d")
+
+    with eager(app):
+        job = await order.submit()
+        assert (await job.wait()).status == "cancelled"
+    assert refunds == ["receipt"]
+
+
 def test_a_workflow_step_refuses_the_option() -> None:
     @Scheduler(name="shop").workflow("order").task()
     async def pay() -> None: ...
@@ -145,7 +242,7 @@ def test_a_workflow_step_refuses_the_option() -> None:
     async def refund(job: EndedJob) -> None: ...
 
     with pytest.raises(TaskDefinitionError, match=r"ctx\.call"):
-        pay.undo(finish_calls=True)(refund)
+        pay.undo(finish_calls=False)(refund)
 
 
 @pytest.mark.parametrize(("step", "clones"), [("pack", 1), ("pack", 2), ("charge", 1)])
