@@ -22,7 +22,8 @@ db: Any = SQLAlchemy(site)
 
 app = Scheduler(name="site")
 # Flask-SQLAlchemy opens a session for each application context, and closes it afterwards.
-app.hooks.job_scope(site.app_context)
+# The context commits nothing, so durable functions may run their steps in it.
+app.hooks.job_scope(site.app_context, steps_commit=True)
 
 
 class User(db.Model):  # type: ignore[misc]

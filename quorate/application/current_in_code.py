@@ -1,4 +1,4 @@
-"""Tells whether a function without a `ctx` parameter gets its context by itself."""
+"""Tells what a function's code names, such as `current`, with which it gets its context."""
 
 from __future__ import annotations
 
@@ -9,8 +9,12 @@ from typing import Any
 
 
 def names_current(function: Callable[..., Any]) -> bool:
+    return has_name(function, "current")
+
+
+def has_name(function: Callable[..., Any], name: str) -> bool:
     code = getattr(inspect.unwrap(function), "__code__", None)
-    return code is not None and "current" in _names_in(code)
+    return code is not None and name in _names_in(code)
 
 
 def _names_in(code: CodeType) -> Iterator[str]:

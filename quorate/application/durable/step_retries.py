@@ -38,6 +38,7 @@ class Options(NamedTuple):
     undo_retries: int | None = None
     is_undo: bool = False
     is_random: bool = False  # A retry with another payload keeps the result.
+    may_write_rows: bool = True  # False for a step that runs none of the user's code.
 
 
 NO_OPTIONS = Options()

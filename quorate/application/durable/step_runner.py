@@ -53,7 +53,6 @@ class StepRunner:
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
         self._has_begun_clean_up = False  # A step has begun after the stop.
-        self.has_saved = False  # A step's result was sent to the store.
         self.random_values = 0  # Later steps may use them as idempotency keys.
 
     async def run(  # noqa: PLR0912, PLR0915  (a helper would cost every step a call)
@@ -124,7 +123,6 @@ class StepRunner:
                             move = replace(move, known=KEYLESS_RESULT)
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
-                    self.has_saved = True
                     if not (self._context.max_retries or self._has_begun_clean_up):
                         self._context._note_resume_point()
                     await function.send_move(move, step)
