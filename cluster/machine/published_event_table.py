@@ -14,7 +14,14 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_16
+from cluster.machine.base.feature_levels import (
+    LEVEL_6,
+    LEVEL_12,
+    LEVEL_13,
+    LEVEL_14,
+    LEVEL_16,
+    LEVEL_18,
+)
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
@@ -53,6 +60,7 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
     expires_ms: Ms
     origin: EventOrigin | None = None
     sent_by: str = ""
+    before_job: int = 0  # from level 18 on: the next id of a job or workflow when it was sent
 
 
 class SendEvent(Struct, array_like=True, frozen=True, gc=False, tag=84):
@@ -232,6 +240,7 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_13: (HandledEvents, WorkflowTopics, DroppedTopics),
         LEVEL_14: ("Event.origin", "PublishEvent.origin"),
         LEVEL_16: ("Event.sent_by", "PublishEvent.sent_by"),
+        LEVEL_18: ("Event.before_job",),
     },
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},

@@ -107,6 +107,7 @@ class WaitForRequest(Request):
         ),
         only_with("timeout_seconds", "event"),
         only_with("consume", "event"),
+        only_with("new_only", "event"),
     )
 
     event: Annotated[
@@ -124,6 +125,13 @@ class WaitForRequest(Request):
         Seconds | None, Meta(description="The step completes after this many seconds.")
     ] = None
     until: Annotated[Instant | None, Meta(description="The step completes at this time.")] = None
+    new_only: Annotated[
+        bool,
+        Meta(
+            description="Ignores the events from before the run was created. Pass it if all runs "
+            "wait for the same name."
+        ),
+    ] = False
 
 
 OwnPriority = Annotated[Priority | None, Meta(description="Default: the workflow's priority.")]

@@ -11,6 +11,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.applications.manifest import plans_of
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError
+from cluster.api.workflows.new_events import with_constant_wait
 from cluster.api.workflows.waits_in_tenants import with_waits_in_tenant
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import StepPlan
@@ -47,12 +48,12 @@ def _with_options(flow: Workflow, plan: StepPlan) -> StepPlan:
 def with_input(services: Services, flow: Workflow, plan: StepPlan, is_fixed: bool) -> StepPlan:
     """Gives a declared step what the submission had given to the run's step of the same name."""
     if is_fixed or plan.is_whole:
-        return plan
+        return with_constant_wait(services.raft.feature_level, plan)
     old = _namesake(flow, plan)
     if plan.wait is not None:
         if old is None or old.wait is None:
             raise _no_input(flow, plan)
-        return replace(plan, wait=old.wait)
+        return replace(plan, wait=old.wait, needs_new_event=old.needs_new_event)
     if not takes_input(plan):
         return plan
     roots = [each for each in flow.plans if takes_input(each)]

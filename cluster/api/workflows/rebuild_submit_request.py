@@ -166,7 +166,11 @@ def _edge(edge: Edge, step_id: str) -> Fields:
 def _wait(plan: StepPlan, wait: Wait) -> Fields:
     limit = {"timeout_seconds" if wait.event else "seconds": seconds_or_none(wait.limit_ms)}
     wait_for = _nonempty(
-        event=wait.event, consume=wait.takes, until=time_text(wait.until_ms), **limit
+        event=wait.event,
+        consume=wait.takes,
+        until=time_text(wait.until_ms),
+        new_only=plan.needs_new_event,
+        **limit,
     )
     return {"queue": plan.spec.queue, "wait_for": wait_for}
 

@@ -355,6 +355,7 @@ def _wait_plan(
         request.id, JobSpec("wait_for", queue), (b"",), (),
         *_edges_and_join(request, after, index_by_id),
         wait=Wait(event, limit_ms, until_ms, wait.consume), handles_failure=request.handles_failure,
+        needs_new_event=wait.new_only,
     )  # fmt: skip
 
 

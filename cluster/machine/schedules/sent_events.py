@@ -96,7 +96,7 @@ def _dated_users(state: State, sender: Date, name: str) -> list[tuple[Date, Inpu
         for reader, user in state.tables.ledgers.possible_users(schedule_id, sender[1])
         for used in user.facts.inputs
         if used.event == name and used.includes(schedule_id, sender[1])
-        if name not in _awaited_names(state, reader.schedule_id).values()
+        if name not in awaited_names(state, reader.schedule_id).values()
     ]
 
 
@@ -135,10 +135,10 @@ def _store(state: State, sender: Date, new: EventRecord) -> None:
 
 def dated_waits(state: State, schedule_id: str) -> set[str]:
     """Return the step ids of a schedule's dated waits."""
-    return {step for step, name in _awaited_names(state, schedule_id).items() if "{{" in name}
+    return {step for step, name in awaited_names(state, schedule_id).items() if "{{" in name}
 
 
-def _awaited_names(state: State, schedule_id: str) -> dict[str, str]:
+def awaited_names(state: State, schedule_id: str) -> dict[str, str]:
     workflow = state.tables.schedule_workflows.find(schedule_id)
     steps = () if workflow is None else workflow.steps
     return {each.id: each.wait.event for each in steps if each.wait}

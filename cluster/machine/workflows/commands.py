@@ -105,6 +105,8 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     teardown_of: tuple[Count, ...] | None = None  # the setup steps of a teardown, perhaps none
     # From level 14 on, the same in all steps of a workflow: see `which_failures_are_handled`.
     failure_rule: FailureRule | None = None
+    # From level 18 on: whether its wait ignores the events from before the run was created.
+    needs_new_event: bool = False
 
     @property
     def has_job(self) -> bool:

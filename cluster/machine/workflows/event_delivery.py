@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.base.yielding_generators import Yielding
@@ -137,6 +138,8 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
     origin = _origin(command)
     sent_by = command.sent_by if isinstance(command, PublishEvent) else ""
     row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms, origin, sent_by)
+    if state.level >= LEVEL_18:
+        row = replace(row, before_job=state.next_job_id)
     waiting, is_consumed = _receivers(state, name, origin)
     if is_consumed:
         events.drop(name)

@@ -14,6 +14,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_14,
     LEVEL_15,
     LEVEL_16,
+    LEVEL_18,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
@@ -100,6 +101,7 @@ RESOURCE_TYPE = ResourceType(
             "Step.sent_by",
             "RerunWithGraph.decision",
         ),
+        LEVEL_18: ("StepPlan.needs_new_event",),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),

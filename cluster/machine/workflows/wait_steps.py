@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.published_event_table import Event
 from cluster.machine.schedules.ledger import UnmetWait
 from cluster.machine.schedules.lineage import date_of_workflow, may_release, record_received_event
-from cluster.machine.schedules.sent_events import dated_waits, recorded_event
+from cluster.machine.schedules.sent_events import awaited_names, dated_waits, recorded_event
 from cluster.machine.schedules.unmet_waits import assume_sensors, record_wait
 from cluster.machine.state import State
+from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
 from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
 
@@ -70,12 +71,23 @@ def _earlier_event(state: State, flow: Workflow, step_index: int, name: str) -> 
     assert plan.wait is not None
     event = state.tables.events.by_name.get(name)
     if event is not None and event.expires_ms > state.now_ms:
-        return event
+        is_new = (event.sent_ms, event.before_job) > (flow.created_ms, flow.id)
+        return event if is_new or not _needs_new_event(state, flow, plan) else None
     date = date_of_workflow(state, flow)
     if date is None or plan.wait.takes or plan.id not in dated_waits(state, flow.schedule_id):
         return None
     is_repeat = date[1].backfill_id > 0 or date[1].was_reopened
     return recorded_event(state, name, date[1], is_repeat=is_repeat)
+
+
+def _needs_new_event(state: State, flow: Workflow, plan: StepPlan) -> bool:
+    """Return whether the step ignores the events from before its run. A schedule's step does if all
+    runs wait for the same name, unless it consumes the event."""
+    assert plan.wait is not None
+    if not flow.schedule_id or plan.wait.takes or state.level < LEVEL_18:
+        return plan.needs_new_event
+    is_constant = awaited_names(state, flow.schedule_id).get(plan.id) == plan.wait.event
+    return is_constant or plan.needs_new_event
 
 
 def end_timed_out_wait(state: State, flow: Workflow, step_index: int) -> None:

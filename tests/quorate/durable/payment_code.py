@@ -84,8 +84,7 @@ class Release:
     @property
     def options(self) -> dict[str, Any]:
         options: dict[str, Any] = {"max_retries": TRIES - 1, "timeout": self.timeout_s}
-        if self.stops_on_error:
-            options["on_error"] = "stop"
+        options["on_error"] = "stop" if self.stops_on_error else "fail"
         return options
 
     @property
