@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate import Context, EndedJob, Scheduler
+from quorate import Context, EndedJob, NonRetryable, Scheduler
 from tests.e2e.tasks import is_open, record
 
 app = Scheduler(name="shop")
@@ -32,5 +32,5 @@ async def trip(number: int, calls: int, fails: bool, ctx: Context) -> int:
         pair = (ctx.call(("book", n), book, number, n) for n in (first, first + 1))
         total += sum(await asyncio.gather(*pair))
     if fails:
-        raise ValueError("there is no such place")
+        raise NonRetryable("there is no such place")
     return total

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from pydantic import Field
 
-from quorate import Conflict, Context, Scheduler
+from quorate import Conflict, Context, NonRetryable, Scheduler
 from quorate.application.arguments.contracts import FrameworkCall
 from quorate.cli import main
 from quorate.deploys.deploying import deploy
@@ -118,7 +118,7 @@ async def test_a_broken_replay_of_a_canarys_function_stops(site: Site, case: str
             user = await ctx.run("load", asyncio.sleep, 0, {key: 1})
             await ctx.run("greet", asyncio.sleep, 0, user[key])
             if case == "dead":
-                raise ValueError("declined")
+                raise NonRetryable("declined")
             await ctx.sleep("rest", "1d")
 
         return app

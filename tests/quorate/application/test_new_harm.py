@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 import pytest
 from pydantic import AfterValidator, BeforeValidator
 
-from quorate import Context, Scheduler
+from quorate import Context, NonRetryable, Scheduler
 from quorate.cli.plan_output import plan_lines, refusal
 from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
@@ -126,7 +126,7 @@ async def test_a_renamed_step_stops_only_one_deploy(site: Site, is_dead: bool) -
         async def pay(ctx: Context) -> None:
             await ctx.run(step, asyncio.sleep, 0)
             if is_dead:
-                raise ValueError("declined")
+                raise NonRetryable("declined")
             await ctx.sleep("rest", "1d")
 
         return app

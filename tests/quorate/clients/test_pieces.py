@@ -9,7 +9,7 @@ from typing import Any, Literal
 import pytest
 
 from cluster.actors.workers import stream_chunks as pieces
-from quorate import Context, JobFailed, Restart, Scheduler, SyncContext, Worker
+from quorate import Context, JobFailed, Restart, RetryLater, Scheduler, SyncContext, Worker
 from quorate.application.durable import stream_chunks as sending
 from quorate.testing import local_node
 
@@ -127,7 +127,7 @@ async def test_a_retry_sends_a_restart_marker(monkeypatch: pytest.MonkeyPatch) -
             await ctx.run("a", write, ctx, "a", 0)
             await ctx.run(("b", 7), write, ctx, "b", 1)
             if ctx.attempt == 1:
-                raise ConnectionError
+                raise RetryLater(0.01)
             await ctx.run("c", write, ctx, "c", 0)
 
         @app.task(max_retries=2, retry={"strategy": "fixed", "base_seconds": 0.01})

@@ -53,7 +53,8 @@ class Attempts:
     ) -> None:
         app = app or Scheduler(name="shop")
 
-        @app.task(name="task", **options)
+        # The tests end an attempt with an exception, and check what the next one replays.
+        @app.task(name="task", on_error="fail", **options)
         async def task(ctx: Context) -> Any:
             return await function(ctx)
 

@@ -84,7 +84,7 @@ class Shop:
     def _add_functions(self) -> None:
         app, effects = self.app, self.effects
 
-        @app.task(name="refund", max_retries=3)
+        @app.task(name="refund", max_retries=3, on_error="fail")
         async def refund(ctx: Context) -> None:
             await ctx.run("charge", effects["refund"].append, "charge")
             try:

@@ -9,7 +9,17 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
-from quorate import Client, Context, EndedJob, JobFailed, Scheduler, SyncContext, Worker
+from quorate import (
+    Client,
+    Context,
+    EndedJob,
+    JobFailed,
+    NonRetryable,
+    RetryLater,
+    Scheduler,
+    SyncContext,
+    Worker,
+)
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import local_node
 
@@ -44,7 +54,7 @@ async def test_a_call_runs_once_and_gives_its_typed_result_to_each_attempt(app: 
         assert isinstance(first, Booking)
         second = await ctx.call("by name", "book", {"room": "b", "nights": 2}, key="b")
         if ctx.attempt < 3:
-            raise RuntimeError("once more")
+            raise RetryLater(0.01)
         return [first.number, second]
 
     @app.task()
@@ -80,7 +90,7 @@ async def test_a_failed_call_fails_again_in_each_attempt_and_can_be_caught(app: 
             if not catches:
                 raise
             if ctx.attempt == 1:
-                raise RuntimeError("later") from None
+                raise RetryLater(0.01) from None
             return f"{error.error_type} {error}"
         return "bought"
 
@@ -117,7 +127,7 @@ async def test_the_calls_of_a_function_that_fails_are_undone_the_latest_first(
         for item in ("a", "b"):
             await ctx.call(item, reserve, item)
         if fails:
-            raise ValueError("no more")
+            raise NonRetryable("no more")
         await ctx.call("endless", endless)
 
     async with Worker(app, slots=2):
@@ -187,7 +197,7 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
         async def buy(sum: int, ctx: Context) -> Any:
             booked = await ctx.call(("book", sum), book, sum)
             if ctx.attempt == 1:
-                raise RuntimeError("again")
+                raise RetryLater(0.01)
             return booked
 
         async with red, Worker(app, queues=["red.default"], slots=1):

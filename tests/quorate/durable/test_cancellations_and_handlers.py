@@ -228,7 +228,7 @@ async def test_clean_up_that_a_function_reaches_later_runs(where: str) -> None:
 async def test_a_job_is_not_retried_after_a_step_in_its_handler() -> None:
     app, done = Scheduler(name="shop"), list[str]()
 
-    @app.task(max_retries=2)
+    @app.task(max_retries=2, on_error="fail")
     async def order(ctx: Context) -> None:
         try:
             await ctx.run("lock", done.append, "lock")

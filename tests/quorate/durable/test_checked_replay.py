@@ -440,6 +440,8 @@ async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seco
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["cancel", "cancel in step", "crash in step", "fail", "complete"])
 async def test_steps_are_undone_in_reverse(order: Order, end: str) -> None:
+    errors = [ConnectionError()]
+
     async def undo(result: str) -> None:
         await order.effect(f"undo {result}")
 
@@ -447,8 +449,10 @@ async def test_steps_are_undone_in_reverse(order: Order, end: str) -> None:
         for name, seconds in (("flight", 0), ("hotel", 400 if "step" in end else 0)):
             await ctx.with_options(undo=undo).run(name, order.effect, name, seconds)
         await order.wait()
-        if end == "fail" or not ctx.failures:
-            raise ConnectionError
+        if end == "fail":
+            raise NonRetryable("sold out")
+        if end == "complete" and errors:
+            raise errors.pop()
 
     async with order.running(function, max_retries=1):
         if end not in ("fail", "complete"):
@@ -578,7 +582,7 @@ async def test_a_job_does_not_ship_after_an_interrupted_refund(order: Order, rec
             await order.step("refund", 400)
             raise
 
-    async with order.running(function):
+    async with order.running(function, on_error="fail"):
         await order.deploy()
         await order.world.settle("1d")
         with pytest.raises(Conflict):
@@ -668,7 +672,7 @@ async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: 
             await order.step("refund", 400)
             raise
 
-    async with order.running(function):
+    async with order.running(function, on_error="fail"):
         await order.deploy()
     assert (order.done, order.status) == (["charge", "refund"], "failed")
 

@@ -17,6 +17,7 @@ from quorate import (
     Context,
     NonRetryable,
     Retry,
+    RetryLater,
     Scheduler,
     SyncContext,
     Worker,
@@ -347,7 +348,7 @@ async def test_a_node_keeps_decisions_and_resumes_for_clean_up() -> None:
                     done.append("ship")
                 await ctx.run("refund", app.client.events.send, "paid")
                 if ctx.attempt == 1:
-                    raise ConnectionError
+                    raise RetryLater(0.01)
                 is_waiting.set()
                 await ctx.sleep("long", "9d")
             finally:
@@ -522,7 +523,7 @@ async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
 async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(how: str) -> None:
     app, done = Scheduler(name="shop"), list[str]()
 
-    @app.task(timeout="1m", max_retries=0)
+    @app.task(timeout="1m", max_retries=0, on_error="fail")
     async def trip(ctx: Context) -> None:
         await ctx.run("flight", done.append, "flight")
         try:
@@ -534,7 +535,7 @@ async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(
             await (asyncio.gather(cancel) if how == "in parallel" else cancel)
             raise
 
-    @app.task(max_retries=0)
+    @app.task(max_retries=0, on_error="fail")
     def plain(ctx: SyncContext) -> None:
         ctx.run("flight", done.append, "flight")
         try:
@@ -559,7 +560,7 @@ async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(
 async def test_an_automatic_retry_after_clean_up_is_refused() -> None:
     app = Scheduler(name="shop")
 
-    @app.task(max_retries=1)
+    @app.task(max_retries=1, on_error="fail")
     async def order(ctx: Context) -> None:
         try:
             await ctx.run("reserve", int)

@@ -28,7 +28,7 @@ async def test_a_plain_call_that_finishes_after_its_sibling_failed_is_undone() -
                 threading.Event().wait(0.01)
             return "car 7"
 
-        @car.undo()
+        @car.undo(finish_calls=False)
         async def cancel_car(job: EndedJob) -> None:
             assert job.output == "car 7"
             undone.set()
@@ -261,7 +261,7 @@ async def test_a_plain_call_with_an_undo_is_not_interrupted(
                 time.sleep(0.01)
             time.sleep(0.3)  # The worker checks several times whether to interrupt it.
 
-        @charge.undo()
+        @charge.undo(finish_calls=False)
         async def refund(job: EndedJob) -> None:
             undone.set()
 

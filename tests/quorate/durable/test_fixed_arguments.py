@@ -24,7 +24,7 @@ from pydantic import (
 )
 from shop_releases import Shop, open_shop
 
-from quorate import Context, Scheduler, SyncContext, Worker
+from quorate import Context, NonRetryable, Scheduler, SyncContext, Worker
 from quorate.application.arguments.restored_values import restored
 from quorate.deploys.plan import plan_deploy
 from quorate.testing import local_node, survives_interruptions
@@ -262,7 +262,8 @@ async def test_a_new_payload_is_validated_and_keeps_the_defaults(shop: Shop) -> 
     async def order(payment: Payment, ctx: Context) -> None:
         seen.append(payment)
         await shop.step("charge")
-        assert payment.cents == 500
+        if payment.cents != 500:
+            raise NonRetryable("the payload is wrong")
 
     shop.options = {"max_retries": 0}
     await begin_over_http(shop, order, {"cents": 9})

@@ -265,7 +265,8 @@ async def test_a_refund_by_hand_needs_a_choice(shop: Shop, form: str, keep_steps
 async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_steps: bool) -> None:
     async def order(address: str, ctx: Context, note: str = "") -> None:
         await ctx.call("pay", pay, address if failing == "child" else "depot")
-        assert address == "home"
+        if address != "home":
+            raise NonRetryable("the payload is wrong")
 
     app = shop.app(order)
     pay = app.task(name="pay", max_retries=0)(shipping(shop))
@@ -284,7 +285,8 @@ async def test_called_functions_keep_their_keys(shop: Shop, failing: str, keep_s
 async def test_a_completed_call_of_a_task_name_keeps_its_keys() -> None:
     async def order(address: str, ctx: Context, note: str = "") -> None:
         await ctx.call("pay", "pay")
-        assert address == "home"
+        if address != "home":
+            raise NonRetryable("the payload is wrong")
 
     async with open_shop() as shop:
         shop.options = {"max_retries": 0}
@@ -761,7 +763,8 @@ async def test_a_renamed_call_keeps_its_keys(
         if name == "payment":
             ctx.renamed("pay", "payment")
         await ctx.call(name, "child")
-        assert address == "home"
+        if address != "home":
+            raise NonRetryable("the payload is wrong")
 
     async def start(name: str) -> Scheduler:
         async def function(address: str, ctx: Context, note: str = "") -> None:

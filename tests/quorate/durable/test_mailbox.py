@@ -282,7 +282,7 @@ async def test_a_release_with_another_type_does_not_skip_an_old_message(live: Sc
     async def changed(ctx: Context) -> None:
         await ctx.receive("first", kinds.pop(0), timeout="1h")
         await ctx.run("work", int)
-        raise RuntimeError("deploy")
+        raise NonRetryable("deploy")
 
     handle = await changed.submit()
     await handle.send("text")
@@ -332,7 +332,7 @@ async def test_a_wrong_message_for_a_cancelled_receive_does_not_fail_the_job(
         await cancel_receive(ctx, "loser", at)
         await ctx.run("work", int)
         if ctx.attempt == 1:
-            raise RuntimeError("deploy")
+            raise NonRetryable("deploy")
         message = await ctx.receive(name, int, timeout="1h")
         return message and message.payload
 
@@ -415,7 +415,7 @@ async def test_a_cancelled_receive_does_not_change_the_order_of_topics(
             message = await ctx.receive(number, int, topic=["a", "b"], timeout=0)
             got.append(message and message.payload)
             if number == fails_after and ctx.attempt == 1:
-                raise RuntimeError("deploy")
+                raise NonRetryable("deploy")
         return got
 
     handle = await racing.submit()

@@ -18,7 +18,7 @@ import pytest
 from attempts import Attempts
 from shop_releases import Shop, open_shop
 
-from quorate import Context, Scheduler, StepRefused, SyncContext
+from quorate import Context, NonRetryable, Scheduler, StepRefused, SyncContext
 from quorate.deploys.plan import plan_deploy
 from quorate.errors import QuorateError, ReplayDiverged
 from quorate.testing import eager, run_task, survives_interruptions
@@ -347,7 +347,7 @@ async def test_a_step_that_a_retry_repeats_is_not_refused_for_its_old_result(sho
         async def order(ctx: Context) -> Any:
             booked = await ctx.run("book", returning(shop, value, returns))
             if fails:
-                raise ValueError("sold out")
+                raise NonRetryable("sold out")
             await shop.wait()
             return booked
 

@@ -179,6 +179,7 @@ async def test_a_retry_from_a_step_keeps_the_key_of_a_parallel_step(
                 await shop.step("void")
             raise
 
+    shop.options["on_error"] = "fail"
     await shop.begin(function)
     for _ in range(2):
         await shop.retry(from_step=step)
@@ -244,6 +245,7 @@ async def test_a_retry_may_leave_out_the_handler_of_an_outside_error(shop: Shop)
         await shop.wait()
         await shop.step("ship")
 
+    shop.options["on_error"] = "fail"
     await shop.begin(function)
     await shop.retry(failed_steps="repeat")
     await shop.send()

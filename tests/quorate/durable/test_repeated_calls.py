@@ -187,7 +187,7 @@ async def test_a_restored_caller_leaves_one_charge_of_a_task_with_an_undo(
             if not completes:
                 raise
 
-    @pay.undo
+    @pay.undo(finish_calls=False)
     async def refund(job: EndedJob) -> None:
         shop.done.append("refund")
 

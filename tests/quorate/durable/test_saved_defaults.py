@@ -28,7 +28,7 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 from shop_releases import Shop, open_shop
 
-from quorate import Context, RetryLater, Scheduler, SyncContext, TaskDefinitionError
+from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext, TaskDefinitionError
 from quorate.application.arguments.fixed_arguments import Past, SavedArguments, encode_fixed
 from quorate.application.arguments.restored_values import Change
 from quorate.cli import main
@@ -131,7 +131,8 @@ async def test_a_corrected_field_wins_in_any_spelling(
 async def test_a_replay_after_a_correction_keeps_the_correction(shop: Shop) -> None:
     async def order(payment: Transfer, ctx: Context) -> str:
         await shop.step("check")
-        assert payment.pay_on.year == 2001
+        if payment.pay_on.year != 2001:
+            raise NonRetryable("the payload is wrong")
         await shop.wait()
         return str(payment.pay_on)
 

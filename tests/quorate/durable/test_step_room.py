@@ -13,7 +13,7 @@ import pytest
 from cluster.actors import durable_step_backpressure as step_room
 from cluster.actors.maintenance import dead_letter_pruner
 from cluster.machine.durable import table
-from quorate import Context, JobFailed, Scheduler, Worker
+from quorate import Context, JobFailed, NonRetryable, Scheduler, Worker
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import local_node
 
@@ -147,7 +147,7 @@ async def test_no_dead_letter_is_dropped_unless_a_limit_is_set(app: Scheduler) -
     @app.task(max_retries=0)
     async def work(ctx: Context) -> None:
         await ctx.run("turn", lambda: TEXT)
-        raise RuntimeError("for good")
+        raise NonRetryable("for good")
 
     failed = 0
     async with Worker(app, slots=1):
@@ -165,7 +165,7 @@ async def test_the_oldest_dead_letters_make_room_for_live_functions(app: Schedul
         for turn in range(5):
             await ctx.run(("turn", turn), lambda: TEXT)
         if fails:
-            raise RuntimeError("for good")
+            raise NonRetryable("for good")
         return "done"
 
     async with Worker(app, slots=1):

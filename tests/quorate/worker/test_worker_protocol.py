@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 from observed_nodes import ObservedNode
 
-from quorate import Context, Scheduler, Worker
+from quorate import Context, RetryLater, Scheduler, Worker
 
 pytestmark = pytest.mark.usefixtures("no_pauses")
 
@@ -133,7 +133,7 @@ class Subject:
         async def steps(ctx: Context) -> None:
             await ctx.run("one", lambda: self._note("one"))
             if ctx.attempt == 1:
-                raise ValueError
+                raise RetryLater(0.01)
 
         @app.task(name="ignores")
         async def ignores() -> None:
