@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from argparse import Namespace
+from argparse import BooleanOptionalAction, Namespace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from ..wire.applications import FindingView, PromotionView
 
 UNFIT_EXIT_CODE = 3
-NOT_CHECKED = "The leader runs a release that does not check stored work after a promotion."
 UNFIT_ADVICE = (
     "The release was promoted, but the work marked with ! waits for code that fits. Keep or start "
     "a worker of the previous release until that work has ended, and run this command again. "
@@ -51,14 +50,15 @@ def add(verbs: Subparsers) -> None:
     parser.add_argument(
         "--strict",
         dest="is_strict",
-        action="store_true",
-        help=f"exit {UNFIT_EXIT_CODE} if stored work fits the previous release, and no worker of "
-        "this one; the release is promoted anyway",
+        action=BooleanOptionalAction,
+        default=True,
+        help=f"by default, exit {UNFIT_EXIT_CODE} if stored work fits the previous release, and no "
+        "worker of this one; the release is promoted anyway",
     )
     parser.add_argument(
         "--let-wait",
         action="store_true",
-        help="with --strict, succeed despite such work; it waits for code that fits",
+        help="succeed despite such work; it waits for code that fits",
     )
 
 
@@ -85,8 +85,6 @@ def run_promote(args: Namespace) -> int:
         lines.append(f"Release {done.release} of {done.application} is current.")
         lines += _unfit_lines(done.unfit or [])
         print_done(args, "\n".join(lines), to_dicts(done))
-        if done.unfit is None and args.is_strict:
-            complain(NOT_CHECKED)
         unfit.extend(each for each in done.unfit or [] if each.stops_deploy)
         left_behind.extend(done.findings)
 

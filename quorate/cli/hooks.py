@@ -10,6 +10,7 @@ from ..wire.hooks import SENDERS
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_delete, add_list, add_show
 from .options import Subparsers, add_subcommand, option, with_client
+from .repairs import add_repair_options, repair
 from .triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 
 if TYPE_CHECKING:
@@ -68,6 +69,8 @@ def add(verbs: Subparsers) -> None:
         verbs, "replay", run_replay, "run the job of a delivery again"
     )
     replay_parser.add_argument("job_id")
+    add_repair_options(replay_parser)
+    replay_parser.set_defaults(dry_run=False)
     add_delete(verbs, "hooks", "delete a hook; later deliveries to it are refused")
 
 
@@ -95,5 +98,5 @@ async def run_deliveries(client: Client, args: Namespace) -> Printer:
 
 async def run_replay(client: Client, args: Namespace) -> Printer:
     """Runs `quorate hooks replay`."""
-    view = await client.jobs.clone(args.job_id)
+    view = await repair(args, lambda confirm: client.jobs.clone(args.job_id, confirm=confirm))
     return text_printer(f"job {view.id} replays the delivery of job {args.job_id}", view)

@@ -1,4 +1,4 @@
-"""Shows the preview of a repair, and lets a person stop it before marked work gets a new key."""
+"""Shows the preview of a repair, and gets the confirmation that a risky repair needs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from .command_helpers import wait_for_abort
 from .output import ignore_broken_stdout, json_choice, print_remark, wants_json
 
 if TYPE_CHECKING:
@@ -21,7 +20,7 @@ T = TypeVar("T")
 
 EXAMPLES_MAX = 30  # rows of a preview that covers several jobs
 SETTLE_SECONDS = 0.05  # The client notices the connections that closed during a question.
-MARKED = "The repair needs a confirmation. To go ahead, leave out --if-unmarked."
+MARKED = "The repair needs a confirmation, and was not carried out. To go ahead, pass --yes."
 
 
 def add_repair_options(parser: ArgumentParser, *, dry_run: bool = False) -> None:
@@ -34,40 +33,53 @@ def add_repair_options(parser: ArgumentParser, *, dry_run: bool = False) -> None
         )
     answers = parser.add_mutually_exclusive_group()
     answers.add_argument(
-        "--ask", action="store_true", help="ask before marked work gets a new idempotency key"
+        "--ask", action="store_true", help="ask for a confirmation even without a terminal"
     )
     answers.add_argument(
         "--if-unmarked",
         action="store_true",
-        help="exit with 1 instead of a repair that needs a confirmation",
+        help="never ask: exit with 1 if the repair needs a confirmation, even at a terminal",
     )
     answers.add_argument(
         "--yes",
         action="store_true",
-        help="at a terminal, skip the countdown before marked work gets a new idempotency key",
+        help="confirm the repair, although it may repeat, skip or strand work",
     )
+
+
+def add_to_queue_option(parser: ArgumentParser) -> None:
+    """Adds --to-queue, whose name differs from that of the filter --queue."""
+    parser.add_argument("--to-queue", metavar="QUEUE", help="run the jobs in this queue instead")
+
+
+def queue_change(args: Namespace) -> dict[str, Any]:
+    """Returns the request's field for --to-queue."""
+    return {} if args.to_queue is None else {"queue": args.to_queue}
 
 
 async def repair(
     args: Namespace, send: Callable[[str | None], Awaitable[T]], *, lists_jobs: bool = False
 ) -> T:
     """Calls `send` with a value for `confirm` until the cluster accepts it, and shows the preview.
-    With `lists_jobs`, that includes a preview of only ordinary jobs. Raises Conflict if the person
-    declines."""
+    With `lists_jobs`, that includes a preview of only ordinary jobs. Raises Conflict if the repair
+    needs a confirmation and gets none."""
     import asyncio
 
     from ..clients.resources.repair_requests import logger
     from ..errors import Conflict
-    from ..wire.repairs import IF_UNMARKED, UNCONFIRMED
+    from ..wire.repairs import CONFIRMATION_REQUIRED, IF_UNMARKED, UNCONFIRMED, YES
 
-    needs_preview = args.if_unmarked or (args.ask and not args.dry_run)
-    confirm = IF_UNMARKED if needs_preview or _has_countdown(args) else None
+    # A node of 0.7.0 refuses the value YES, and goes ahead without `confirm`.
+    confirm = None if args.yes or (args.dry_run and not args.if_unmarked) else IF_UNMARKED
     shown: RepairPreview | None = None
     while True:
         logger.disabled = True  # The command prints the warnings itself.
         try:
             answer = await send(confirm)
         except Conflict as error:
+            if error.code == CONFIRMATION_REQUIRED and args.yes:
+                confirm = YES
+                continue
             show_refusal(error.preview)
             if error.code != UNCONFIRMED or error.preview is None:
                 raise
@@ -153,30 +165,21 @@ def _digest(answer: Any) -> str | None:
     return _typed(field["preview"]).digest if field else None
 
 
-def _has_countdown(args: Namespace) -> bool:
-    """A terminal gets no question, because a script may have one at which nobody types."""
-    if args.yes or args.dry_run or json_choice(args):
-        return False
+def _is_at_terminal(args: Namespace) -> bool:
     streams = sys.stdin, sys.stdout, sys.stderr  # A closed stream is None.
-    return all(each is not None and each.isatty() for each in streams)
+    return not json_choice(args) and all(each is not None and each.isatty() for each in streams)
 
 
-def _confirmation(args: Namespace, preview: RepairPreview) -> str | None:
-    """Returns the value for `confirm` with which a marked repair goes ahead, or raises."""
+def _confirmation(args: Namespace, preview: RepairPreview) -> str:
+    """Returns the digest of a preview that a person has confirmed, or raises Conflict."""
     from ..errors import Conflict
     from ..wire.repairs import UNCONFIRMED
 
-    if args.if_unmarked:
+    if args.if_unmarked or not (args.ask or _is_at_terminal(args)):
         raise Conflict(MARKED, code=UNCONFIRMED) from None
-    if args.ask:
-        if not _agrees():
-            raise Conflict("The repair was not confirmed.", code=UNCONFIRMED) from None
-        return preview.digest
-    with _interruptible():
-        if not wait_for_abort("go ahead"):
-            raise KeyboardInterrupt
-    args.yes = True  # A command with several requests counts down only once.
-    return None  # A script must go on even if further jobs have failed meanwhile.
+    if not _agrees():
+        raise Conflict("The repair was not confirmed.", code=UNCONFIRMED) from None
+    return preview.digest
 
 
 def _agrees() -> bool:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from ..application.manifest import manifest_of
 from ..errors import Conflict
-from ..wire.applications import AppView, DeployPlanView, DeployRequest
+from ..wire.applications import SKIPPED, AppView, DeployPlanView, DeployRequest
 from .plan import plan_deploy
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ async def deploy(
     canary: bool = False,
     accept: Collection[str] = (),
     let_wait: bool = False,
-    strict: bool = False,
+    strict: bool = True,
 ) -> AppView:
     """Does what `quorate apps deploy` does. Raises Conflict if a finding stops the deploy."""
     request = DeployRequest(manifest_of(app, release), [*queues], canary, [*accept])
@@ -61,18 +61,19 @@ async def stopping_findings(
     accepted: Collection[str],
     *,
     let_wait: bool = False,
-    strict: bool = False,
+    strict: bool = True,
 ) -> list[str]:
     """Returns the ids of the findings that stop a deploy. `let_wait` is not recorded, because
     unfit work waits unless its finding is accepted.
 
-    Without `strict`, none stops a rollback. The work that does not fit stays with the retired
-    release, or waits. Accepting the findings would give up that protection during an incident."""
+    Without `strict`, only skipped steps stop a rollback. The work that does not fit stays with the
+    retired release, or waits."""
     stopping = (each for each in plan.findings if each.stops_deploy)
     ids = {each.id for each in stopping if not (let_wait and each.can_wait)}.difference(accepted)
-    if strict or not ids or not plan.current:
-        return sorted(ids)
-    return [] if _is_rollback(await client.apps.get(plan.application), plan) else sorted(ids)
+    may_pass = not strict and ids and plan.current
+    if may_pass and _is_rollback(await client.apps.get(plan.application), plan):
+        return sorted(each for each in ids if each.startswith(f"{SKIPPED}:"))
+    return sorted(ids)
 
 
 def _is_rollback(app: AppView, plan: DeployPlanView) -> bool:

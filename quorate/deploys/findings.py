@@ -6,7 +6,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from ..wire.applications import AffectedWorkView, DeployPlanView, FindingView
+from ..wire.applications import SKIPPED, AffectedWorkView, DeployPlanView, FindingView
 
 PROBLEMS_PER_TASK_MAX = 5  # A message may quote a value, and then differs for each job.
 OTHER_ARGUMENTS = "their arguments do not fit, for other reasons"
@@ -39,7 +39,8 @@ class Findings:
     def complete(self, plan: DeployPlanView) -> DeployPlanView:
         """Merges these findings into a node's plan, and drops what only the SDK has needed."""
         for work in plan.affected:
-            self.add("error", work, work.kind)
+            skips = work.finding.startswith(f"{SKIPPED}:")
+            self.add("error", work, SKIPPED if skips else work.kind, can_wait=not skips)
         for work in plan.already_unfit:
             self.add("info", work, work.kind)
         views = {severity: _views_of(found) for severity, found in self._found.items()}

@@ -272,6 +272,9 @@ class PlannedChangeView(Answer):
     next_runs: list[Time] = []
 
 
+SKIPPED = "skipped"  # the kind of finding for runs that would skip new steps
+
+
 class AffectedWorkView(Answer):
     """Stored work that a deploy would stop or fail, the reason, and the id of that `finding`."""
 
@@ -322,7 +325,8 @@ class PlannedLaneView(Answer):
     """A task and a queue in which the application has unfinished jobs. `problem` is set if the new
     version cannot run them. `may_not_fit` is true if the task's parameters have become narrower.
     `contract` is the task's contract in the current version. With `is_unchanged`, that version has
-    the same schemas and converts no input. With `is_unfit_now`, it lacks the task or the queue."""
+    the same schemas and converts no input. With `is_unfit_now`, it lacks the task or the queue.
+    The new version would read the `bytes` of jobs with one of the `misread_digests` as text."""
 
     queue: str
     task: str = ""
@@ -331,6 +335,7 @@ class PlannedLaneView(Answer):
     contract: str = ""
     is_unchanged: bool = False
     is_unfit_now: bool = False
+    misread_digests: list[str] = []
 
 
 class PlannedCallView(Answer):
@@ -360,7 +365,7 @@ class DeployPlanView(Answer):
     `current_worker_ids` lists those workers, including the ones that have left. The releases in
     `also_running` count as current too: they are canaries, or have replaced its workers.
     `before_promotion` has the findings that apply only if the release is admitted as a canary.
-    `strict_findings` stop only a deploy with `--strict`. Their texts are also in `notes`.
+    `strict_findings` do not stop a deploy with `--no-strict`. Their texts are also in `notes`.
     `unchecked_tenants` have their own application of this name, which only their keys can plan.
     `excused_findings` are only notes, because just the application itself has started their task
     or workflow. For `silent_findings`, nothing has started it in this cell, so the record of

@@ -24,15 +24,19 @@ MARKS = {
     "list_may_change": "its list is computed again",
 }
 IF_UNMARKED = "if_unmarked"
-UNCONFIRMED = "unconfirmed"  # An error code.
+YES = "yes"
+UNCONFIRMED = "unconfirmed"  # The error code if a request's `confirm` does not accept the preview.
+# The error code if a request has no `confirm`. After UNCONFIRMED, the command line of 0.7.0 would
+# send the same request again for ever.
+CONFIRMATION_REQUIRED = "confirmation_required"
 
 DryRun = Annotated[bool, Meta(description="Only return the preview, and change nothing.")]
 Confirm = Annotated[
-    Annotated[str, Meta(pattern="^(if_unmarked|[0-9a-f]{16})$")] | None,
+    Annotated[str, Meta(pattern="^(if_unmarked|yes|[0-9a-f]{16})$")] | None,
     Meta(
-        description="Go ahead only if the preview has this `digest`. With `if_unmarked`, go ahead "
-        "only if the preview needs no confirmation. Otherwise the response is 409 `unconfirmed`, "
-        "with the current preview."
+        description="The `digest` of the preview that you accept, or `yes` for any preview. "
+        "Without it, or with `if_unmarked`, the repair goes ahead only if its preview needs no "
+        "confirmation. A refusal is a 409 with the current preview."
     ),
 ]
 
@@ -74,7 +78,8 @@ class RepairPreview(Answer):
 
     `kept`, `old_key` and `new_key` count all work. If `work` has only examples, `omitted` counts
     the rest. `refused` counts the jobs that are not repaired. `needs_confirmation` means that
-    marked work may get a new key, or may have been compensated. `digest` is for `confirm`.
+    marked work may get a new key or may have been compensated, or that a run would wait or skip
+    steps. `digest` is for `confirm`.
     """
 
     kept: int = 0

@@ -88,6 +88,17 @@ def call_problem(
     return ""
 
 
+def reads_bytes_as_text(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> bool:
+    """Return whether the new task would take the Base64 text of the old task's `bytes` as it is."""
+    new, old = in_common_form(new, old)
+    before = {each.name: each for each in old.parameters}
+    comparer = SchemaComparer()
+    for parameter in new.parameters:
+        if parameter.name in before:
+            _is_as_wide(comparer, parameter, before[parameter.name])
+    return comparer.reads_bytes_as_text
+
+
 def _has_lost_alias(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> bool:
     """Without exact schemas, only the shapes show aliases."""
     ours = Contract.parse(new.contract)

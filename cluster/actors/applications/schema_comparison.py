@@ -27,6 +27,7 @@ from quorate.wire.contracts import (
 Schema = dict[str, Any]
 
 STEPS_MAX = 10_000
+ENCODING = "contentEncoding"  # `bytes` travel as Base64 text.
 UNIONS = ("anyOf", "oneOf")
 COMMENTS = frozenset({
     "$defs", "title", "description", "default", "examples", "deprecated", "discriminator",
@@ -59,6 +60,7 @@ class SchemaComparer:
     """Compares pairs of schemas. All of its comparisons together take at most STEPS_MAX steps."""
 
     def __init__(self) -> None:
+        self.reads_bytes_as_text = False  # in any of the comparisons so far
         self._steps = 0
         self._new_root: Schema = {}
         self._old_root: Schema = {}
@@ -135,6 +137,9 @@ class SchemaComparer:
         self._spend(1 + len(new))
         kind = old.get("type")
         if new.get("type", kind) != kind and (new["type"], kind) != ("number", "integer"):
+            return False
+        if new.get("type") == "string" and ENCODING in old and ENCODING not in new:
+            self.reads_bytes_as_text = True
             return False
         if not all(_is_implied(key, new[key], old) for key in new.keys() - STRUCTURE):
             return False

@@ -14,10 +14,9 @@ from cluster.actors.applications.call_comparison import (
     has_same_parameters,
 )
 from cluster.actors.applications.fit_verdicts import Tasks
-from cluster.actors.applications.graph_differences import describe_change, without_payloads
+from cluster.actors.applications.graph_differences import describe_change
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.replaced_releases import other_running_versions
-from cluster.actors.applications.stuck_steps import step_names
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
@@ -41,6 +40,7 @@ from cluster.api.applications.plan_warnings import (
     workflow_warnings,
 )
 from cluster.api.applications.shard_declarations import require_same_sharding, shard_findings
+from cluster.api.applications.skipped_steps import runs_that_skip_steps
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
 from cluster.api.applications.unowned_definitions import unowned_definitions
@@ -154,7 +154,6 @@ async def plan_deploy(
         *override_notes(state, prefix_owner(row.name), tasks),
         *shared_task_warnings(state, row.name, outline),
         *removed_key_notes(state, prefix_owner(row.name), current_tasks, tasks),
-        *_skipped_step_notes(current, outline, survey.skipped_steps),
         *record.notes,
         *_when_it_takes_effect(services, row, version, current),
     ]
@@ -165,7 +164,11 @@ async def plan_deploy(
         release=version.release or None,
         current=None if current is None else current.id,
         changes=[*changes, *limit_changes(state, prefix_owner(row.name), current_tasks, tasks)],
-        affected=[*survey.affected, *switch.doubts],
+        affected=[
+            *survey.affected,
+            *await runs_that_skip_steps(services, graphs, current, version),
+            *switch.doubts,
+        ],
         notes=[*notes, *_unchecked_tenants_notes(tenants), *(each.text for each in strict)],
         lanes=survey.lanes,
         following_job_ids=survey.following,
@@ -187,25 +190,6 @@ async def plan_deploy(
         excused_findings=record.excused_ids,
         silent_findings=record.silent_ids,
     )
-
-
-def _skipped_step_notes(
-    current: Version | None, new: Outline, in_stored_runs: Mapping[str, set[str]]
-) -> Iterator[str]:
-    """A run of the current graph may still start, or be retried, so that graph always counts."""
-    for name in new.continuing:
-        graph = new.graphs.get(name, {})
-        before = graph if current is None else current.outline.graphs.get(name, graph)
-        skipped = [e for e in graph if e not in before or e in in_stored_runs.get(name, ())]
-        if skipped:
-            names = step_names(skipped)
-            note = f"earlier runs of {name} continue with their own graph, and skip: {names}"
-            same = without_payloads(graph)
-            if changed := [
-                e for e, code in without_payloads(before).items() if same.get(e) != code
-            ]:
-                note += f". A run that has not finished step {changed[0]} needs its own release"
-            yield note
 
 
 def _tenants_with_application(state: State, name: str) -> list[str]:

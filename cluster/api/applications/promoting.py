@@ -35,9 +35,11 @@ from cluster.api.applications.manifest import (
 )
 from cluster.api.applications.release_readiness import ReadyRelease, ready_release
 from cluster.api.applications.shard_declarations import require_same_sharding
+from cluster.api.applications.skipped_steps import require_accepted, runs_that_skip_steps
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.applications.switch import Switch
 from cluster.api.applications.unfit_after_promotion import unfit_work
+from cluster.api.applications.unstarted_runs import Graphs
 from cluster.api.errors import ProblemError
 from cluster.machine.applications.reducers import widened
 from cluster.machine.applications.resource_type import PromoteRelease
@@ -67,6 +69,8 @@ async def promote(
         outlined = replace(version, outline=outline)
         trial = Switch(services, row, outlined)
         await trial.build(declared)
+        graphs = Graphs(services, {version.name: manifest})
+        require_accepted(await runs_that_skip_steps(services, graphs, previous, outlined), accepted)
         if not request.dry_run:
             await deploying.store(services, version, manifest)
     if not request.dry_run:

@@ -6,6 +6,7 @@ It checks the same gates as the dispatcher, and reports what would open each clo
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Literal
 
 from cluster.actors.dispatch.queues.claims import Need
@@ -30,6 +31,7 @@ from cluster.api.jobs.step_journal_queries import (
     is_suspended_for_capacity,
 )
 from cluster.api.jobs.submission_warnings import closest_name
+from cluster.api.jobs.why_run_waits import explain_run, visible_run
 from cluster.api.jobs.withheld_workers import job_label, reservation_obstacles, rest_obstacles
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import tenant_task_name
@@ -94,8 +96,15 @@ STORED_ERRORS = {
     is_frequent=True,
 )
 async def why_job(call: ApiRequest[None, Query]) -> Why:
+    """For the id of a workflow run, the answer explains the run's unfinished steps."""
     services = call.services
-    view = await find_job(services, parse_job_id(call.path("job_id")))
+    job_id = parse_job_id(call.path("job_id"))
+    if flow := visible_run(services, job_id):
+        return await explain_run(services, flow, partial(_explain_job, services))
+    return _explain_job(services, await find_job(services, job_id))
+
+
+def _explain_job(services: Services, view: JobView) -> Why:
     status = lifecycle.STATUS[view.state]
     if status != "pending":
         return Why(str(view.id), status, _explain_start(services, view), [], None, None)

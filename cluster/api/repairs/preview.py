@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
+from typing import Protocol
 
 from msgspec import msgpack
 
 from cluster.api.errors import ProblemError
 from quorate.wire.repairs import (
+    CONFIRMATION_REQUIRED,
     IF_UNMARKED,
     KEPT,
     NEW_KEY,
     OLD_KEY,
     UNCONFIRMED,
+    YES,
     RepairAlternative,
     RepairedWork,
     RepairPreview,
@@ -46,6 +49,20 @@ KEY_USES = ("key_read", "key_unknown")  # These marks matter only together with 
 NEED_CONFIRMATION = (
     *KEY_USES, "key_may_change", "key_stays", "path_may_change", "maybe_compensated",
 )  # fmt: skip
+UNLESS_MARKED = (None, IF_UNMARKED)  # the values of `confirm` that accept no risk
+
+
+class RepairRequest(Protocol):
+    @property
+    def dry_run(self) -> bool: ...
+
+    @property
+    def confirm(self) -> str | None: ...
+
+
+def confirm_of(request: RepairRequest) -> str | None:
+    """A dry run changes nothing, so it needs no confirmation."""
+    return request.confirm or (YES if request.dry_run else None)
 
 
 def risks_of(work: RepairedWork) -> list[str]:
@@ -89,10 +106,12 @@ class Preview:
                 if len(examples := self._examples.setdefault(risk, [])) < EXAMPLES_MAX:
                     examples.append(each)
 
-    def warn_of_wait(self, text: str) -> None:
-        """Adds a warning that a run will wait, or skip steps. It needs no confirmation."""
-        if text and len(self._waits) < EXAMPLES_MAX:
-            self._waits.append(text)
+    def warn_of_wait(self, *texts: str) -> None:
+        """Adds warnings that work will wait, or skip steps. They need a confirmation."""
+        for text in filter(None, texts):
+            self._hash.update(text.encode())
+            if text not in self._waits and len(self._waits) < EXAMPLES_MAX:
+                self._waits.append(text)
 
     def offer(self, alternatives: Iterable[RepairAlternative]) -> None:
         for each in alternatives:
@@ -101,6 +120,7 @@ class Preview:
 
     def answer(self) -> RepairPreview:
         shown = [work for _, work in sorted([*self._risky, *self._others][:ROWS_MAX])]
+        is_marked = any(risk in self._risks for risk in NEED_CONFIRMATION)
         return RepairPreview(
             kept=self._actions[KEPT],
             old_key=self._actions[OLD_KEY],
@@ -110,23 +130,24 @@ class Preview:
             omitted=self._actions.total() - sum(each.count for each in shown),
             warnings=[*self._warnings(), *self._waits],
             alternatives=[*self._alternatives.values()],
-            needs_confirmation=any(risk in self._risks for risk in NEED_CONFIRMATION),
+            needs_confirmation=is_marked or bool(self._waits),
             digest=self._hash.hexdigest(),
         )
 
     def confirmed(self, confirm: str | None) -> RepairPreview:
         """Returns the answer. Raises ProblemError unless a request's `confirm` accepts it."""
         answer = self.answer()
-        if confirm in (None, answer.digest):
+        if confirm in (YES, answer.digest):
             return answer
-        if confirm == IF_UNMARKED and not answer.needs_confirmation:
+        if confirm in UNLESS_MARKED and not answer.needs_confirmation:
             return answer
         problem = "The repair no longer matches the preview that you confirmed."
-        if confirm == IF_UNMARKED:
+        if confirm in UNLESS_MARKED:
             problem = "The repair needs a confirmation."
         advice = f'Nothing was changed. To go ahead, set confirm="{answer.digest}".'
         detail = " ".join([problem, *answer.warnings, advice])
-        raise ProblemError(UNCONFIRMED, detail, preview=answer)
+        code = CONFIRMATION_REQUIRED if confirm is None else UNCONFIRMED
+        raise ProblemError(code, detail, preview=answer)
 
     def _warnings(self) -> Iterator[str]:
         for risk, text in WARNINGS.items():

@@ -26,6 +26,7 @@ from cluster.api.jobs.bulk_parts import BulkParts
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses_from_peers
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S
+from cluster.api.repairs.preview import confirm_of
 from cluster.api.repairs.undo_plans import UndoPlan
 from cluster.api.repairs.workflow_plans import TRIES_MAX
 from cluster.api.undo.begin_undoable_operation import RIGHTS_BY_ACTION, is_visible_to_caller
@@ -123,7 +124,7 @@ async def list_undo(call: ApiRequest[None, ReadQuery]) -> Items[UndoableView]:
     "/v1/undo/{undo_id}",
     "Undo a bulk operation",
     need=SUBMIT_QUEUE,
-    problems=("unknown_undo", "unconfirmed"),
+    problems=("unknown_undo", "unconfirmed", "confirmation_required"),
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def undo(call: ApiRequest[TakeBackRequest, Query]) -> TakeBackAnswer:
@@ -132,7 +133,7 @@ async def undo(call: ApiRequest[TakeBackRequest, Query]) -> TakeBackAnswer:
     it again."""
     services, entry, log = call.services, _find(call), _undo_log(call.services)
     pages = log.restorable_pages(entry.id)
-    plan = UndoPlan(services, call.body.confirm, partial(_completed_dependencies, call))
+    plan = UndoPlan(services, confirm_of(call.body), partial(_completed_dependencies, call))
     preview = await plan.preview(pages)
     if call.body.dry_run:
         return replace(await _dry_run(services, entry, pages), preview=preview)

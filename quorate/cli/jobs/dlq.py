@@ -12,7 +12,13 @@ from ..command_helpers import Printer, add_client_command, fetch_first, item_pri
 from ..options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
 from ..output import complain, format_count, print_done
 from ..progress import progress
-from ..repairs import add_repair_options, post_repair, show_refusal
+from ..repairs import (
+    add_repair_options,
+    add_to_queue_option,
+    post_repair,
+    queue_change,
+    show_refusal,
+)
 from ..undo import bulk_undo_hint, undo_hint_after_interrupt
 from .job_options import add_metadata_option
 from .saved_steps import (
@@ -26,7 +32,8 @@ if TYPE_CHECKING:
     from ...clients.client import Client
 
 MERGE = """fields to change in each payload, as JSON: '{"card": "visa"}'"""
-KEEP_STEPS = "with --merge: durable functions keep their completed steps instead of repeating them"
+PAYLOAD = "a new payload for each job, as JSON; it replaces the whole old payload"
+KEEP_STEPS = "with --merge or --payload: durable functions keep their completed steps"
 FROM_STEP = "durable functions keep their earlier steps, and repeat this step with a new key"
 SENDING: dict[str, Any] = {"replayable": False, "answer_seconds": 60.0}
 GROUP_COLUMNS = ("group", "count", "name", "error_type", "message", "last_at")
@@ -79,6 +86,8 @@ def add(verbs: Subparsers) -> None:
         )
         if verb == "replay":
             option(parser, "--merge", scope="dlq", help=MERGE)
+            parser.add_argument("--payload", metavar="JSON", help=PAYLOAD)
+            add_to_queue_option(parser)
             parser.add_argument("--keep-steps", action="store_true", help=KEEP_STEPS)
             parser.add_argument("--from", dest="from_step", metavar="STEP", help=FROM_STEP)
             add_failed_steps_option(parser)
@@ -113,6 +122,11 @@ async def run_groups(client: Client, args: Namespace) -> Printer:
 def run_replay(args: argparse.Namespace) -> int:
     """Runs `quorate dlq replay`."""
     changes = {} if args.merge is None else {"payload_merge": parse_json_arg(args.merge)}
+    if args.payload is not None:
+        if args.merge is not None:
+            raise UsageError("give either --merge or --payload")
+        changes["payload"] = parse_json_arg(args.payload)
+    changes |= queue_change(args)
     if args.keep_steps:
         changes["keep_steps"] = True
     if args.from_step is not None:

@@ -10,7 +10,7 @@ from ...wire.durable import SavedStep, name_text
 from ..command_helpers import Printer, add_client_command, run_for_each, to_dicts
 from ..options import Subparsers, UsageError, with_client
 from ..output import complain, print_change, print_rows, wants_json
-from ..repairs import preview_field, repair, show_refusal
+from ..repairs import preview_field, queue_change, repair, show_refusal
 from . import check_replay
 from .job_options import release_from_args
 
@@ -112,6 +112,7 @@ def retry_from(args: Namespace, step: str) -> int:
             names_text = f"{', '.join(names[:NAMES_SHOWN_MAX])}{ellipsis}"
             data = {"job_id": job_id, "again": [each.name for each in repeated_steps]}
             options = {"from_step": step, "dry_run": args.dry_run, **choice, **(release or {})}
+            options |= queue_change(args)
             view = await repair(
                 args, lambda confirm: client.jobs.retry(job_id, confirm=confirm, **options)
             )

@@ -204,12 +204,12 @@ class Jobs(Erasable[JobView]):
                 they run again, by default with their old idempotency keys.
             dry_run: Change nothing. The answer's `preview` says which work runs again and with
                 which keys, as it does after a real retry.
-            confirm: Go ahead only if the preview has this `digest`. With "if_unmarked", go ahead
-                only if the preview needs no confirmation.
+            confirm: The `digest` of the preview that you accept, or "yes" for any preview. A repair
+                needs it if it may repeat, skip or strand work.
 
         Raises:
-            Conflict: The job cannot be retried in this way, or `confirm` does not accept the
-                preview. The error may have a `preview`.
+            Conflict: The job cannot be retried in this way, or the preview needs a confirmation
+                that `confirm` does not give. The error may have a `preview`.
         """
         body = (_changes(payload, changes, from_step) or {}) | _failed_steps(failed_steps)
         if accept_changes:

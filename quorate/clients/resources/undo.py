@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from ...wire.base import Items
+from ...wire.repairs import YES
 from ...wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView
 from .base import MANY_SECONDS, Resource
 from .repair_requests import warned
@@ -36,11 +37,12 @@ class Undo(Resource[UndoableView]):
         is called with the number of jobs restored so far. For `confirm`, see `Jobs.retry`."""
         preview = None
         while True:
-            body = TakeBackRequest(dry_run=dry_run, confirm=None if preview else confirm)
+            body = TakeBackRequest(dry_run=dry_run, confirm=confirm)
             response = await self._request(
                 TakeBackAnswer, "POST", self._item_path(undo_id), body, answer_seconds=MANY_SECONDS
             )
             preview = preview or response.preview  # The first covers the whole operation.
             if not response.more:
                 return warned(replace(response, preview=preview), dry_run)
+            confirm = YES if preview and preview.needs_confirmation else None
             tell(response.undone)

@@ -19,10 +19,7 @@ from quorate.cli import main
 async def command(
     shop: Shop, line: str, typed: str | None = None, stdout: TextIO | None = None
 ) -> tuple[int, str]:
-    """Runs a command as a script does, or at a terminal if `typed` is given. If a person has typed
-    an answer, the command gets `--ask`."""
-    if typed and "--if-unmarked" not in line:
-        line += " --ask"
+    """Runs a command as a script does, or at a terminal if `typed` is given."""
     loop = asyncio.get_running_loop()
 
     def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:

@@ -1,4 +1,4 @@
-// The preview of a repair, and the question before marked work gets a new idempotency key.
+// The preview of a repair, and the question before a repair that needs a confirmation.
 import { render } from "./preact.js";
 import { change } from "./api.js";
 import { count } from "./format.js";
@@ -18,9 +18,10 @@ const MARKS = {
   list_may_change: "its list is computed again",
 };
 
-/** Shows nothing for work without steps or marks, which its dialog describes already. */
+/** Shows nothing for work without steps or risks, which its dialog describes already. */
 export function RepairPreview({ preview, hasWarnings = true }) {
-  if (!preview?.work.some((each) => each.marks.length || ["step", "call", "value"].includes(each.kind))) return null;
+  const hasSteps = preview?.work.some((each) => each.marks.length || ["step", "call", "value"].includes(each.kind));
+  if (!hasSteps && !preview?.needs_confirmation) return null;
   return html`<div class="repair">
     ${hasWarnings && preview.warnings.map((text) => html`<p class="warning">${text}</p>`)}
     <p>${count(preview.kept)} kept, ${count(preview.old_key)} repeated with the old key, ${count(preview.new_key)} repeated with a new key.

@@ -37,6 +37,7 @@ from cluster.api.jobs.many.bulk_cancel_retry_status import (
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.repairs.job_plans import Options
 from cluster.api.repairs.job_repairs import JobRepairs
+from cluster.api.repairs.preview import confirm_of
 from cluster.api.undo.begin_undoable_operation import UndoHandle, open_undo
 from cluster.machine import views
 from cluster.machine.commands import PurgeDead
@@ -157,7 +158,7 @@ def _bulk_answer(
     "Run dead letters again, optionally changed",
     need=OPERATE_QUEUE,
     needs_idempotency=lambda body: not body.dry_run,
-    problems=("unconfirmed", "spans_shards"),
+    problems=("unconfirmed", "confirmation_required", "spans_shards"),
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
@@ -171,7 +172,7 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
         failed_steps=request.failed_steps,
         keep_steps=request.keep_steps,
     )
-    repairs = JobRepairs(services, options, request.confirm, hidden=selection.hidden)
+    repairs = JobRepairs(services, options, confirm_of(request), hidden=selection.hidden)
     await repairs.decide()
     state = services.raft.state
     renewed = {i for i, plan in repairs.plans.items() if renews_all_keys(state, i, plan.command)}

@@ -23,11 +23,12 @@ from cluster.api.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
-    earlier_result,
     request_key,
     submit,
     submitted_ids,
 )
+from cluster.api.repairs.clone_checks import confirmed_clones
+from cluster.api.repairs.dropped_queues import DroppedQueues
 from cluster.api.repairs.new_jobs import NewJobs
 from cluster.api.repairs.preview import Preview
 from cluster.machine.jobs.lifecycle import BLOCKED_DUE_MS
@@ -47,7 +48,13 @@ routes = Routes("jobs")
     "Submit a copy of each job that matches a filter",
     need=SUBMIT_JOBS,
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
-    problems=("queue_full", "idempotency_mismatch", "unconfirmed"),
+    problems=(
+        "queue_full",
+        "idempotency_mismatch",
+        "not_retryable",
+        "unconfirmed",
+        "confirmation_required",
+    ),
 )
 async def clone_jobs(call: ApiRequest[ClonesRequest, Query]) -> ClonesAnswer:
     """Jobs are cloned newest first. Each request submits all of its clones or none. If an original
@@ -74,11 +81,12 @@ async def clone_jobs(call: ApiRequest[ClonesRequest, Query]) -> ClonesAnswer:
     cursor = encode_cursor(before_id) if before_id else None
     described = Preview()
     new_jobs = NewJobs(services, described.add)
+    dropped_queues = DroppedQueues(services.raft.state)
     for view in originals:
+        dropped_queues.require_served(view.spec.queue, view.spec.name)
         require_same_shard(services, view, None, view.keys, is_copy=True)
         await new_jobs.add_clone(view)
-    is_repeated = request.confirm is not None and await earlier_result(services, key) is not None
-    preview = described.confirmed(None if is_repeated else request.confirm)
+    preview = await confirmed_clones(services, described, request, key)
     if request.dry_run or not originals:
         return ClonesAnswer([ClonedJob(str(view.id), None) for view in originals], cursor, preview)
     changes = JobChangesRequest()

@@ -50,7 +50,7 @@ def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
         raise validation_error(
             "/payload_merge",
             f"the payload of job {job_id} is not a JSON object, so there is nothing to merge "
-            "into: choose other jobs, or give a whole `payload`",
+            "into: choose other jobs, or give a whole `payload` (--payload)",
         )
     return with_argument_mark(
         restore_secret_escapes(merge_patch(payload, changes), payload), argument_mark_of(payload)
