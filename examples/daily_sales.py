@@ -25,7 +25,7 @@ from quorate import Context, Scheduler, Worker, sensors
 FOLDER = Path(os.environ.get("SALES_FOLDER") or Path(tempfile.gettempdir(), "daily-sales"))
 
 app = Scheduler(name="daily-sales")
-sales = app.workflow("daily_sales", continue_runs=True)
+sales = app.workflow("daily_sales")
 
 
 def day_of(ctx: Context) -> str:

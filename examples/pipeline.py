@@ -11,7 +11,7 @@ import asyncio
 from quorate import EndedJob, Scheduler, Worker
 
 app = Scheduler(name="nightly")
-nightly = app.workflow("nightly", continue_runs=True)
+nightly = app.workflow("nightly")
 Rows = list[dict[str, int]]
 
 

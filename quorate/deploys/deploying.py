@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from ..application.manifest import manifest_of
 from ..errors import Conflict
-from ..wire.applications import SKIPPED, AppView, DeployPlanView, DeployRequest
+from ..wire.applications import SKIPPED, AppView, DeployPlanView, DeployRequest, FindingView
 from .plan import plan_deploy
 
 if TYPE_CHECKING:
@@ -55,6 +55,11 @@ def for_admission(plan: DeployPlanView, *, strict: bool) -> DeployPlanView:
     return replace(plan, notes=[*plan.notes, *(each.text for each in plan.before_promotion)])
 
 
+def may_stop(finding: FindingView, *, strict: bool) -> bool:
+    """A strict deploy also stops for work that the plan could not check."""
+    return finding.stops_deploy or (strict and finding.severity == "unknown")
+
+
 async def stopping_findings(
     client: Client,
     plan: DeployPlanView,
@@ -68,7 +73,7 @@ async def stopping_findings(
 
     Without `strict`, only skipped steps stop a rollback. The work that does not fit stays with the
     retired release, or waits."""
-    stopping = (each for each in plan.findings if each.stops_deploy)
+    stopping = (each for each in plan.findings if may_stop(each, strict=strict))
     ids = {each.id for each in stopping if not (let_wait and each.can_wait)}.difference(accepted)
     may_pass = not strict and ids and plan.current
     if may_pass and _is_rollback(await client.apps.get(plan.application), plan):

@@ -49,7 +49,9 @@ class Findings:
             for each in views["error"]
         ]
         findings += plan.findings
-        findings += [FindingView(each.finding, "unknown", _text(each)) for each in views["unknown"]]
+        findings += [
+            FindingView(each.finding, "unknown", _text(each), True) for each in views["unknown"]
+        ]
         findings += [FindingView(each.finding, "info", _text(each)) for each in views["info"]]
         return replace(
             plan,

@@ -14,6 +14,7 @@ from cluster.actors.applications.call_comparison import (
     call_problem,
     in_common_form,
     position_problem,
+    reads_bytes_as_text,
 )
 from cluster.actors.applications.schema_comparison import UNIONS
 from quorate.wire.applications import DeclaredTaskRequest
@@ -45,7 +46,7 @@ def may_go_unnoticed(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> bool
         return True
     if before.orders and before.orders != after.orders and before.hides_numbers:
         return True
-    return bool(after.encoded - before.encoded)
+    return bool(after.encoded - before.encoded) or reads_bytes_as_text(new, old)
 
 
 class _Facts:

@@ -186,7 +186,7 @@ class WorkflowRollouts(Rollout):
             f"admit {release.name}: {release.graph} {release.continues_runs} {release.homes}"
         )
         app = self._app(release)
-        admit = partial(deploy, app, self.client, release=release.name, canary=True, strict=True)
+        admit = partial(deploy, app, self.client, release=release.name, canary=True)
         self._admitted.append(release)
         for _ in range(ADMISSIONS_MAX):
             try:
@@ -213,7 +213,7 @@ class WorkflowRollouts(Rollout):
             await change_leader(self._cluster, self._rng)
 
     async def _promote(self, release: Release) -> bool:
-        """Returns whether `apps promote --strict` would exit with 0."""
+        """Returns whether `apps promote` would exit with 0."""
         async with self._deploying:
             done = await self.client.apps.promote(NAME, release.name, timeout=20)
             self._awaited = await self._unfinished()

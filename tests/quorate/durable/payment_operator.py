@@ -106,13 +106,12 @@ class Operator:
         record = case.order.record
         request = Requested(f"{method} {path} {body}", **meaning)
         job_id = case.order.job_id
-        if request.restarts and not request.rewinds and self._is_refunded_by_hand(case):
-            body = body | {"confirm": "if_unmarked"}
+        declines = request.restarts and not request.rewinds and self._is_refunded_by_hand(case)
         position = len(record)
         record.append(request)
         response: dict[str, Any] = {}
         with suppress(Conflict, NotFound):
-            response = await self._client.transport.json(method, f"/v1/{path}", body)
+            response = await self._request(method, f"/v1/{path}", body, confirms=not declines)
         if not _has_changed_a_job(response):
             del record[position]
             response = {}
@@ -125,6 +124,21 @@ class Operator:
             self._tell(f"order {case.order.number}: preview: {preview['work']}")
         verdict = "accepted" if response else "refused"
         self._tell(f"order {case.order.number}: {verdict}: {request.command}")
+        return response
+
+    async def _request(
+        self, method: str, path: str, body: dict[str, Any], *, confirms: bool
+    ) -> dict[str, Any]:
+        """Sends the command without a confirmation first, as a terminal does."""
+        send = self._client.transport.json
+        try:
+            response: dict[str, Any] = await send(method, path, body)
+        except Conflict as refusal:
+            if not confirms or refusal.code != "confirmation_required":
+                raise
+            assert refusal.preview is not None
+            return dict(await send(method, path, body | {"confirm": refusal.preview.digest}))
+        assert not response.get("preview", {}).get("needs_confirmation"), "nobody has confirmed it"
         return response
 
     def _selection(self, case: Case) -> dict[str, Any]:
