@@ -93,7 +93,7 @@ class Operator:
         await self.world.run(60)
         for pipeline, days_before in ((SLICES, 8), (SALES, 5)):  # The first intervals need them.
             start = self.today - timedelta(days_before)
-            await self.client.schedules.backfill(pipeline, start, self.today)
+            await self.client.schedules.backfill(pipeline, start, self.today, confirm="yes")
         await self.world.run("5d")
         while self.world.now < end:
             await self.check()
@@ -126,7 +126,9 @@ class Operator:
 
     async def backfill(self) -> None:
         skip_succeeded = self.rng.random() < 0.6
-        await self.client.schedules.backfill(*self._range(*IDS), skip_succeeded=skip_succeeded)
+        await self.client.schedules.backfill(
+            *self._range(*IDS), skip_succeeded=skip_succeeded, confirm="yes"
+        )
 
     async def repair_oldest(self) -> None:
         """Backfills the oldest days that have failed or are missing, upstream first."""
@@ -135,25 +137,27 @@ class Operator:
             if (oldest := next(bad, None)) is not None:
                 first = date.fromisoformat(oldest.date)
                 last = min(first + timedelta(7), self.today)
-                await self.client.schedules.backfill(pipeline, first, last, skip_succeeded=True)
+                await self.client.schedules.backfill(
+                    pipeline, first, last, skip_succeeded=True, confirm="yes"
+                )
 
     async def rerun(self) -> None:
         pipeline, first, last = self._range(SALES, SALES, REPORT)
         steps = self.rng.choice(((), ("transform",), ("load",))) if pipeline == SALES else ()
         graph: Any = self.rng.choice((None, None, "current", "original"))
         await self.client.schedules.rerun(
-            pipeline, first, last, *steps, ignore_missing=True, graph=graph
+            pipeline, first, last, *steps, ignore_missing=True, graph=graph, confirm="yes"
         )
 
     async def rerun_stale(self) -> None:
-        await self.client.schedules.rerun_stale(self.rng.choice(IDS))
+        await self.client.schedules.rerun_stale(self.rng.choice(IDS), confirm="yes")
 
     async def replay(self) -> None:
-        await self.client.dlq.replay()
+        await self.client.dlq.replay(confirm="yes")
 
     async def retry(self) -> None:
         if self.failed_runs:
-            await self.client.workflows.retry(self.rng.choice(self.failed_runs[-5:]))
+            await self.client.workflows.retry(self.rng.choice(self.failed_runs[-5:]), confirm="yes")
 
     async def trigger(self) -> None:
         await self.client.schedules.trigger(SALES, allow_partial=self.rng.random() < 0.8)
@@ -278,10 +282,12 @@ class Operator:
             starts[pipeline] = min(first, date.fromisoformat(self.dates[pipeline][0].date))
             first = starts[pipeline] - timedelta(5)
         for pipeline in IDS:
-            await schedules.backfill(pipeline, starts[pipeline], self.today, skip_succeeded=True)
+            await schedules.backfill(
+                pipeline, starts[pipeline], self.today, skip_succeeded=True, confirm="yes"
+            )
             await self.world.run("2d")
         await self.world.run("4d")
-        await schedules.rerun_stale(SLICES)
+        await schedules.rerun_stale(SLICES, confirm="yes")
         await self.world.run("4d")
         await self.check()
         for pipeline, runs in self.dates.items():

@@ -551,6 +551,7 @@ class SyncRun:
         ignore_missing: bool = False,
         dry_run: bool = False,
         graph: Graph = "original",
+        confirm: str | None = None,
     ) -> RerunAnswer:
         """Clears steps and everything downstream so that they run again; see `Workflows.rerun`."""
         return self._thread.call(
@@ -561,6 +562,7 @@ class SyncRun:
                 ignore_missing=ignore_missing,
                 graph=graph,
                 dry_run=dry_run,
+                confirm=confirm,
             )
         )
 

@@ -19,6 +19,10 @@ from .program import SETTINGS, Scenario, effect
 
 ENDED = ("completed", "failed", "cancelled", "expired", "skipped")
 PATIENCE_S = 120
+REPAIRS = (
+    *("jobs retry", "jobs clone", "dlq replay", "workflows retry", "workflows rerun"),
+    *("schedules backfill", "schedules rerun"),
+)
 
 Settings = dict[str, Any]
 
@@ -84,10 +88,18 @@ class Stage(ABC):
         await self.command("apps deploy", self.target, "--release", release, settings=settings)
 
     async def command(
-        self, words: str, *arguments: object, settings: Settings | None = None
+        self,
+        words: str,
+        *arguments: object,
+        settings: Settings | None = None,
+        confirms: bool = True,
     ) -> CommandResult:
-        """Runs `quorate` with these words and arguments. Its exit code is a fact."""
-        result = await self._run_command([*words.split(), *map(str, arguments)], settings or {})
+        """Runs `quorate` with these words and arguments. Its exit code is a fact. A repair gets
+        `--yes`, so that its effects are compared, unless `confirms` is False."""
+        argv = [*words.split(), *map(str, arguments)]
+        if confirms and " ".join(argv[:2]) in REPAIRS and "--if-unmarked" not in argv:
+            argv.append("--yes")
+        result = await self._run_command(argv, settings or {})
         print("quorate", words, *arguments, "\n" + result.output)
         effect(f"exit code of {words}", result.exit_code)
         return result

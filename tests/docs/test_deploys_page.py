@@ -69,8 +69,8 @@ async def test_a_release_is_planned_deployed_and_rolled_back(
             await asyncio.sleep(3)
             return (await client.schedules.get("cleanup")).schedule
 
-        (admit,) = re.findall(r"(?m)^quorate apps deploy .* --canary --strict$", PAGE)
-        (promote,) = re.findall(r"(?m)^quorate apps promote shop v2 --strict$", PAGE)
+        (admit,) = re.findall(r"(?m)^quorate apps deploy .* --canary$", PAGE)
+        (promote,) = re.findall(r"(?m)^quorate apps promote shop v2$", PAGE)
         (roll_back,) = re.findall(r"(?m)^quorate apps promote shop v1$", PAGE)
         (retire,) = re.findall(r"(?m)^quorate apps retire shop v2$", PAGE)
         assert (await run(admit))[0] == 0
@@ -128,6 +128,6 @@ async def test_a_newer_worker_finishes_its_jobs_after_a_rollback(site: Site) -> 
         await deploying.deploy(app, site.client, release=release)
         await site.start(app, release=release)
     job = await new_ship.submit(1, "1 Main Street", "air", delay=10)
-    await deploying.deploy(old, site.client, release="v1")
+    await deploying.deploy(old, site.client, release="v1", strict=False)
     await site.client.apps.wait_drained("shop", "v2", timeout=90)
     assert (await job.result(timeout=1), await site.release()) == ("air", "v1")

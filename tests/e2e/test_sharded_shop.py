@@ -59,7 +59,7 @@ class Shop:
 
     async def deploy(self, release: str) -> None:
         """Follows the recipe of docs/use/deploys.md."""
-        await quorate("apps", "deploy", TARGET, "--release", release, "--canary", "--strict")
+        await quorate("apps", "deploy", TARGET, "--release", release, "--canary")
         earlier, self.workers = self.workers, []
         for cell in self.cells:
             await self.start_worker(cell, release)

@@ -46,7 +46,7 @@ async def test_a_join_counts_right_although_leaders_die(tmp_path: Path) -> None:
         assert view.step("report").output == [PICTURES - failed, failed]
         reports = await client.jobs.list(name="thumbnails.report")
         assert [job.status for job in reports.items] == ["completed"]
-        again = await run.retry()
+        again = await run.retry(confirm="yes")  # A failed item may have lost an attempt.
         assert again.step("shrink").counts is not None
         assert again.step("shrink").counts.completed == PICTURES - failed
 

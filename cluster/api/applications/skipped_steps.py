@@ -55,9 +55,17 @@ async def runs_that_skip_steps(
 
 
 def _skipped_steps(fit: CodeFit, version: Version, flow: Workflow) -> Sequence[str]:
-    """A run with a changed step waits for its own release, and so skips nothing."""
+    """The version continues a run only after the run's own release has run its changed steps. If no
+    other step is left by then, the whole rest has run on the old code, and nothing is skipped."""
     differences = fit.continued_differences(version, flow)
-    return differences.added if differences and not differences.in_unfinished_steps(flow) else ()
+    if not differences:
+        return ()
+    remaining = {i for i, step in enumerate(flow.steps) if step.state != lifecycle.COMPLETED}
+    on_old_code = remaining.intersection(differences.changed)
+    for index in reversed(range(len(flow.plans))):
+        if index in on_old_code:
+            on_old_code.update(edge.step for edge in flow.plans[index].after)
+    return differences.added if remaining - on_old_code else ()
 
 
 async def _takes_new_graph(

@@ -63,7 +63,11 @@ async def test_encrypted_steps_are_found_by_their_names(api: Api) -> None:
         ("mail / ann@example.org", "kept"),
         ("book", "new_key"),
     ]
-    assert (await api("POST", again, {"from_step": ["mail", "ann@example.org"]})).status == 200
+    body = {"from_step": ["mail", "ann@example.org"]}
+    refusal = await api("POST", again, body)
+    assert (refusal.status, refusal.code) == (409, "confirmation_required")
+    confirmed = body | {"confirm": refusal.json["preview"]["digest"]}
+    assert (await api("POST", again, confirmed)).status == 200
     assert await names(api, job_id) == [("plan", 7)]
 
     while not await worker.take():
@@ -90,7 +94,7 @@ async def test_a_large_journal_in_the_history_is_listed_and_cloned(
     await api.node.history.flushed(api.node.raft.applied_index)
     assert await names(api, job_id) == steps
     assert await names(api, job_id, from_step="c") == steps[2:]
-    clone = await api("POST", f"/v1/jobs/{job_id}/clone", {"from_step": "d"})
+    clone = await api("POST", f"/v1/jobs/{job_id}/clone", {"from_step": "d", "confirm": "yes"})
     assert await names(api, clone.json["id"]) == steps[:3]
 
 

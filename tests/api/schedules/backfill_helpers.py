@@ -18,7 +18,8 @@ DAY = {"from": DAYS[0], "to": DAYS[0]}
 
 async def backfill(api, worker, dates=DAY, failing=(), **options):
     """Backfills the dates and ends their runs. `failing` has the positions of those that fail."""
-    count = (await api("POST", f"{X}/backfill", {**dates, **options})).json["count"]
+    body = {**dates, **options, "confirm": "yes"}
+    count = (await api("POST", f"{X}/backfill", body)).json["count"]
     for position, job in enumerate(await take(worker, count)):
         await (fail if position in failing else complete)(api, worker, job)
     return count

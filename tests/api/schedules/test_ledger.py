@@ -386,7 +386,7 @@ async def test_a_new_run_waits_for_the_cancelled_attempts_of_its_date(api, worke
     elif meanwhile == "recreated":
         await api("DELETE", X)
         await store(api, ONE_STEP)
-    await api("POST", f"{X}/backfill", DAY)
+    await api("POST", f"{X}/backfill", {**DAY, "confirm": "yes"})
     assert not tables.jobs
     check_invariants(copy_of(api.node.raft.state))
     await backfill(api, worker, {"from": DAYS[1], "to": DAYS[1]})

@@ -22,7 +22,7 @@ async def worker(api):
 
 
 async def backfilled(api, worker, dates):
-    await api("POST", f"{X}/backfill", dates)
+    await api("POST", f"{X}/backfill", {**dates, "confirm": "yes"})
     (job,) = await take(worker)
     await complete(api, worker, job)
     return job

@@ -53,7 +53,7 @@ async def test_a_rerun_is_refused_when_the_history_has_lost_the_items_results(
     assert refused.code == "conflict"
     assert "item results of step shrink" in refused.json["detail"]
     assert len((await api("POST", path, dry | {"ignore_missing": True})).json["warnings"]) == 1
-    assert (await api("POST", path, {"steps": ["shrink"]})).status == 200
+    assert (await api("POST", path, {"steps": ["shrink"], "confirm": "yes"})).status == 200
 
 
 async def test_marking_an_incomplete_fan_out_needs_consent(api: Api) -> None:
@@ -165,5 +165,7 @@ async def test_item_results_are_encrypted_and_need_no_history(
     assert (await tenants("blue", "GET", f"{path}/results?step=b")).status == 404
     assert (await tenants("red", "GET", f"{path}/results?step=b&reruns=1")).status == 409
     steps[0] = {"id": "a", "name": "t", "each": [2]}
-    await tenants("red", "POST", f"{path}/rerun", {"steps": ["c"], "graph": steps})
+    await tenants(
+        "red", "POST", f"{path}/rerun", {"steps": ["c"], "graph": steps, "confirm": "yes"}
+    )
     assert await work() == 2

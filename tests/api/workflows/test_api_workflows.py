@@ -248,7 +248,7 @@ async def test_a_workflow_inside_of_another_ends_as_its_steps_do(api: Api) -> No
         "find": "completed", "load.left": "completed", "load.right": "completed",
         "load.sum": "failed", "load": "failed", "report": "skipped", "alert": "completed",
     }  # fmt: skip
-    await api("POST", f"/v1/workflows/{flow_id}/retry")
+    await api("POST", f"/v1/workflows/{flow_id}/retry", {"confirm": "yes"})
     await end(api, "sum", output=3)
     assert await end(api, "report") == 3
 

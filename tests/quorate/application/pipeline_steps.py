@@ -1,5 +1,6 @@
 """The steps of a pipeline that plans, admits, rolls out and promotes a release."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from quorate import Client, Scheduler
@@ -31,7 +32,7 @@ async def replace_workers(site: Site, release: str, *pools: Scheduler) -> None:
         await site.stop(worker)
 
 
-async def roll_out(site: Site, release: str, *pools: Scheduler) -> None:
+async def roll_out(site: Site, release: str, *pools: Scheduler, accept: Sequence[str] = ()) -> None:
     await admit(site.client, pools[0], release)
     await replace_workers(site, release, *pools)
-    await site.client.apps.promote("shop", release, timeout=0)
+    await site.client.apps.promote("shop", release, accept=accept, timeout=0)

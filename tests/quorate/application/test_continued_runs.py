@@ -12,6 +12,7 @@ from quorate import Scheduler
 from quorate.application.workflow_functions import Flow
 from quorate.clients.resources.workflows import Run
 from quorate.deploys.plan import plan_deploy
+from quorate.errors import Conflict
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.pipeline_steps import admit, replace_workers, roll_out
 
@@ -19,6 +20,7 @@ __all__ = ["site"]  # a fixture
 pytestmark = pytest.mark.slow
 
 OPTION = 'workflow("billing", continue_runs=True)'
+SKIPS = ["skipped:billing"]
 
 
 def billing(
@@ -66,11 +68,8 @@ async def why_it_waits(site: Site) -> str:
 async def test_a_failed_item_continues_on_code_with_a_new_step(site: Site, repair: str) -> None:
     run = await failed_run(site)
     new, _ = billing(site, "2", "report", "archive", continues=True)
-    plan = await plan_deploy(new, site.client, release="2")
-    assert plan.notes == [
-        "earlier runs of billing continue with their own graph, and skip: archive"
-    ]
-    await roll_out(site, "2", new)
+    assert await skipped_steps(site, new) == ["archive"]
+    await roll_out(site, "2", new, accept=SKIPS)
     assert await retry(site, run, repair) == [
         f"Run {run.id} continues with its own graph, and skips: archive."
     ]
@@ -78,15 +77,25 @@ async def test_a_failed_item_continues_on_code_with_a_new_step(site: Site, repai
     assert site.ran == [("2", 2), "report on 2"]
 
 
+async def skipped_steps(site: Site, app: Scheduler) -> list[str]:
+    plan = await plan_deploy(app, site.client, release="next")
+    return [each.text.partition("skip: ")[2] for each in plan.findings if each.id in SKIPS]
+
+
 async def retry(site: Site, run: Run, repair: str) -> list[str]:
-    """Returns the warnings."""
+    """Returns the warnings, which need a confirmation."""
     path = f"/v1/workflows/{run.id}/retry"
     if repair == "job":
         (letter,) = (await site.client.jobs.list(status="failed")).items
         path = f"/v1/jobs/{letter.job_id}/retry"
-    answer = await site.client.transport.json("POST", path, {})
-    assert not answer["preview"]["needs_confirmation"]
-    return answer.get("warnings", [])
+    try:
+        answer = await site.client.transport.json("POST", path, {})
+    except Conflict as refusal:
+        assert refusal.preview is not None and (await run.view()).status == "failed"
+        await site.client.transport.json("POST", path, {"confirm": refusal.preview.digest})
+        return refusal.preview.warnings
+    assert "warnings" not in answer
+    return []
 
 
 @pytest.mark.parametrize("repair", ["workflow", "job"])
@@ -101,7 +110,9 @@ async def test_without_the_option_a_retry_warns_and_waits_for_it(site: Site, rep
     await asyncio.sleep(40)
     assert [each.kind for each in await site.client.problems.list()].count("work_stranded") == 1
     assert not site.ran
-    await roll_out(site, "3", billing(site, "3", "report", "archive", continues=True)[0])
+    await roll_out(
+        site, "3", billing(site, "3", "report", "archive", continues=True)[0], accept=SKIPS
+    )
     assert (await run.wait(30)).status == "completed"
 
 
@@ -169,7 +180,7 @@ async def test_a_retry_warns_if_its_task_has_moved_to_another_pool(site: Site) -
 async def test_a_removed_last_step_can_be_skipped_as_advised(site: Site) -> None:
     run = await failed_run(site)
     await roll_out(site, "2", billing(site, "2", continues=True)[0])
-    await run.retry()
+    await run.retry(confirm="yes")
     assert re.search(f"workflows mark {run.id} report skipped`", await why_it_waits(site))
     await run.mark("report", "skipped")
     assert (await run.wait(30)).status == "completed"
@@ -180,12 +191,9 @@ async def test_a_fan_out_that_newer_code_has_finished_does_not_go_back(
 ) -> None:
     run = await failed_run(site)
     new, _ = billing(site, "2", "audit", "report", continues=True)
-    assert (await plan_deploy(new, site.client, release="2")).notes == [
-        "earlier runs of billing continue with their own graph, and skip: audit. A run that has "
-        "not finished step report needs its own release"
-    ]
+    assert not await skipped_steps(site, new)
     await roll_out(site, "2", new)
-    await run.retry()
+    await run.retry(confirm="yes")
     assert "step report follows charge in the run, and audit in" in await why_it_waits(site)
     await site.start(billing(site, "1", "report")[0], release="1")
     assert f"rerun {run.id} --from report" in await why_it_waits(site)
@@ -313,8 +321,10 @@ async def test_a_withdrawn_canary_holds_no_run(site: Site) -> None:
     run = await failed_run(site, continues=True)
     await admit(site.client, billing(site, "2", "summary")[0], "2")
     await site.client.apps.retire("shop", "2")
-    await roll_out(site, "3", billing(site, "3", "report", "archive", continues=True)[0])
-    await run.retry()
+    await roll_out(
+        site, "3", billing(site, "3", "report", "archive", continues=True)[0], accept=SKIPS
+    )
+    await run.retry(confirm="yes")
     assert (await run.wait(30)).status == "completed"
     assert site.ran == [("3", 2), "report on 3"]
 
@@ -325,7 +335,7 @@ async def test_restored_code_runs_no_step_that_a_continued_fan_out_has_replaced(
 ) -> None:
     run = await failed_run(site, continues=True)
     await roll_out(site, "2", billing(site, "2", continues=True)[0])
-    await run.retry()
+    await run.retry(confirm="yes")
     await asyncio.sleep(5)
     await roll_out(site, release, billing(site, release, "report", continues=True)[0])
     assert f"rerun {run.id} --from report --original-graph`" in await why_it_waits(site)
@@ -338,7 +348,7 @@ async def test_restored_code_runs_no_step_that_a_continued_fan_out_has_replaced(
 async def test_a_continued_fan_out_can_take_the_graph_of_a_third_release(site: Site) -> None:
     run = await failed_run(site)
     await roll_out(site, "2", billing(site, "2", continues=True)[0])
-    await run.retry()
+    await run.retry(confirm="yes")
     await asyncio.sleep(5)
     await roll_out(site, "3", billing(site, "3", "summary", continues=True)[0])
     await run.rerun("summary")
@@ -379,9 +389,7 @@ async def test_the_plan_names_the_steps_that_a_failed_run_would_skip(site: Site)
     await failed_run(site)
     await roll_out(site, "2", billing(site, "2", "report", "archive")[0])
     third, _ = billing(site, "3", "report", "archive", continues=True)
-    assert (await plan_deploy(third, site.client, release="3")).notes == [
-        "earlier runs of billing continue with their own graph, and skip: archive"
-    ]
+    assert await skipped_steps(site, third) == ["archive"]
 
 
 async def test_a_step_with_another_input_keeps_the_run_on_its_own_release(site: Site) -> None:
@@ -418,7 +426,7 @@ async def test_a_step_with_another_input_keeps_the_run_on_its_own_release(site: 
     await run.wait(30)
     await roll_out(site, "2", sales("2")[0])
     site.ran.append("the outage has ended")
-    await run.retry()
+    await run.retry(confirm="yes")
     assert "step load follows extract in the run" in await why_it_waits(site)
     await site.start(old, release="1")
     assert await run.result(30) == 1
@@ -427,7 +435,9 @@ async def test_a_step_with_another_input_keeps_the_run_on_its_own_release(site: 
 async def test_a_named_release_still_binds(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORATE_RELEASE", "1")
     run = await failed_run(site, release="same")
-    await roll_out(site, "2", billing(site, "2", "report", "archive", continues=True)[0])
+    await roll_out(
+        site, "2", billing(site, "2", "report", "archive", continues=True)[0], accept=SKIPS
+    )
     (warning,) = await retry(site, run, "workflow")
     assert "it requires release 1" in warning
     assert not await site.during(10)
@@ -438,9 +448,9 @@ async def test_only_the_current_release_continues_runs_and_only_earlier_ones(sit
     second, _ = billing(site, "2", "report", "archive", continues=True)
     await admit(site.client, second, "2")
     await replace_workers(site, "2", second)
-    await run.retry()
+    await run.retry(confirm="yes")
     assert not await site.during(10)
-    await site.client.apps.promote("shop", "2")
+    await site.client.apps.promote("shop", "2", accept=SKIPS)
     assert (await run.wait(30)).status == "completed"
     third, flow = billing(site, "3", "report", "export")
     await admit(site.client, third, "3")
@@ -471,6 +481,6 @@ async def test_another_pool_of_the_release_runs_its_steps(site: Site) -> None:
     await admit(site.client, main, "2")
     await replace_workers(site, "2", only_tasks)
     await site.start(main, release="2", queues=["default"])
-    await site.client.apps.promote("shop", "2")
-    await run.retry()
+    await site.client.apps.promote("shop", "2", accept=SKIPS)
+    await run.retry(confirm="yes")
     assert (await run.wait(30)).status == "completed"

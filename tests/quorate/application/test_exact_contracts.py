@@ -250,9 +250,9 @@ async def test_only_a_strict_deploy_stops_for_an_alias_or_a_serializer(
     before, after = (declare(site.app(), echoing(kind)).app for kind in (old, new))
     await deploy(before, site.client, release="v1")
     with pytest.raises(Conflict, match=f"accepted: {finding}:work"):
-        await deploy(after, site.client, release="v2", strict=True)
+        await deploy(after, site.client, release="v2")
     assert note in " ".join((await plan_deploy(after, site.client)).notes)
-    await deploy(after, site.client, release="v2")
+    await deploy(after, site.client, release="v2", strict=False)
 
 
 EVERYTHING = tuple[purge("dryRun"), Flag("Right", "a b c"), beside_union(), InSeconds]

@@ -72,8 +72,13 @@ async def test_only_a_strict_hotfix_stops_for_the_callers_of_another_release(
         await site.start(feature, release="2")
     else:
         await roll_out(site, "2", feature)
-        await deploy(shop.app, site.client, release="1")
-    for verb, exit_code in ("plan", 0), ("deploy --strict", 1), ("deploy", 0):
+        await deploy(shop.app, site.client, release="1", strict=False)
+    for verb, exit_code in (
+        ("plan", 0),
+        ("deploy --strict", 1),
+        ("deploy", 1),
+        ("deploy --no-strict", 0),
+    ):
         assert await command(site, f"{verb} shop:app --release 3") == exit_code
         assert capsys.readouterr().out.count("calls of bill") == 1
 
@@ -93,7 +98,7 @@ async def test_an_idle_canary_protects_only_its_stored_work(
     await canary.tasks["bill"].submit(delay="1h")
     assert await findings(current) == {"jobs:bill": "error"}
     if ending == "promotion":
-        await deploy(current, site.client, release="3", canary=True, strict=True, let_wait=True)
+        await deploy(current, site.client, release="3", canary=True, let_wait=True)
         await roll_out(site, "3", current)
     else:
         assert await command(site, "retire shop 2") == 0
@@ -213,10 +218,10 @@ async def test_only_a_strict_admission_stops_for_a_removed_rule(site: Site) -> N
     await roll_out(site, "1", old)
     deploy_new = partial(deploy, listening(site, "paid"), site.client, release="2")
     with pytest.raises(Conflict, match="accepted: removed-rule:bill"):
-        await deploy_new(canary=True, strict=True, let_wait=True)
-    await deploy_new(canary=True, strict=True, accept=["removed-rule:bill"])
-    await deploy_new(canary=True)
-    await deploy_new(strict=True)
+        await deploy_new(canary=True, let_wait=True)
+    await deploy_new(canary=True, accept=["removed-rule:bill"])
+    await deploy_new(canary=True, strict=False)
+    await deploy_new()
 
 
 async def test_the_rules_of_a_first_release_get_only_a_note(
@@ -226,7 +231,7 @@ async def test_the_rules_of_a_first_release_get_only_a_note(
     shop.app = listening(site, "paid")
     monkeypatch.setitem(sys.modules, "shop", shop)
     for release in ("1", "2"):
-        assert await command(site, f"deploy shop:app --release {release} --canary --strict") == 0
+        assert await command(site, f"deploy shop:app --release {release} --canary") == 0
         assert "only from the promotion on" in capsys.readouterr().out
 
 
@@ -240,19 +245,19 @@ async def test_only_a_strict_admission_stops_for_a_new_rule_or_a_rollback(
     await roll_out(site, "1", shop.one)
     await site.stop(site.workers[0])
     line = "deploy shop:two --release 2 --canary"
-    assert await command(site, f"{line} --strict --let-wait") == 1
+    assert await command(site, f"{line} --let-wait") == 1
     assert "--accept new-rule:rule" in capsys.readouterr().err
-    assert await command(site, line) == 0
+    assert await command(site, f"{line} --no-strict") == 0
     printed = capsys.readouterr().out
     assert "one release before its sender" in printed
     assert "quorate apps promote shop 2" in printed
     assert "Release 1 has no worker" not in printed
-    assert await command(site, f"{line} --strict --accept new-rule:rule") == 0
-    assert await command(site, "deploy shop:two --release 2 --strict") == 0
+    assert await command(site, f"{line} --accept new-rule:rule") == 0
+    assert await command(site, "deploy shop:two --release 2") == 0
     line = "deploy shop:one --release 1 --canary"
-    assert await command(site, f"{line} --strict") == 1
+    assert await command(site, f"{line}") == 1
     assert "settings" in capsys.readouterr().out
-    assert await command(site, line) == 0
+    assert await command(site, f"{line} --no-strict") == 0
 
 
 @pytest.mark.parametrize("case", ["left", "outgoing", "accepted", "served", "no new job"])
@@ -279,7 +284,7 @@ async def test_a_promotion_reports_the_jobs_that_it_leaves_in_a_queue(
     assert await site.release() == "2"
     if is_reported:
         assert f"`quorate jobs change {job.id} --queue fast`" in capsys.readouterr().err
-        assert await command(site, "promote shop 2") == 0
+        assert await command(site, "promote shop 2") == 3
         move = ["jobs", "change", str(job.id), "--queue", "fast", "--nodes", site.url]
         assert await asyncio.to_thread(main, move) == 0
         await job.result(30)

@@ -26,10 +26,10 @@ async def test_jobs_wait_through_the_deploys_after_a_rollback(site: Site, is_ten
         key = (await admin.access.create("red", "admin", tenant="red")).key
     old = code(site, Refund, key)
     new = code(site, PartialRefund, key)
-    await deploy(old, old.client, release="v1")
+    await deploy(old, old.client, release="v1", strict=False)
     await deploy(new, old.client, release="v2")
     job = await new.tasks["work"].submit(PartialRefund(1, 500))
-    await deploy(old, old.client, release="v1")
+    await deploy(old, old.client, release="v1", strict=False)
     assert await findings(old) == {"arguments:work": "info"}
     await deploy(old, old.client, release="v3")
     await site.start(old, release="v3")

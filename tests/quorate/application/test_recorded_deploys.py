@@ -92,7 +92,7 @@ async def test_decisions_that_make_no_sense_are_refused(site: Site) -> None:
             await method("shop", "9")
 
 
-async def test_a_rollback_needs_no_acceptance_and_the_retired_release_drains(site: Site) -> None:
+async def test_a_rollback_can_let_work_wait_and_the_retired_release_drains(site: Site) -> None:
     one, two = site.with_tasks("ship"), site.with_tasks("ship", "refund")
     for release, app in (("1", one), ("2", two)):
         await deploy(app, site.client, release=release)
@@ -101,7 +101,9 @@ async def test_a_rollback_needs_no_acceptance_and_the_retired_release_drains(sit
     await two.tasks["ship"].submit(delay=30, release="2")
     with pytest.raises(Conflict, match="jobs:refund"):
         await deploy(one, site.client, release="3")
-    retired, _ = (await deploy(one, site.client, release="1")).releases
+    with pytest.raises(Conflict, match="jobs:refund"):
+        await deploy(one, site.client, release="1")
+    retired, _ = (await deploy(one, site.client, release="1", let_wait=True)).releases
     assert sorted(retired.needed_by) == [
         "1 job of refund, whose task or queue the current release lacks",
         "1 job of ship submitted for this release",

@@ -83,7 +83,10 @@ async def test_steps_that_a_failure_kept_from_running_are_always_cleared(etl: Pi
     run = await etl.flow.submit()
     etl.broken.clear()
     assert (await run.rerun("audit", only_failed=True)).runs == []
-    assert "report of workflow 1 will be skipped" in (await run.rerun("report")).warnings[0]
+    assert (
+        "report of workflow 1 will be skipped"
+        in (await run.rerun("report", confirm="yes")).warnings[0]
+    )
     cleared = await run.rerun(only_failed=True, downstream=False)
     assert cleared.runs[0].steps == ["load", "report"]
     assert await run.result() == {"report": 3, "audit": 1}

@@ -232,13 +232,15 @@ async def test_trimmed_dates_become_stale_and_are_repaired(
     async with shop.running() as world:
         await world.run(timedelta(days_before, hours=26))
         midnight = datetime(2026, 5, 5, tzinfo=UTC)
-        await shop.schedules.backfill("orders", midnight, midnight + timedelta(hours=1))
+        await shop.schedules.backfill(
+            "orders", midnight, midnight + timedelta(hours=1), confirm="yes"
+        )
         await world.run(timedelta(4 - days_before, hours=1))
         world.kill_leader()
         await world.run("5m")
         assert await shop.dates("sales", "stale") == await shop.dates("report", "stale") == [DAY_2]
         shop.log.clear()
-        await shop.schedules.rerun_stale("orders")
+        await shop.schedules.rerun_stale("orders", confirm="yes")
         await world.run("2h")
         assert [name for name in shop.log if "_" not in name] == ["sales 05 00", "report 05 00"]
         assert DAY_2 not in await shop.dates("sales", "late") + await shop.dates("report", "late")
@@ -252,11 +254,11 @@ async def test_trimmed_dates_pass_a_change_on_to_all_later_dates() -> None:
     async with shop.running() as world:
         await world.run("4d2h")
         for name in ("totals", "balances"):
-            await shop.schedules.backfill(name, DAY_1, DAY_1)
+            await shop.schedules.backfill(name, DAY_1, DAY_1, confirm="yes")
             await world.run("5m")
             assert await shop.dates(name, "stale") == later
             shop.log.clear()
-            await shop.schedules.rerun_stale(name)
+            await shop.schedules.rerun_stale(name, confirm="yes")
             await world.run("3h")
             assert shop.log[1::2] == [f"{name} {day:%d} 00" for day in later]
             assert await shop.dates(name, "late") == []
@@ -270,7 +272,7 @@ async def test_a_trimmed_date_is_skipped_alone_and_a_rerun_outdates_it_again() -
         await world.run("2h")
         (first,) = (await shop.schedules.dates("orders")).items
         await world.run("3d")
-        await shop.schedules.backfill("orders", DAY_1, DAY_3)
+        await shop.schedules.backfill("orders", DAY_1, DAY_3, confirm="yes")
         await world.run("5m")
         assert await shop.dates("report", "late") == [DAY_1, DAY_2, DAY_3]
         planned = await shop.schedules.rerun_stale("report", DAY_2, DAY_2, dry_run=True)
@@ -280,7 +282,7 @@ async def test_a_trimmed_date_is_skipped_alone_and_a_rerun_outdates_it_again() -
         listed = (await shop.schedules.dates("report", DAY_1, DAY_3)).items
         assert [each.is_skipped for each in listed] == [False, True, True]
         assert all("of orders" in each.text for each in listed)
-        await shop.app.client.workflows.rerun(first.workflow_id, "load")
+        await shop.app.client.workflows.rerun(first.workflow_id, "load", confirm="yes")
         assert await shop.dates("report", "late") == [DAY_1, DAY_3]
 
 
@@ -317,7 +319,7 @@ async def test_a_sensor_does_not_take_a_trimmed_date_that_was_skipped_for_a_succ
         await world.run("4d2h")
         await shop.schedules.skip("orders", DAY_2, DAY_2)
         shop.log.clear()
-        await shop.schedules.backfill("report", DAY_1, DAY_3)
+        await shop.schedules.backfill("report", DAY_1, DAY_3, confirm="yes")
         await world.run("1h")
         assert sorted(shop.log[2:]) == ["report 04 00", "report 06 00"]
         assert await shop.dates("report", "running") == [DAY_2]
@@ -355,14 +357,16 @@ async def test_a_repair_in_order_stops_at_a_date_that_fails(verb: str, keep_runs
         for _ in range(4):
             await world.run("1d")
             runs.append((await shop.schedules.dates("balances")).items[0].workflow_id)
-        await shop.schedules.backfill("balances", DAY_1, DAY_1)
+        await shop.schedules.backfill("balances", DAY_1, DAY_1, confirm="yes")
         await world.run("5m")
         shop.broken, shop.log = {"balances 05 00"}, []
         if verb == "rerun":
             for workflow_id in runs:
-                await shop.app.client.workflows.rerun(workflow_id, "extract")
+                await shop.app.client.workflows.rerun(workflow_id, "extract", confirm="yes")
         else:
-            await getattr(shop.schedules, verb)("balances", DAY_2, DAY_2 + timedelta(3))
+            await getattr(shop.schedules, verb)(
+                "balances", DAY_2, DAY_2 + timedelta(3), confirm="yes"
+            )
         await world.run("1h")
         assert shop.log == ["balances_extract 05 00"]
         shop.broken = set()
@@ -380,7 +384,7 @@ async def test_a_retry_is_refused_while_the_previous_date_has_failed(keep_runs: 
         await world.run("2d2h")
         for day in (DAY_2, DAY_1):
             shop.broken.add(f"balances {day:%d} 00")
-            await shop.schedules.backfill("balances", day, day)
+            await shop.schedules.backfill("balances", day, day, confirm="yes")
             await world.run("5m")
         (second,) = (await shop.schedules.dates("balances", DAY_2, DAY_2)).items
         with pytest.raises(QuorateError, match="depends_on_past"):
@@ -399,13 +403,13 @@ async def test_a_repair_includes_the_users_of_queued_dates(start: str, keep_runs
     async with shop.running() as world:
         await world.run("3d3h")
         shop.slow = {"orders 04 00"}
-        await shop.schedules.backfill("orders", DAY_1, DAY_3, max_parallel=1)
+        await shop.schedules.backfill("orders", DAY_1, DAY_3, max_parallel=1, confirm="yes")
         await world.run("1m")
         one = await shop.schedules.rerun_stale(start, DAY_2, DAY_2, dry_run=True)
         assert [each.dates for each in one.schedules] == [[str(DAY_2)]] * 2
         assert not (await shop.schedules.rerun_stale("orders", downstream=False)).schedules
         shop.log.clear()
-        repair = await shop.schedules.rerun_stale(start)
+        repair = await shop.schedules.rerun_stale(start, confirm="yes")
         assert [each.dates for each in repair.schedules] == [days, days]
         await world.run("5h")
         assert len([name for name in shop.log if "_" not in name]) == 9
@@ -525,11 +529,11 @@ async def test_a_trimmed_date_that_received_an_event_is_repaired(hours: int) -> 
     add_producer_and_consumer(shop, keep_runs=1)
     async with shop.running() as world:
         await world.run("2d2h")
-        await shop.schedules.backfill("producer", DAY_1, DAY_1)
+        await shop.schedules.backfill("producer", DAY_1, DAY_1, confirm="yes")
         await world.run(hours * 3600)
         assert await shop.dates("consumer", "stale") == [DAY_1]
         shop.log.clear()
-        await shop.schedules.rerun_stale("producer")
+        await shop.schedules.rerun_stale("producer", confirm="yes")
         await world.run("5m")
         assert shop.log == ["produce 04 00"] * (hours > 24) + ["consume 04 00"]
         assert await shop.dates("consumer", "late") == []
@@ -573,11 +577,14 @@ async def test_a_repair_repeats_the_sender_of_an_expired_event() -> None:
         await world.run("2h")
         await shop.schedules.backfill("producer", DAY_1, DAY_1)
         await world.run("25h")
-        alone = await shop.schedules.rerun_stale("consumer", downstream=False)
+        alone = await shop.schedules.rerun_stale("consumer", downstream=False, confirm="yes")
         assert not alone.schedules
         assert "sales:2026-05-04" in alone.warnings[0]
         shop.log.clear()
-        assert "sales:2026-05-04" in (await shop.schedules.rerun_stale("producer")).warnings[0]
+        assert (
+            "sales:2026-05-04"
+            in (await shop.schedules.rerun_stale("producer", confirm="yes")).warnings[0]
+        )
         await world.run("5m")
         assert shop.log == ["produce 04 00", "consume 04 00"]
         assert await shop.dates("consumer", "late") == []

@@ -68,22 +68,22 @@ async def test_a_run_that_began_after_the_admission_makes_a_strict_promotion_red
     site: Site, promote: Promote
 ) -> None:
     await replace_workers_during_a_run(site, continues=False)
-    for line, expected in (("2 --strict", 3), ("2 --strict", 3), ("2 --strict --let-wait", 0)):
+    for line, expected in (("2", 3), ("2 --strict", 3), ("2 --let-wait", 0)):
         exit_code, text = await promote(line)
         assert exit_code == expected
         assert "the code has a new step report [run:sales]" in text
         assert "! schedule often starts no further run until run" in text
-    assert (await promote("2"))[0] == 0
-    assert (await promote("2 --strict --accept run:sales"))[0] == 0
+    assert (await promote("2 --no-strict"))[0] == 0
+    assert (await promote("2 --accept run:sales"))[0] == 0
     await site.client.apps.promote("shop", "2")
     await site.start(pipeline(site, "extract", "load"), release="1")
     await asyncio.sleep(30)
-    assert await promote("2 --strict") == (0, "Release 2 of shop is current.\n")
+    assert await promote("2") == (0, "Release 2 of shop is current.\n")
 
 
 async def test_with_the_option_the_run_finishes_and_the_schedule_goes_on(site: Site) -> None:
     await replace_workers_during_a_run(site, continues=True)
-    assert await unfit(site, "2") == {}
+    assert await unfit(site, "2", accept="skipped:sales") == {}
     await asyncio.sleep(12 * 60 + 30)
     assert site.ran[:2] == ["extract", "load"]
     assert site.ran.count("report") == 12
@@ -93,7 +93,7 @@ async def test_a_release_without_the_option_strands_what_its_predecessor_continu
     site: Site,
 ) -> None:
     await replace_workers_during_a_run(site, continues=True)
-    await site.client.apps.promote("shop", "2")
+    await site.client.apps.promote("shop", "2", accept="skipped:sales")
     without = pipeline(site, "extract", "load", "report")
     assert await unfit(site, "3", without) == {"run:sales": "error", "schedule:often": "error"}
     assert await unfit(site, "4", without) == {"run:sales": "info", "schedule:often": "info"}
@@ -151,7 +151,7 @@ async def test_an_abandoned_queue_keeps_exit_code_1_and_stays_red(
     await site.client.submit("send", delay="1d")
     await admit(site.client, new := pool(site, "post", "send"), "2")
     await replace_workers(site, "2", new)
-    lines = "2 --strict", "2 --strict", "2"
+    lines = "2", "2", "2 --no-strict"
     assert [(await promote(line))[0] for line in lines] == [1, 3, 0]
 
 

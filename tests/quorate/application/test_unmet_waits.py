@@ -209,7 +209,7 @@ async def test_a_backfill_warns_of_an_event_that_no_ledger_can_answer(
         shop.payload = "x" * 5_000
     async with shop.running() as world:
         await world.run("9h")
-        await shop.schedules.backfill("report", DAY_1, DAY_1)
+        await shop.schedules.backfill("report", DAY_1, DAY_1, confirm="yes")
         await world.run("5m")
         assert await shop.dates("running") == [DAY_1]
         assert f"{DAY_1} of report needs the event orders" in caplog.text
@@ -262,7 +262,7 @@ async def test_a_new_producer_takes_over_an_event(is_stopped: bool) -> None:
             row = applications.by_name["shop"]
             owned = (replace(each, stopped_ms=int(each.name == "orders")) for each in row.owned)
             applications.put(replace(row, owned=tuple(owned)))
-            await shop.schedules.backfill("report", DAY_2, DAY_2)
+            await shop.schedules.backfill("report", DAY_2, DAY_2, confirm="yes")
             await world.run("5m")
             assert await shop.dates("running") == [DAY_2]
         await shop.schedules.backfill("sales", DAY_1, DAY_2)
@@ -321,7 +321,7 @@ async def test_the_ledger_never_answers_with_a_replaced_payload(change: str) -> 
         await shop.app.client.events.send(f"orders:{DAY_1}", payload, ttl="1m")
         await world.run("5m")
         assert await shop.dates("stale") == ([] if change == "none" else [DAY_1])
-        await shop.schedules.backfill("report", DAY_1, DAY_1)
+        await shop.schedules.backfill("report", DAY_1, DAY_1, confirm="yes")
         await world.run("5m")
         assert shop.received[1:] == ([] if change == "too large" else [payload])
 
@@ -364,6 +364,6 @@ async def test_exactly_the_outdated_reports_are_stale(seed: int) -> None:
             if name == "orders":
                 shop.broken.discard(day)
             if name:
-                await shop.schedules.backfill(name, day, day)
+                await shop.schedules.backfill(name, day, day, confirm="yes")
             else:
-                await shop.schedules.rerun_stale("orders")
+                await shop.schedules.rerun_stale("orders", confirm="yes")

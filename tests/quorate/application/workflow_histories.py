@@ -215,7 +215,15 @@ class WorkflowRollouts(Rollout):
     async def _promote(self, release: Release) -> bool:
         """Returns whether `apps promote` would exit with 0."""
         async with self._deploying:
-            done = await self.client.apps.promote(NAME, release.name, timeout=20)
+            promote = partial(self.client.apps.promote, NAME, release.name, timeout=20)
+            try:
+                done = await promote()
+            except Conflict as refusal:
+                if "--accept skipped:sales" not in str(refusal):
+                    raise
+                self._tell(str(refusal))
+                self.counts["accepted skips"] += 1
+                done = await promote(accept="skipped:sales")
             self._awaited = await self._unfinished()
         self._tell(f"promote {release.name}: {done.findings} {done.unfit}, with {self._awaited}")
         assert done.unfit is not None

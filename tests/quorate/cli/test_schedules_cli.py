@@ -205,13 +205,15 @@ async def test_runs_beside_the_plan(observed: ObservedNode, cli: Cli) -> None:
         "submitted job 1\n",
     )
     assert sent(observed)[2] == {"payload": [1], "overlap": "allow_all"}
-    assert "skipped" in (await cli("trigger", "x", "--overlap", "skip"))[1]
+    code, out = await cli("trigger", "x", "--overlap", "skip")
+    assert (code, "skipped" in out) == (0, True)
     span = ("2026-01-01T00:00:00.000Z", "2026-01-04T00:00:00.000Z")
     code, out = await cli("backfill", "x", *span, "--dry-run")
     assert (code, out.splitlines()[-1]) == (0, "2026-01-03T02:30:00.000Z")
     code, out = await cli("backfill", "x", *span, "--per-minute", "6", "--overlap", "skip")
     assert out == "backfill 1 of schedule x: 3 runs\n"
-    assert sent(observed)[2] == {"from": span[0], "to": span[1], "overlap": "skip", "per_minute": 6}
+    options = {"overlap": "skip", "per_minute": 6, "confirm": "if_unmarked"}
+    assert sent(observed)[2] == {"from": span[0], "to": span[1], **options}
     assert "running" in (await cli("backfills", "x"))[1]
     assert (await cli("stop-backfill", "x", "1"))[0] == 0
     assert "left out: another run was still active" in (await cli("timeline", "x"))[1]

@@ -71,7 +71,8 @@ class Shop:
         await asyncio.sleep(2)
 
     async def retry(self, **options: Any) -> None:
-        await self.jobs.retry(self.job.id, **options)
+        """Confirms any preview, unless the options have their own `confirm`."""
+        await self.jobs.retry(self.job.id, **{"confirm": "yes", **options})
         await asyncio.sleep(2)
 
     async def why(self) -> str:

@@ -510,7 +510,7 @@ async def test_the_command_accepts_a_difference(shop: Shop) -> None:
     await shop.begin(order_of(shop, "mail", "go", "ship"))
     await shop.deploy(order_of(shop, "go", "ship"))
     await shop.send()
-    words = ["jobs", "retry", shop.job.id, "--accept-changes", "--nodes", shop.site.url]
+    words = ["jobs", "retry", shop.job.id, "--accept-changes", "--yes", "--nodes", shop.site.url]
     assert await asyncio.to_thread(run, words) == 0
     await asyncio.sleep(1)
     assert shop.done == ["mail", "ship"]

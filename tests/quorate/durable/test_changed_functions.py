@@ -107,7 +107,7 @@ class World:
                 # A repeated failure in a race could give the race another winner.
                 has_race = "'race'" in str(pair.old)
                 await self.client.dlq.replay(
-                    [job_id], failed_steps="keep" if has_race else "repeat"
+                    [job_id], failed_steps="keep" if has_race else "repeat", confirm="yes"
                 )
             elif pair.pause == "receive":
                 topics = ["cancel", "go"] if self.way.startswith("replace") else ["go"]

@@ -100,7 +100,9 @@ async def test_a_retry_after_a_saga_is_refused_until_it_says_how(
             assert (await client.dlq.replay([job.id], failed_steps="keep"))["count"] == 1
             await fails(job.id)
             assert done == ["flight", "hotel", "cancel flight"]
-            assert (await client.jobs.retry_many([job.id], failed_steps="repeat"))[0].ok
+            assert (await client.jobs.retry_many([job.id], failed_steps="repeat", confirm="yes"))[
+                0
+            ].ok
             await fails(job.id)
             assert done[3:] == ["hotel"]
 

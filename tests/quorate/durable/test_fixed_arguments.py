@@ -281,7 +281,7 @@ async def test_a_clone_with_a_payload_binds_it_anew(shop: Shop) -> None:
         await shop.step("ship")
 
     await begin_over_http(shop, order, {"cents": 9})
-    await shop.jobs.clone(shop.job.id, from_step="ship", payload={"cents": 5})
+    await shop.jobs.clone(shop.job.id, from_step="ship", payload={"cents": 5}, confirm="yes")
     await asyncio.sleep(2)
     assert (seen, shop.done) == ([900, 500], ["charge", "ship", "ship"])
 

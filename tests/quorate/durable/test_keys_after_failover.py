@@ -90,7 +90,7 @@ async def test_recreated_jobs_keep_their_keys(tmp_path: Path, encrypts: bool) ->
                 await asyncio.sleep(5)
                 assert await app.handle(job_id).status() == "completed"
                 if region == "new":
-                    await app.client.workflows.rerun(flow_id, "bill")
+                    await app.client.workflows.rerun(flow_id, "bill", confirm="yes")
                     await asyncio.sleep(1)
 
     rerun = keys["step"].pop()

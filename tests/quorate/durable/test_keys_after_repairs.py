@@ -128,7 +128,7 @@ def shipping(shop: Shop, *, undo: str | None = None, name: str = "charge") -> An
 
 
 async def merge(shop: Shop, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
-    body = {"ids": [shop.job.id], "payload_merge": fields, **options}
+    body = {"ids": [shop.job.id], "payload_merge": fields, "confirm": "yes", **options}
     answer: dict[str, Any] = await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
     await asyncio.sleep(2)
     return answer
@@ -513,7 +513,7 @@ async def test_a_rerun_from_an_upstream_step_says_that_it_renews_keys(
     run = await flow.submit()
     await asyncio.sleep(2)
     for dry_run in (True, False):
-        (warning,) = (await run.rerun("quote", dry_run=dry_run)).warnings
+        (warning,) = (await run.rerun("quote", dry_run=dry_run, confirm="yes")).warnings
         assert "'charge' (job 3)" in warning and "new idempotency keys" in warning
     await asyncio.sleep(2)
     assert charges(shop) == 2
@@ -749,7 +749,7 @@ async def test_a_clone_does_not_inherit_the_undo_of_a_step_that_it_repeats(shop:
 
     await shop.begin(paying(shop, "charge", timeouts=1, undo="refund"))
     await shop.deploy(new)
-    clone = await shop.jobs.clone(shop.job.id, from_step="charge")
+    clone = await shop.jobs.clone(shop.job.id, from_step="charge", confirm="yes")
     await asyncio.sleep(10)
     assert (await shop.jobs.get(clone.job_id)).status == "failed"
 

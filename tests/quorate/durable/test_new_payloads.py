@@ -119,6 +119,7 @@ async def test_the_nested_calls_of_a_completed_call_keep_their_keys(shop: Shop, 
         body = {
             "ids": [shop.job.id],
             "payload_merge": {"address": address},
+            "confirm": "yes",
         }
         await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
         await asyncio.sleep(5)
@@ -159,7 +160,7 @@ async def test_a_call_that_was_retried_from_a_step_is_charged_once(shop: Shop, s
 
     shop.job = await (await start(shop, order, child)).submit("order", "bad")
     await asyncio.sleep(5)
-    await shop.jobs.retry(children[0], from_step=step)
+    await shop.jobs.retry(children[0], from_step=step, confirm="yes")
     await asyncio.sleep(5)
     with suppress(Conflict):
         await shop.retry(payload="bad", failed_steps="repeat")

@@ -184,7 +184,7 @@ async def test_the_clone_of_a_cancelled_job_repeats_its_undone_call(shop: Shop) 
     await asyncio.sleep(2)
     await job.cancel()
     await asyncio.sleep(2)
-    await shop.jobs.clone(job.id, from_step="ship")
+    await shop.jobs.clone(job.id, from_step="ship", confirm="yes")
     await asyncio.sleep(2)
     assert shop.done == ["charge", "ship", "refund", "charge", "ship"]
 

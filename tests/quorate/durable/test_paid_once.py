@@ -120,14 +120,16 @@ class Orders:
         await asyncio.sleep(3)
 
     async def retry(self, **options: Any) -> str:
-        await self.app.client.jobs.retry(self.job.id, **options)
+        await self.app.client.jobs.retry(self.job.id, confirm="yes", **options)
         await asyncio.sleep(3)
         return str(await self.job.status())
 
     async def replay(self, job_ids: list[str], choices: list[Any]) -> None:
         """Replays these jobs together, and those that are refused with the next choice."""
         for choice in choices:
-            answer = await self.app.client.jobs.retry_many(job_ids, failed_steps=choice)
+            answer = await self.app.client.jobs.retry_many(
+                job_ids, failed_steps=choice, confirm="yes"
+            )
             if not (job_ids := [each.id for each in answer if not each.ok]):
                 break
         await asyncio.sleep(3)

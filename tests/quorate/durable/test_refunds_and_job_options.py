@@ -48,7 +48,7 @@ async def test_an_on_failure_job_may_have_refunded(
     for keep_steps in (False, True) if charges else ():
         with pytest.raises(Conflict, match="on_failure"):
             await shop.retry(payload="home", keep_steps=keep_steps)
-    body = {"payload": "home", "failed_steps": choice}
+    body = {"payload": "home", "failed_steps": choice, "confirm": "yes"}
     answer = await shop.site.client.transport.json("POST", f"/v1/jobs/{shop.job.id}/retry", body)
     assert ("new idempotency keys" in str(answer.get("warnings"))) == (charges == 2)
     await asyncio.sleep(5)
@@ -240,7 +240,7 @@ async def test_an_on_failure_job_may_have_refunded_a_try_that_timed_out(
     for keep_steps in (False, True):
         with pytest.raises(Conflict, match=r"on_failure.*force.*old keys.*repeat.*charge again"):
             await shop.retry(payload="home", keep_steps=keep_steps)
-    body = {"ids": [shop.job.id], "payload": "home", "failed_steps": choice}
+    body = {"ids": [shop.job.id], "payload": "home", "failed_steps": choice, "confirm": "yes"}
     answer = await shop.site.client.transport.json("POST", "/v1/dlq/replay", body)
     await asyncio.sleep(2)
     assert answer.get("new_keys", 0) == new_keys

@@ -118,7 +118,7 @@ async def test_a_called_function_is_not_replayed_for_its_result(shop: Shop) -> N
 
 async def test_an_operator_accepts_the_json(shop: Shop) -> None:
     await begin(shop, caller(shop, NOON))
-    await shop.jobs.retry((await stopped(shop)).job_id, accept_changes=True)
+    await shop.jobs.retry((await stopped(shop)).job_id, accept_changes=True, confirm="yes")
     assert await shop.job.result(timeout=60) == repr(NOON_TEXT)
     assert shop.done == ["reserve", "charge"]
 
@@ -127,7 +127,7 @@ async def test_only_an_operator_repeats_a_task_whose_result_is_lost(shop: Shop) 
     await begin(shop, caller(shop, object()))
     await deploy(shop, caller(shop, "c-1", str))
     assert shop.done == ["reserve", "charge"]
-    await shop.jobs.retry((await stopped(shop)).job_id, accept_changes=True)
+    await shop.jobs.retry((await stopped(shop)).job_id, accept_changes=True, confirm="yes")
     assert await shop.job.result(timeout=60) == "'c-1'"
     assert shop.done == ["reserve", "charge", "charge"]
 
@@ -163,7 +163,7 @@ async def test_the_plan_does_not_run_a_task_that_runs_again(shop: Shop) -> None:
     await begin(shop, caller(shop, object()))
     job = await stopped(shop)
     await shop.stop()
-    await shop.jobs.retry(job.job_id, accept_changes=True)
+    await shop.jobs.retry(job.job_id, accept_changes=True, confirm="yes")
     (replay,) = await replay_jobs(caller(shop, "c-1", str), name="charge")
     assert (replay.verdict, shop.done) == ("resumes", ["reserve", "charge"])
 

@@ -50,12 +50,12 @@ async def test_work_that_followed_an_undone_step_is_marked(shop: Shop, repair: s
     _, text = await command(shop, f"{repair} {shop.job.id} --dry-run", "")
     assert "will not redo it: 'install'" in text
     assert await shop.job.status() == "failed"
-    await command(shop, advice(text, -1))
+    await command(shop, f"{advice(text, -1)} --yes")
     assert await shop.job.status() == "completed"
     assert keys(shop) == {"create": 2, "install": 2, "delete": 1}
 
 
-@pytest.mark.parametrize(("typed", "payments"), [("n\n", 1), ("", 1), ("y\n", 2), (None, 2)])
+@pytest.mark.parametrize(("typed", "payments"), [("n\n", 1), ("", 1), ("y\n", 2), (None, 1)])
 async def test_a_person_is_asked_before_an_agent_plans_anew(
     shop: Shop, typed: str | None, payments: int
 ) -> None:
@@ -109,7 +109,7 @@ async def test_declined_cards_get_a_new_payload_and_a_new_key(shop: Shop) -> Non
     await asyncio.sleep(2)
     _, text = await command(shop, f"dlq replay {shop.job.id} {MERGE} --dry-run", "")
     assert advice(text) == f"quorate dlq replay {shop.job.id} {MERGE} --from charge"
-    await command(shop, f"dlq replay --all {MERGE} --from charge")
+    await command(shop, f"dlq replay --all {MERGE} --from charge --yes")
     assert [await shop.job.status(), await other.status()] == ["completed"] * 2
     assert (keys(shop)["charge"], len(shop.done)) == (4, 7)
 
@@ -126,7 +126,7 @@ async def test_a_stopped_function_takes_the_repairs_of_a_dead_letter(
     await shop.begin(order, payload=BAD)
     assert "it has stopped" in await shop.why()
     assert f"`quorate dlq replay {shop.job.id} --merge JSON --keep-steps`" in await shop.why()
-    await command(shop, f"dlq replay {shop.job.id} {MERGE} {flags}")
+    await command(shop, f"dlq replay {shop.job.id} {MERGE} {flags} --yes")
     assert (await shop.job.status(), keys(shop)) == ("completed", {"charge": charges, "ship": 1})
 
 
@@ -146,7 +146,7 @@ async def test_the_handler_of_a_stopped_function_is_marked(shop: Shop) -> None:
     assert code == 1 and "was compensated: 'charge'" in text
     code, text = await command(shop, f"dlq replay {shop.job.id} {MERGE} --keep-steps")
     assert code == 1
-    await command(shop, advice(text, -1))
+    await command(shop, f"{advice(text, -1)} --yes")
     assert keys(shop) == {"charge": 2, "refund": 1, "ship": 1}
 
 
@@ -183,7 +183,7 @@ async def test_a_refusal_shows_the_random_value_and_its_commands_run(
     with pytest.raises(Conflict) as refusal:
         await shop.jobs.clone(shop.job.id, from_step="flight")
     assert rows(refusal.value.preview)[value.name] == ("kept", "outlasts_undo")
-    await command(shop, preview.alternatives[choice].command)
+    await command(shop, f"{preview.alternatives[choice].command} --yes")
     assert (await shop.job.status(), len(traces)) == ("completed", 2 - choice)
 
 
@@ -237,7 +237,7 @@ async def test_a_clone_has_a_dry_run_and_warns_a_script(
     view = await shop.jobs.clone(shop.job.id, from_step="ship", dry_run=True)
     assert rows(view.preview) == {"charge": ("kept", "key_read"), "ship": ("new_key",)}
     assert len((await shop.jobs.list()).items) == 1
-    await shop.jobs.clone(shop.job.id)
+    await shop.jobs.clone(shop.job.id, confirm="yes")
     assert "may charge again: 'charge'" in caplog.text
 
 
@@ -269,7 +269,7 @@ async def test_a_rerun_of_failed_steps_repeats_no_keyless_step(shop: Shop) -> No
     await asyncio.sleep(2)
     code, text = await command(shop, f"workflows rerun {run.id} --failed")
     assert (code, shop.done) == (1, ["lock", "try", "unlock"])
-    await command(shop, advice(text))
+    await command(shop, f"{advice(text)} --yes")
     await run.result(10)
     assert shop.done.count("lock") == 1
 
@@ -319,7 +319,7 @@ async def test_a_step_before_the_failed_step_needs_a_remedy(shop: Shop, remedy: 
     if remedy == "ctx.added":
         await shop.deploy(declared)
     else:
-        await command(shop, f"jobs retry {shop.job.id} {remedy}")
+        await command(shop, f"jobs retry {shop.job.id} {remedy} --yes")
     await shop.job.result(60)
     assert (shop.done, keys(shop)) == (["log in"], {"charge": 1})
 
@@ -358,7 +358,7 @@ async def test_the_leader_decides_a_clone(shop: Shop) -> None:
 async def test_the_leader_selects_the_steps(shop: Shop, line: str, name: str) -> None:
     run_id = await start_billing(shop, has_teardown=False)
     with watch(f"workflows.{name}") as rule:
-        await command(shop, f"workflows {line.format(run_id)}")
+        await command(shop, f"workflows {line.format(run_id)} --yes")
     view = await shop.site.client.workflows.get(run_id)
     assert (view.status, rule.called) == ("completed", False)
 
@@ -382,7 +382,7 @@ async def test_the_leader_decides_an_undo(shop: Shop) -> None:
     assert not rule.called
 
 
-@pytest.mark.parametrize("confirm", [None, "if_unmarked"])
+@pytest.mark.parametrize("confirm", [None, "yes"])
 async def test_an_outdated_undo_is_decided_and_confirmed_again(shop: Shop, confirm: Any) -> None:
     undo_id = await cancel_order(shop)
     with (
@@ -391,10 +391,10 @@ async def test_an_outdated_undo_is_decided_and_confirmed_again(shop: Shop, confi
     ):
         checksum.side_effect = ["changed", DEFAULT]
         plan.side_effect = [DEFAULT, DEFAULT, Trim(dropped=tuple(range(9)))]
-        with pytest.raises(Conflict, match="changed since") if confirm else nullcontext():
+        with pytest.raises(Conflict, match="changed since") if not confirm else nullcontext():
             await shop.site.client.undo.run(undo_id, confirm=confirm)
     await asyncio.sleep(2)
-    assert keys(shop) == {"charge": 1 if confirm else 2}
+    assert keys(shop) == {"charge": 2 if confirm else 1}
 
 
 @pytest.mark.parametrize("confirms", [False, True])
@@ -423,7 +423,7 @@ async def test_the_leader_decides_again_if_a_call_has_changed(shop: Shop, confir
             assert await shop.job.status() == "failed"
             found = rows(refusal.value.preview)
         else:
-            found = rows((await shop.jobs.retry(shop.job.id)).preview)
+            found = rows((await shop.jobs.retry(shop.job.id, confirm="yes")).preview)
     assert "key_may_change" in found["pay"]
 
 

@@ -7,7 +7,6 @@ import json
 import os
 from argparse import Namespace
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -190,7 +189,7 @@ async def test_a_key_that_outlasts_a_retry_from_a_renamed_step_is_marked(shop: S
         await shop.retry(from_step="pay", confirm="if_unmarked")
     await shop.retry(from_step="pay")
     assert keys(shop)["charge"] == 1
-    await command(shop, f"jobs clone {shop.job.id} --from pay")
+    await command(shop, f"jobs clone {shop.job.id} --from pay --yes")
     assert keys(shop)["charge"] == 2
 
 
@@ -201,24 +200,65 @@ async def test_if_unmarked_accepts_only_an_unmarked_repair(shop: Shop) -> None:
     assert keys(shop) == {"charge": 1}
 
 
-async def test_a_terminal_gets_a_countdown_and_no_question(shop: Shop) -> None:
+@pytest.mark.parametrize(
+    ("flags", "typed", "charges"),
+    [("", "y\n", 2), ("", "\n", 1), ("", None, 1), ("--json", "y\n", 1), ("--yes", None, 2)],
+)
+async def test_only_an_answer_or_the_flag_confirms_a_command(
+    shop: Shop, flags: str, typed: str | None, charges: int
+) -> None:
     await begin_order(shop)
-    with patch("quorate.cli.repairs.wait_for_abort", return_value=True) as countdown:
-        code, text = await command(shop, f"jobs clone {shop.job.id}", "")
-    assert (code, keys(shop), countdown.call_count) == (0, {"charge": 2}, 1)
-    assert (text.count("step charge"), "Go ahead?" in text) == (1, False)
+    code, text = await command(shop, f"jobs clone {shop.job.id} {flags}", typed)
+    assert (code, keys(shop)) == (2 - charges, {"charge": charges})
+    assert text.count("Warning: Work that has read its key") == 1
+    assert ("Go ahead?" in text) == (typed is not None and not flags)
 
 
-@pytest.mark.parametrize("is_aborted", [False, True])
-async def test_a_countdown_is_not_repeated_for_a_changing_selection(is_aborted: bool) -> None:
-    sent = []
+@pytest.mark.parametrize("verb", ["workflows rerun {} --failed", "hooks replay {}"])
+async def test_a_script_charges_nobody_again(shop: Shop, verb: str) -> None:
+    run_id = await start_billing(shop, has_teardown=False)
+    (letter,) = (await shop.jobs.list(status="failed")).items
+    before = keys(shop)
+    code, text = await command(shop, verb.format(letter.id if "hooks" in verb else run_id))
+    assert (code, "pass --yes" in text, keys(shop)) == (1, True, before)
 
-    async def send(confirm: str | None) -> dict[str, Any]:
-        sent.append(confirm)
-        if confirm is None:
-            return {}
-        refusal = Conflict("changed", code="unconfirmed")
-        refusal.preview = RepairPreview(digest=f"{len(sent):016}")
+
+async def test_python_needs_the_digest_of_the_preview(shop: Shop) -> None:
+    run_id = await start_billing(shop, has_teardown=False)
+    workflows = shop.site.client.workflows
+    with pytest.raises(Conflict, match="may charge again") as refusal:
+        await workflows.rerun(run_id, only_failed=True)
+    await asyncio.sleep(5)
+    assert refusal.value.preview is not None and keys(shop) == {"ann": 1, "bob": 1, "cy": 1}
+    await workflows.rerun(run_id, only_failed=True, confirm=refusal.value.preview.digest)
+    await asyncio.sleep(5)
+    assert keys(shop) == {"ann": 2, "bob": 2, "cy": 2}
+
+
+async def test_a_retried_job_does_not_confirm_the_retry_of_its_workflow(shop: Shop) -> None:
+    app = shop.app(check)
+    flow = app.workflow("sale")
+
+    @flow.task(max_retries=0)
+    async def charge(ctx: Context) -> None:
+        shop.done.append(ctx.public_id)
+        raise TimeoutError
+
+    @app.task(max_retries=1)
+    async def sell() -> None:
+        await (await flow.submit(key="sale 1")).result()
+
+    await shop.site.start(app, release="1")
+    job = await sell.submit()
+    await asyncio.sleep(120)
+    assert ((await job.job()).attempt, await job.status(), len(shop.done)) == (2, "failed", 1)
+
+
+@pytest.mark.parametrize("stream", ["stdin", "stdout", "stderr"])
+async def test_a_closed_stream_is_no_terminal(stream: str) -> None:
+    async def send(confirm: str | None) -> None:
+        refusal = Conflict("marked", code="unconfirmed")
+        refusal.preview = RepairPreview()
         raise refusal
 
     args = Namespace(ask=False, if_unmarked=False, yes=False, dry_run=False)
@@ -226,36 +266,10 @@ async def test_a_countdown_is_not_repeated_for_a_changing_selection(is_aborted: 
         patch("sys.stdin"),
         patch("sys.stdout"),
         patch("sys.stderr"),
-        patch("quorate.cli.repairs.wait_for_abort", return_value=not is_aborted),
-        pytest.raises(KeyboardInterrupt) if is_aborted else nullcontext(),
+        patch(f"sys.{stream}", None),
+        pytest.raises(Conflict, match="pass --yes"),
     ):
         await repair(args, send)
-        await repair(args, send)
-    assert sent == (["if_unmarked"] if is_aborted else ["if_unmarked", None, None])
-
-
-@pytest.mark.parametrize("stream", ["stdin", "stdout", "stderr"])
-async def test_a_closed_stream_is_no_terminal(stream: str) -> None:
-    async def send(confirm: str | None) -> dict[str, str | None]:
-        return {"confirm": confirm}
-
-    args = Namespace(ask=False, if_unmarked=False, yes=False, dry_run=False)
-    with patch("sys.stdin"), patch("sys.stdout"), patch("sys.stderr"), patch(f"sys.{stream}", None):
-        sent = await repair(args, send)
-    assert sent == {"confirm": None}
-
-
-@pytest.mark.parametrize("as_json", [None, False])
-async def test_a_script_that_captures_the_output_is_not_asked(as_json: bool | None) -> None:
-    async def send(confirm: str | None) -> dict[str, str | None]:
-        return {"confirm": confirm}
-
-    with patch("sys.stdin"), patch("sys.stderr"), patch("sys.stdout") as output:
-        output.isatty.return_value = False
-        sent = await repair(
-            Namespace(ask=False, if_unmarked=False, yes=False, dry_run=False, json=as_json), send
-        )
-    assert sent == {"confirm": None}
 
 
 @pytest.mark.parametrize("has_last_step", [True, False])
@@ -467,7 +481,7 @@ async def test_an_accepted_repair_precedes_advice_that_charges_again(shop: Shop)
 
 async def test_the_preview_of_a_clone_counts_all_pages(shop: Shop) -> None:
     await begin_order(shop)
-    await command(shop, f"jobs clone {shop.job.id}")
+    await command(shop, f"jobs clone {shop.job.id} --yes")
     with patch("cluster.api.jobs.many.clones.AT_ONCE", 1):
         _, text = await command(shop, "jobs clone --status failed --dry-run")
     (answer,) = [json.loads(each) for each in text.splitlines() if each.startswith("{")]

@@ -144,7 +144,7 @@ async def test_a_clone_does_not_use_the_key_of_a_failed_step(shop: Shop) -> None
 
     await shop.begin(function)
     await shop.retry()
-    await shop.jobs.clone(shop.job.id, from_step="charge")
+    await shop.jobs.clone(shop.job.id, from_step="charge", confirm="yes")
     await asyncio.sleep(2)
     first, retried, cloned = shop.keys["charge"]
     assert first == retried != cloned
@@ -207,7 +207,7 @@ async def test_a_dead_letter_is_checked_up_to_its_failure(shop: Shop) -> None:
 
     await shop.begin(release("charge"))
     await shop.deploy(release("pay"))
-    await shop.site.client.dlq.replay([shop.job.id], failed_steps="repeat")
+    await shop.site.client.dlq.replay([shop.job.id], failed_steps="repeat", confirm="yes")
     await asyncio.sleep(1)
     assert "would start 'pay'" in await shop.why()
     await shop.deploy(release("charge"))

@@ -197,9 +197,9 @@ async def test_a_restored_caller_leaves_one_charge_of_a_task_with_an_undo(
     client = shop.site.client
     body = {"ids": [shop.job.id], "clean_up": False}
     answer = await client.transport.json("POST", "/v1/jobs/cancel", body)
-    if not (await client.undo.run(answer["undo"])).undone:
+    if not (await client.undo.run(answer["undo"], confirm="yes")).undone:
         await asyncio.sleep(5)
-        await client.undo.run(answer["undo"])
+        await client.undo.run(answer["undo"], confirm="yes")
     await shop.job.result(timeout=20)
     assert (len(keys), shop.done) == ((2, ["refund"]) if completes else (1, []))
 
@@ -293,7 +293,7 @@ async def test_the_interrupted_call_of_a_restored_caller_keeps_its_public_id(sho
         body = {"ids": [shop.job.id], "clean_up": False}
         answer = await client.transport.json("POST", "/v1/jobs/cancel", body)
         await asyncio.sleep(1)
-        assert (await client.undo.run(answer["undo"])).undone == 1
+        assert (await client.undo.run(answer["undo"], confirm="yes")).undone == 1
     await shop.job.result(timeout=20)
     assert keys == keys[:1] * 3
 

@@ -38,7 +38,7 @@ async def upgraded(archive: str, folder: Path) -> AsyncIterator[tuple[Orders, di
 async def test_a_call_without_recorded_keys_is_charged_once(archive: str, tmp_path: Path) -> None:
     async with upgraded(archive, tmp_path) as (orders, ids), Worker(orders.app):
         await asyncio.sleep(2)
-        body = {"ids": [ids["call"]], "payload": "home"}
+        body = {"ids": [ids["call"]], "payload": "home", "confirm": "yes"}
         answer = await orders.app.client.transport.json("POST", "/v1/dlq/replay", body)
         assert answer["unrecorded_keys"] == 1
         await orders.app.handle(ids["call"]).result(timeout=30)
@@ -55,7 +55,7 @@ async def test_a_new_payload_leaves_one_charge_with_a_random_key(
 ) -> None:
     async with upgraded(archive, tmp_path) as (orders, ids), Worker(orders.app):
         await asyncio.sleep(2)
-        await orders.app.client.jobs.retry(ids[order], payload="home")
+        await orders.app.client.jobs.retry(ids[order], payload="home", confirm="yes")
         await orders.app.handle(ids[order]).result(timeout=30)
     effects = orders.effects[order]
     assert len({*effects} - {"refund"}) - effects.count("refund") == 1

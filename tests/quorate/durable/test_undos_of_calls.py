@@ -253,7 +253,7 @@ async def test_a_clone_undoes_only_its_own_charge(shop: Shop, step: str, clones:
     for _ in range(clones):
         await shop.send()
         assert await shop.job.status() == "completed"
-        clone = await shop.jobs.clone(shop.job.id, from_step=step)
+        clone = await shop.jobs.clone(shop.job.id, from_step=step, confirm="yes")
         shop.job = shop.site.client.handle(clone.id)
         await asyncio.sleep(10)
     await shop.job.cancel()

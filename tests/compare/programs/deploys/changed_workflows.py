@@ -66,14 +66,14 @@ async def roll_out(stage: Stage, release: str, change: str = "") -> None:
 
 @scenario()
 async def retry_after_a_new_step(stage: Stage) -> None:
-    """Without `continue_runs`, the retry succeeds and waits for the old release."""
+    """Without `continue_runs`, a confirmed retry waits for the old release."""
     await roll_out(stage, "v1")
     set_flag("outage")
     run = await stage.load().flow.submit()
     await run.wait(30)
     set_flag("outage", False)
     await roll_out(stage, "v2", "step")
-    await stage.command("workflows retry --if-unmarked", run.id)
+    await stage.command("workflows retry", run.id)
     await stage.command("apps promote", "shop", "v2")
     await asyncio.sleep(40)
     effect("without the old worker", (await run.view()).status)
@@ -83,7 +83,7 @@ async def retry_after_a_new_step(stage: Stage) -> None:
 
 @scenario()
 async def abandoned_queue(stage: Stage) -> None:
-    """Without `--strict`, a promotion is red once."""
+    """A promotion is red until the job has left the queue."""
     await roll_out(stage, "v1")
     await stage.client.submit("remind", delay="1d")
     arguments = stage.target, "--release", "v2", "--let-wait"

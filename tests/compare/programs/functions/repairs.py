@@ -68,5 +68,5 @@ async def retry(stage: Stage, task: str) -> None:
 async def rerun(stage: Stage, flow: str) -> None:
     run = await {"export": export, "billing": billing}[flow].submit()
     await fail_and_fix(stage)
-    await stage.command("workflows rerun --failed", run.id)
+    await stage.command("workflows rerun --failed", run.id, confirms=False)
     await stage.settle(20)

@@ -96,7 +96,7 @@ LAUNCHERS = {
 async def unattended_terminal(stage: Stage, launcher: str) -> None:
     """Some CI services, `ssh -t` and `docker run -t` provide a terminal at which nobody types."""
     job_ids = await fail_orders(stage)
-    clone = [sys.executable, "-m", "quorate", "jobs", "clone", job_ids["ship"]]
+    clone = [sys.executable, "-m", "quorate", "jobs", "clone", job_ids["ship"], "--yes"]
     result = await stage.run_python("-c", ON_A_TERMINAL, *LAUNCHERS[launcher], *clone)
     effect("exit code", result.exit_code)
     await stage.settle()
@@ -120,7 +120,7 @@ BROKEN_STDERR = {
 @scenario(real=True, stderr=BROKEN_STDERR)
 async def broken_stderr(stage: Stage, stderr: str) -> None:
     job_ids = await fail_orders(stage)
-    retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--from", "charge"]
+    retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--yes", "--from", "charge"]
     launcher = f"import os, sys; {BROKEN_STDERR[stderr]}; os.execv(sys.argv[1], sys.argv[1:])"
     result = await stage.run_python("-c", launcher, *retry, job_ids["ship"], job_ids["refunding"])
     effect("exit code", result.exit_code)
@@ -146,7 +146,7 @@ async def broken_stdout(stage: Stage) -> None:
     job_ids = [(await ship.submit(f"order {number}")).id for number in range(40)]
     await stage.settle()
     set_flag("down", False)
-    retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--from", "charge"]
+    retry = [sys.executable, "-m", "quorate", "jobs", "retry", "--yes", "--from", "charge"]
     await stage.run_python("-c", WITHOUT_A_READER, *retry, *job_ids)
     await stage.settle()
 
