@@ -373,7 +373,7 @@ class SyncCells:
         """Cancels the split of a cell. Raises Conflict if its tenants have already moved."""
         ...
     def confirm(self) -> CellView:
-        """Lets a restored cell start working without comparing its directory with the other cells. It then trusts the directory in its backup. This applies to the cell that the client talks to."""
+        """Lets a restored cell start working without comparing it with the other cells. It then trusts the directory, pauses and secrets in its backup. This applies to the cell that the client talks to."""
         ...
     def place(self, tenant: str, cell: str) -> TenantCellView:
         """Chooses the cell of a new tenant. Call this before you create the tenant's first key."""

@@ -19,7 +19,8 @@ from ...errors import NonRetryable, PayloadInvalid
 from ...utils.coroutine_marks import MaybeAsync
 from ...utils.lazy_annotations import return_type_of
 from . import step_names as names
-from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads, in_thread
+from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads
+from .step_calls import run_async_step, run_plain_step
 from .step_names import Name
 if TYPE_CHECKING:
     from uuid import UUID
