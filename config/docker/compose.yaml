@@ -51,11 +51,11 @@ services:
   # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
   worker:
     image: quorate
-    command: ["worker", "--grace-seconds", "5"]
+    command: ["worker", "--grace-seconds", "600"]
     environment: {QUORATE_NODES: "http://n1:8000,http://n2:8000,http://n3:8000", QUORATE_KEY_FILE: /run/secrets/worker_key}
     secrets: [worker_key]
     restart: on-failure
-    stop_grace_period: 10s
+    stop_grace_period: 605s # The jobs' grace period, plus 5 s to hand back unfinished jobs.
     deploy: {replicas: 2}
 
   prometheus:

@@ -103,7 +103,7 @@ spec:
     metadata: {labels: {app: quorate-worker}}
     spec:
       # The jobs' grace period, plus 5 s to hand back unfinished jobs.
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 605
       # Service links would add QUORATE_* variables, which is also the prefix of the settings.
       enableServiceLinks: false
       containers:
@@ -111,7 +111,7 @@ spec:
           # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
           image: quorate
           # Keep the label: keda.yaml and scale.sh find these workers by their pool's name.
-          args: ["worker", "--grace-seconds", "25", "--label", "pool=default"]
+          args: ["worker", "--grace-seconds", "600", "--label", "pool=default"]
           env:
             - {name: QUORATE_WORKER_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: QUORATE_NODES, value: "http://quorate-0.quorate:8000,http://quorate-1.quorate:8000,http://quorate-2.quorate:8000"}

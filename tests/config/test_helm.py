@@ -60,7 +60,7 @@ serviceMonitor: {enabled: true, labels: {release: prometheus}}
 workers: {app: "shop:app", disruptionBudget: true, key: {existingSecret: worker}}
 pools:
   default: {replicas: 0, disruptionBudget: false, app: ""}
-  gpu: {queues: [train, infer], args: [--slots, 2], graceSeconds: 600, keda: {enabled: true}}
+  gpu: {queues: [train, infer], args: [--slots, 2], graceSeconds: 900, keda: {enabled: true}}
   retired: {enabled: false}
 """
 
@@ -192,10 +192,10 @@ def test_a_pool_overrides_the_defaults_even_with_empty_values() -> None:
     assert "PodDisruptionBudget/quorate-worker-gpu" in resources
     assert "Deployment/quorate-worker-retired" not in resources
     assert pod_of(gpu)["containers"][0]["args"] == [
-        *("worker", "shop:app", "--label=pool=gpu", "--grace-seconds=600"),
+        *("worker", "shop:app", "--label=pool=gpu", "--grace-seconds=900"),
         *("--metrics=0.0.0.0:9464", "--queues=train,infer", "--slots", "2"),
     ]
-    assert pod_of(gpu)["terminationGracePeriodSeconds"] == 605
+    assert pod_of(gpu)["terminationGracePeriodSeconds"] == 905
 
 
 @pytest.mark.parametrize(("values", "expected"), [("{}", []), ("{release: '1e10'}", ["1e10"])])

@@ -107,7 +107,7 @@ workers:
   queues: []
   args: [] # More arguments for `quorate worker`, for example [--slots, 4, --http].
   # How long running jobs may continue after the pod was told to stop.
-  graceSeconds: 25
+  graceSeconds: 600
   # Another key than keys.workerKey, such as a tenant's. Create it with `quorate access create`.
   key: {existingSecret: "", key: key}
   # A Secret with tls.crt and tls.key, for a proxy or mesh that requires a client certificate.
