@@ -204,7 +204,7 @@ class AttemptTasks(JobPort):
         if forked_child_exit.is_child:
             forked_child_exit.exit_if_forked(error)
         if run.created_context is not None:
-            error = await self._finish(run, error)
+            error = await self._finish(run, run.created_context, error)
         # Queue the report, and forget the attempt.
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.in_flight:
@@ -223,7 +223,7 @@ class AttemptTasks(JobPort):
             self._changed.set()
 
     async def _finish(
-        self, run: RunningAttempt, error: BaseException | None
+        self, run: RunningAttempt, context: Context, error: BaseException | None
     ) -> BaseException | None:
         """Waits for the steps, processes and threads that the function has left. Returns the
         attempt's error."""
@@ -232,11 +232,10 @@ class AttemptTasks(JobPort):
             error = await self.finish_pending_steps(run, None) or await _stop(run, error)
         else:
             error = await self.finish_pending_steps(run, error)
-        processes = run.context().processes
-        if processes is not None:
-            error = await processes.finish(error)
-        if run.context()._thread_calls:
-            await self._wait_for_thread_calls(run.context())
+        if context.processes is not None:
+            error = await context.processes.finish(error)
+        if context._thread_calls:
+            await self._wait_for_thread_calls(context)
         return error
 
     async def _wait_for_thread_calls(self, context: Context) -> None:

@@ -232,6 +232,10 @@ class JobPort:
             if run.created_context is not None and run.created_context.has_steps:
                 run.created_context.function().waits.consider()
 
+    def may_leave_early(self, context: Context) -> bool:
+        run = self.running.get(context.key)
+        return run is not None and run.definition.may_leave_early
+
     def leave_early(self, context: Context) -> None:
         """Hands back a durable function that is between steps, as the worker is shutting down."""
         if (run := self.running.get(context.key)) is not None and run.stop_reason is None:

@@ -115,7 +115,6 @@ class RunningAttempt(msgspec.Struct, eq=False):
             context._feeds_job = definition.fit.feeds_job
             context._stops_for_result = definition.fit.stops_for_result
         context.public_ids = definition.public_ids
-        context._may_leave_early = definition.may_leave_early
         if self.stop_reason is not None:
             context.mark_stopped(STOP_REASONS[self.stop_reason])
         if self.has_steps:

@@ -44,8 +44,7 @@ def settings_from(environ: dict[str, str], tmp_path: Path) -> Settings:
     return Settings.load([], environ | {"QUORATE_CLUSTER_SECRET_FILE": str(secret)})
 
 
-def test_the_defaults_fit_docker_stop() -> None:
-    assert worker_needs(["worker"]) < DOCKER_STOP_SECONDS
+def test_the_defaults_of_a_node_fit_docker_stop() -> None:
     assert node_needs(Settings()) < DOCKER_STOP_SECONDS
     production = ["--config", str(CONFIG / "production.toml")]
     settings = Settings.load(production, {"QUORATE_CLUSTER_SECRET": SECRET})

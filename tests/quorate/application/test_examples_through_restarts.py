@@ -96,7 +96,11 @@ CASES = {
     "photos": Case(
         "example.take_photos('.', 2, 60); await example.photos.submit('.')", 4, shows="2 of 2"
     ),
-    "llm": Case(f"{START_PROVIDER}; await example.write_article.submit('jobs')", shows="its turn"),
+    "llm": Case(
+        "await example.write_article.submit('jobs')",
+        shows="its turn",
+        setup=f"@app.hooks.worker_start\nasync def provide():\n    {START_PROVIDER}",
+    ),
     "pipeline": Case("await example.nightly.submit(7)", 4, shows="'c2': 1521"),
     "pydantic_agent": Case("await example.support.submit('Where?')", shows="the bank pays"),
     "sentry_worker": Case("await example.divide.submit_many([2, 4])", 2, shows="0.25"),
@@ -182,8 +186,8 @@ class TestRestart:
         assert (statuses["completed"], statuses["failed"]) == (case.completed, case.failed)
         assert case.shows in str([effects, [job.output for job in jobs]])
         repeated = [effect for effect, count in Counter(effects).items() if count > 1]
-        # That agent is suspended for its question, and then replayed.
-        assert repeated == (["start 1"] if module == "pydantic_agent" else [])
+        # These are durable functions, which leave the stopping worker and are replayed.
+        assert repeated == (["start 1"] if module in ("agent", "llm", "pydantic_agent") else [])
 
     async def test_the_newsletter_sends_each_mail_once(self, tmp_path: Path) -> None:
         case = Case("await example.newsletter.submit(4)", setup=MIGRATE)

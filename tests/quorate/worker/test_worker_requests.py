@@ -80,7 +80,7 @@ class Parts(LinkParts):
             await asyncio.wait_for(asyncio.shield(self.task), seconds)
 
     def start_job(self) -> None:
-        self.runner.start([Assignment(*KEY, "work")])
+        self.runner.start([Assignment(*KEY, "work", max_retries=3)])
 
 
 @pytest.fixture
