@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any
 
 import pytest
 
+from cluster.api.jobs import declared_task_defaults
 from cluster.machine.base.feature_levels import LEVEL_17
 from quorate import Context, Scheduler
 from tests.quorate.application import application_site
@@ -64,7 +66,7 @@ async def submit(site: Site, way: str, count: int, **options: Any) -> None:
 
 
 def attempts(site: Site) -> list[Any]:
-    return [each for each in site.ran if each != "ship"]
+    return [each for each in site.ran if isinstance(each, int)]
 
 
 WAYS = ["single", "batch", "compact", "follow-up", "step", "schedule"]
@@ -128,3 +130,42 @@ async def test_below_level_18_a_job_keeps_its_retries() -> None:
         await asyncio.sleep(120)
         await held.stop(worker)
     assert held.ran == [1, 1]
+
+
+FOLLOWED = {"name": "payout", "max_retries": 1, "on_failure": {"name": "ship", "max_retries": 2}}
+
+
+@pytest.mark.parametrize(
+    "work", [FOLLOWED, {"workflow": {"name": "salaries", "steps": [{"id": "pay", **FOLLOWED}]}}]
+)
+async def test_a_schedule_from_level_17_is_unchanged_and_keeps_its_own_retries(
+    site: Site, work: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put = partial(site.client.transport.json, "PUT", "/v1/schedules/pay")
+    with monkeypatch.context() as below_level_18:
+        below_level_18.setattr(declared_task_defaults, "LEVEL_18", 99)
+        await put({"every_seconds": 86_400, **work})
+    version = (await site.client.schedules.get("pay")).version
+    await put({"every_seconds": 86_400, **work})
+    assert (await site.client.schedules.get("pay")).version == version
+    await site.start(with_payout(site, max_retries=0))
+    await asyncio.sleep(60)
+    version = (await site.client.schedules.get("pay")).version
+    await site.client.schedules.trigger("pay")
+    await asyncio.sleep(120)
+    assert attempts(site) == [1, 1]
+    assert (await site.client.schedules.get("pay")).version == version
+
+
+async def test_a_deploy_gives_a_declared_schedule_from_level_17_its_own_retries(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = with_payout(site, max_retries=0)
+    app.cron("0 0 1 7 *", id="pay", max_retries=1)(app.tasks["payout"])
+    with monkeypatch.context() as below_level_18:
+        below_level_18.setattr(declared_task_defaults, "LEVEL_18", 99)
+        await roll_out(site, "1", app)
+    await roll_out(site, "2", app)
+    await site.client.schedules.trigger("pay")
+    await asyncio.sleep(120)
+    assert site.ran == [1, 1]
