@@ -140,9 +140,10 @@ async def test_undo_jobs_have_the_priority_and_keys_of_their_workflow(api: Api) 
     await api("POST", f"/v1/workflows/{flow_id}/retry")
     await end(api, "charge")
     await api("POST", f"/v1/workflows/{flow_id}/cancel")
-    for job_id in list(api.node.raft.state.tables.stopping.by_job):  # the undo waits for their end
-        assert (await api("PUT", f"/v1/jobs/{job_id}/release", {"attempt": 1})).status == 409
-    assert await refunded() == (2, {"customer": "c1"})
+    for _ in range(2):  # The items have begun, so they finish.
+        await end(api, "find")
+    for _ in ("item", "item", "charge"):
+        assert await refunded() == (2, {"customer": "c1"})
 
 
 @pytest.mark.parametrize("each", [{}, {"each": [1]}])

@@ -701,7 +701,7 @@ async def test_a_function_that_a_rerun_continues_keeps_its_events(graph: str) ->
             await shop.app.client.events.send(f"sales:{ctx.run_date}")
 
         await ctx.run("announce", announce)
-        await shop.work("produce", ctx)
+        await ctx.run("produce", shop.work, "produce", ctx)
 
     @consumer.task(after=consumer.wait("sales", event="sales:{{ quorate.run_date }}"))
     async def consume(ctx: Context) -> None:

@@ -126,6 +126,9 @@ async def test_a_marked_wait_becomes_stale_when_its_producer_is_repaired(way: st
         assert await shop.dates("stale") == shop.outdated == [DAY_1]
         await shop.schedules.rerun_stale("orders")
         await world.run("5m")
+        if way == "undated event":  # The new run needs a new event.
+            await shop.app.client.events.send("orders", shop.payload)
+            await world.run("5m")
         assert await shop.dates("late") == shop.outdated == []
 
 
