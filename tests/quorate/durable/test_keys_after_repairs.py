@@ -623,6 +623,7 @@ async def test_added_work_does_not_move_an_interrupted_step_to_a_patch(
         await shop.wait()
         await (ctx.run("pay", charge) if await ctx.patched("provider") else old(ctx))
 
+    shop.options = {}  # Without retries, a deploy fails a job in its first step.
     await shop.begin(old)
     await shop.deploy(new)
     await shop.send()
@@ -852,6 +853,7 @@ async def test_an_undeclared_rename_of_a_step_that_a_drain_has_cut_off_stops_the
 
         return order
 
+    shop.options = {}  # Without retries, a deploy fails a job in its first step.
     await shop.begin(naming("charge"))
     await shop.deploy(naming("pay"))
     assert shop.done == ["charge"] and "has stopped" in await shop.why()
