@@ -22,8 +22,7 @@ from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.limits.circuit_breakers import PROBE_MS
-from cluster.machine.limits.table import SetLimit
+from cluster.machine.limits.table import PROBE_MS, SetLimit
 from quorate.testing.simulation.node_clock import SimClock
 
 KEY = "customer"

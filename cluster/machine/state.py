@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import (
@@ -124,6 +124,7 @@ class State:
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= LEVEL_9
         self.tables.starts.catches_up = level >= LEVEL_11
         self.tables.workflows.has_shares = level >= LEVEL_12
+        self.tables.declared_limits.let_all_releases_bind(level >= LEVEL_18)
         if level >= LEVEL_13:
             self.tables.workflows.keep_failures(self.tables.dead)
         # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store

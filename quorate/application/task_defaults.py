@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from .tasks import Task
 
 
-def declarable_options(task: Task[Any]) -> TaskOptions:
+def declarable_options(task: Task[Any], *, with_key_limits: bool = True) -> TaskOptions:
     """Returns the options of a task that the nodes can apply. That excludes `release`, and the keys
     and costs that are functions."""
     options: dict[str, Any] = {
@@ -36,14 +36,14 @@ def declarable_options(task: Task[Any]) -> TaskOptions:
         paths = {key: payload_paths(task, each) for key, each in keys if isinstance(each, Argument)}
         fields.key_paths = paths or None
     fields.shard_by = task.app._shard_by
-    key_limits = (limit for _, limit in sorted(task.app._key_limits.items()))
-    fields.limits = [*filter(None, (task._limit, *key_limits))] or None
+    key_limits = sorted(task.app._key_limits.items()) if with_key_limits else []
+    fields.limits = [*filter(None, (task._limit, *(limit for _, limit in key_limits)))] or None
     return fields
 
 
-def manifest_options(task: Task[Any]) -> TaskOptions:
+def manifest_options(task: Task[Any], *, with_key_limits: bool = False) -> TaskOptions:
     """Like `declarable_options`, but also names the keys that the nodes cannot compute."""
-    fields = declarable_options(task)
+    fields = declarable_options(task, with_key_limits=with_key_limits)
     computed: dict[str, list[list[str]]] = {
         key: [] for key, each in task.options.get("keys", {}).items() if callable(each)
     }

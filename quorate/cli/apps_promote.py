@@ -83,6 +83,7 @@ def run_promote(args: Namespace) -> int:
         done = with_client(args, partial(send, dry_run=False))
         lines = [line for change in done.changes for line in change_lines(change)]
         lines.append(f"Release {done.release} of {done.application} is current.")
+        lines += done.notes
         lines += _unfit_lines(done.unfit or [])
         print_done(args, "\n".join(lines), to_dicts(done))
         unfit.extend(each for each in done.unfit or [] if each.stops_deploy)

@@ -311,7 +311,9 @@ class PromotionView(Answer):
 
     `unfit` names the stored work that is known not to fit any worker of the release, and the
     schedules that it blocks. The severity is `info` if the work did not fit the previous release
-    either, or was accepted. The field is null in a dry run."""
+    either, or was accepted. The field is null in a dry run.
+
+    `notes` names the other releases whose stricter limits still apply, except in a dry run."""
 
     application: str
     release: str = ""
@@ -319,6 +321,7 @@ class PromotionView(Answer):
     changes: list[PlannedChangeView] = []
     findings: list[FindingView] = []
     unfit: list[FindingView] | None = None
+    notes: list[str] = []
 
 
 class PlannedLaneView(Answer):

@@ -24,9 +24,11 @@ def peak(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     running = Counter[str]()
     peak = Counter[str]()
 
-    def with_export(ledger: Any, rate: str | None = None, **options: Any) -> Any:
+    def with_export(
+        ledger: Any, rate: str | None = None, concurrency: int = 2, **options: Any
+    ) -> Any:
         shop = make_shop(ledger, **options)
-        shop.app.limit("customer", concurrency=2)
+        shop.app.limit("customer", concurrency=concurrency)
 
         @shop.app.task(keys=CUSTOMER, rate=rate, breaker=5)
         async def export(customer: str) -> None:
@@ -51,6 +53,21 @@ async def test_the_limit_of_the_shard_key_holds_in_every_cell(
         for job in [await export.submit(each) for each in customers * 5]:
             await job.result()
     assert [peak[each] for each in customers] == [2, 2, 5]
+
+
+async def test_a_releases_limit_holds_in_the_cells_where_it_has_workers(
+    tmp_path: Path, peak: Counter[str]
+) -> None:
+    async with running_shop(tmp_path, "c2") as shop:
+        await shop.deploy("2", concurrency=4)
+        for cell in ("home", "c2"):
+            await shop.start_worker(cell, "2", concurrency=4)
+        await shop.workers[0].__aexit__()  # release 1 in home
+        customers = [shop.customer_in("home"), shop.customer_in("c2")]
+        export = shop.web.app.tasks["export"]
+        for job in [await export.submit(each) for each in customers * 6]:
+            await job.result()
+    assert [peak[each] for each in customers] == [4, 2]
 
 
 @pytest.mark.usefixtures("peak")

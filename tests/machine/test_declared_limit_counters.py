@@ -16,6 +16,7 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Outline, TaskCode, Version
+from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.machine.jobs.assignment_limit_checks import job_limit_checks
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
@@ -98,6 +99,21 @@ def test_a_node_that_restarts_counts_as_one_that_does_not(first_seed: int) -> No
         invariants.check_invariants(state)
         assert state.totals.rejected_internal == 0
     assert counted > 300  # Otherwise the test has exercised too little.
+
+
+def test_raising_the_level_applies_the_limit_of_a_release_that_is_not_current() -> None:
+    run = Run(LEVEL_17)
+    for name, concurrency in (("shop@old", 1), ("shop@new", 4)):
+        limits = (Limit("task", WORK.name, concurrency=concurrency),)
+        outline = Outline(QUEUES, {WORK.name: TaskCode(WORK.queue, (), "")}, limits=limits)
+        run.tell(StoreVersion(Version(name, "", b"{}", outline, (WORK.queue,), ())))
+        run.tell(c.RegisterWorker(WorkerSpec(name, 1, QUEUES, NAMES, {VERSION_LABEL: name})))
+    run.tell(SwitchVersion("shop", run.state.tables.applications.by_name["shop"].version, name))
+    for level, concurrency in ((LEVEL_17, 4), (LEVEL_18, 1)):
+        run.tell(c.RaiseLevel(level))
+        for state in (run.state, reloaded(run.state)):
+            [check] = job_limit_checks(state.tables, (WORK.queue, WORK.name), ())
+            assert check.limit.concurrency == concurrency
 
 
 def test_a_job_that_is_stopping_still_counts_for_its_tenant_after_a_restart() -> None:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from msgspec import json
 
 from cluster.actors.applications.graph_differences import json_digest
+from cluster.api.applications.key_limits import with_key_limits
 from quorate.wire.applications import DeclaredTaskRequest, ManifestRequest
 
 KINDS = ("task", "schedule", "rule", "template", "workflow")
@@ -23,8 +24,9 @@ Definitions = dict[DefinitionKey, Any]
 
 
 def definitions_of(manifest: ManifestRequest) -> Definitions:
+    """Leaves out the key limits, because they do not belong to the task that lists them."""
     return {
-        DefinitionKey(kind, name): definition
+        DefinitionKey(kind, name): with_key_limits(definition, ()) if kind == "task" else definition
         for kind in KINDS
         for name, definition in getattr(manifest, f"{kind}s").items()
     }

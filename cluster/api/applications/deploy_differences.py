@@ -12,10 +12,12 @@ from cluster.api.applications.definitions import (
     definitions_of,
     describe,
 )
+from cluster.api.applications.key_limits import key_limits_of
 from cluster.api.applications.stored_manifests import stored_manifest
 from cluster.api.errors import ProblemError
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
+from quorate.wire.limits import DeclaredLimit
 
 
 def deploy_differences(services: Services, row: Application, starting: str = "") -> Yielding[str]:
@@ -55,6 +57,8 @@ def _compare(services: Services, deployed: list[Version], live: list[Version]) -
     undeclared = in_force.keys() - declared
     if any(each.kind == "task" for each in undeclared):
         undeclared.clear()  # A pool has no worker, and may declare any of them.
+    else:
+        changed |= yield from _changed_key_limits(services, deployed, live)
     parts = (
         ("did not include {}", declared - in_force.keys()),
         ("differs from its workers in {}", changed),
@@ -64,3 +68,22 @@ def _compare(services: Services, deployed: list[Version], live: list[Version]) -
     if not differences:
         return ""
     return f"the deploy of release {live[0].release_name} {'; it '.join(differences)}"
+
+
+def _changed_key_limits(
+    services: Services, deployed: list[Version], live: list[Version]
+) -> Yielding[set[DefinitionKey]]:
+    """Returns the key limits that only one side has, or whose deployed values no worker has."""
+    declared: dict[str, list[DeclaredLimit]] = {}
+    for version in live:
+        for limit in key_limits_of(stored_manifest(services, version)).values():
+            declared.setdefault(limit.title, []).append(limit)
+        yield
+    changed = set(declared)
+    in_force: list[DeclaredLimit] = []
+    for version in deployed:
+        in_force += key_limits_of(stored_manifest(services, version)).values()
+        yield
+    changed -= {each.title for each in in_force}
+    changed |= {each.title for each in in_force if each not in declared.get(each.title, ())}
+    return {DefinitionKey("limit", f"of {title}") for title in changed}

@@ -18,6 +18,7 @@ from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications import deploying
 from cluster.api.applications.abandoned_queues import jobs_left_behind
+from cluster.api.applications.binding_limits import binding_limit_notes
 from cluster.api.applications.canary_defaults import sync_canary_defaults
 from cluster.api.applications.definitions import (
     DefinitionKey,
@@ -27,6 +28,7 @@ from cluster.api.applications.definitions import (
     manifest_with,
 )
 from cluster.api.applications.keeper import follow_definitions
+from cluster.api.applications.key_limits import add_key_limits
 from cluster.api.applications.manifest import (
     acting_for,
     outline_of,
@@ -84,13 +86,15 @@ async def promote(
         left = await TimeSlicer(services.clock).run(jobs_left_behind(services, previous, outlined))
     findings = [each for each in left if each.id not in accepted]
     unfit = None
+    notes: list[str] = []
     if not request.dry_run:
+        notes += binding_limit_notes(services.raft.state, row.name)
         await sync_canary_defaults(services, row.name)
         await follow_definitions(services)
         report = unfit_work(services, row.name, ready.pools, accepted)
         unfit = await TimeSlicer(services.clock).run(report)
     return wire.PromotionView(
-        without_tenant(row.name), release, version.id, trial.described, findings, unfit
+        without_tenant(row.name), release, version.id, trial.described, findings, unfit, notes
     )
 
 
@@ -120,6 +124,7 @@ def _united_manifest(services: Services, ready: ReadyRelease) -> wire.ManifestRe
     if len(ready.pools) == 1:
         return stored_manifest(services, ready.pools[0])
     manifest = manifest_with(ready.definitions)
+    add_key_limits(manifest, [stored_manifest(services, each) for each in ready.pools])
     manifest.release = ready.pools[0].release
     queues = {queue for each in ready.pools for queue in each.outline.queues}
     manifest.queues = sorted(map(without_tenant, queues))

@@ -17,7 +17,7 @@ from cluster.api.access.response_decryption import decrypted_text
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import task_name_for_caller, without_tenant
 from cluster.api.applications.job_versions import version_of_attempt, why_no_version
-from cluster.api.declared_limits import application_of
+from cluster.api.declared_limits import application_of, binding_release
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import format_worker_id, time_field, time_text
 from cluster.api.jobs.concurrency_limit_text import concurrency_text
@@ -236,12 +236,13 @@ def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name
 
 def _limit(services: Services, gate: str, demand: LimitCheck) -> Obstacle:
     limit, subject, running, cost = demand
-    subject_label = _subject_label(subject)
     if limit.paused_ms:
         note = f": {limit.note}" if limit.note else ""
-        text = f"{subject_label} is paused since {time_text(limit.paused_ms)}{note}"
+        text = f"{_subject_label(subject)} is paused since {time_text(limit.paused_ms)}{note}"
         return Obstacle(gate, text, "operator")
     opens_ms = wait_reasons.next_start_ms(services.raft.state, demand)
+    release = binding_release(services.raft.state, subject, "rate" if opens_ms else "concurrency")
+    subject_label = _subject_label(subject, release)
     if not opens_ms:
         text = (
             f"{subject_label} has {concurrency_text(services.raft.state, demand)}, and is running "
@@ -261,6 +262,9 @@ def _open_breaker(services: Services, demand: LimitCheck) -> Obstacle:
     breaker = views.breaker(services.raft.state, demand.subject)
     assert breaker is not None
     subject_label = " ".join(filter(None, (task_name_for_caller(breaker.name), breaker.value)))
+    guarded = LimitSubject("key" if breaker.value else "task", breaker.name, breaker.value)
+    if release := binding_release(services.raft.state, guarded, "breaker"):
+        subject_label += f" (in the code of release {release})"
     note = f" ({breaker.note})" if breaker.note else ""
     text = (
         f"the circuit breaker of {subject_label} has been open since "
@@ -505,11 +509,12 @@ def _explain_late_start(services: Services, view: JobView, worker: table.WorkerV
     return f"it waited for {what} behind other jobs{limits_text}"
 
 
-def _subject_label(subject: LimitSubject) -> str:
+def _subject_label(subject: LimitSubject, release: str = "") -> str:
     kind = subject.kind if subject.kind not in ("key", "breaker") else ""
     label = " ".join(filter(None, (kind, task_name_for_caller(subject.name), subject.value)))
     if is_scoped(subject.name):
-        return f"{label} (in the code of {application_of(subject.name) or 'its application'})"
+        code = application_of(subject.name) or "its application"
+        return f"{label} (in the code of {code}{f', release {release}' if release else ''})"
     return label
 
 

@@ -27,7 +27,7 @@ from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.machine.limits.table import MS_NS, Limit, LimitSubject, Name, Rate, Value
+from cluster.machine.limits.table import MS_NS, PROBE_MS, Limit, LimitSubject, Name, Rate, Value
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 BREAKERS_MAX, BREAKERS_SHARE = 100_000, 1_000
-PROBE_MS = 30_000  # the default pause between probes
 DEFER_MS = 1_000  # added to the pause, so that a different job is the next probe
 
 

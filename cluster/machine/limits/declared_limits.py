@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from cluster.machine.base.change_flag import ChangeFlag
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.limits.limit_sources import LimitSources, sources_of
+from cluster.machine.limits.strictest_limits import ReleaseLimit
 from cluster.machine.limits.table import OF_TENANT, LimitSubject, is_scoped, scoped_name
 from cluster.machine.task_declarations import LimitScope
 
@@ -49,6 +50,20 @@ class DeclaredLimits:
         self.changed = ChangeFlag()
         self._lanes: dict[Lane, LaneLimits] = {}
         self.running = Counter[LimitSubject]()
+        self._all_releases_bind = False  # from level 18 on
+
+    def let_all_releases_bind(self, all_releases_bind: bool) -> None:
+        if all_releases_bind != self._all_releases_bind:
+            self._all_releases_bind = all_releases_bind
+            self.changed.is_set = True
+
+    def by_release(self, subject: LimitSubject) -> list[ReleaseLimit]:
+        """Return what each release declares for a scoped subject, the current release first."""
+        if self._sources is None:
+            return []
+        declared = self._sources.by_release
+        subject = subject._replace(name=self._tables.limits.name_in_code(subject))
+        return declared.get(subject) or declared.get(subject._replace(value=""), [])
 
     def of_lane(self, lane: Lane) -> LaneLimits:
         if (found := self._lanes.get(lane)) is None:
@@ -109,12 +124,15 @@ class DeclaredLimits:
         tables = self._tables
         self.changed.is_set = False
         has_limits = tables.versions.with_limits or tables.task_declarations.with_limits
-        sources = sources_of(tables) if has_limits else []
-        basis = (sources, tables.task_declarations.writes) if has_limits else None
+        all_bind = self._all_releases_bind
+        sources = sources_of(tables, all_releases_bind=all_bind) if has_limits else []
+        basis = (sources, tables.task_declarations.writes, all_bind) if has_limits else None
         if basis == self._basis:
             return False
         self._basis = basis
-        self._sources = LimitSources(tables, sources) if has_limits else None
+        self._sources = (
+            LimitSources(tables, sources, all_releases_bind=all_bind) if has_limits else None
+        )
         self._lanes.clear()
         tables.limits.set_in_code({} if self._sources is None else self._sources.limits)
         tables.choose_counters()

@@ -43,6 +43,7 @@ MS_NS = 1_000_000
 DEBT_MAX_NS = 400 * 86_400_000 * MS_NS  # keeps timestamps within the bounds of a snapshot
 LATENESS_MS = 20  # how late a leader may be with an allowed start
 LATE_SHARE = 40  # one start in 40 may be sacrificed to catch up on late ones
+PROBE_MS = 30_000  # the default pause between the probes of a circuit breaker
 SHOWN_IF_SET = (
     "weight", "fair_by", "paused_ms", "note", "probe_ms", "aging_ms", "by_deadline", "sticky_by",
     "is_adaptive", "unlimited",
@@ -336,11 +337,16 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         limit = self.declared(subject)
         return None if limit.is_default else self._current(subject, limit)
 
+    def name_in_code(self, subject: LimitSubject) -> str:
+        """Return the name under which `in_code` has the limit of a scoped subject."""
+        kind, name, _ = subject
+        if kind == "key" and name not in self.scoped_names.get((kind, without_scope(name)), ()):
+            return name.partition(".")[2]  # The application has no tenant, and the job has one.
+        return name
+
     def as_in_code(self, subject: LimitSubject) -> Limit:
         """Return the limit of a scoped subject before any override."""
-        kind, name, value = subject
-        if kind == "key" and name not in self.scoped_names.get((kind, without_scope(name)), ()):
-            name = name.partition(".")[2]  # The application has no tenant, and the job has one.
+        kind, name, value = subject.kind, self.name_in_code(subject), subject.value
         own = self.in_code.get(LimitSubject(kind, name, value))
         fallback = self.in_code.get(LimitSubject(kind, name)) if value else None
         if own is None or fallback is None:

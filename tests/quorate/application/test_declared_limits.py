@@ -4,74 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import Counter
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
 import pytest
 
-from quorate import Argument, Batch, Client, Context, Scheduler
+from quorate import Batch, Client, Context, Scheduler
 from quorate.application.manifest import manifest_of
 from quorate.deploys.plan import plan_deploy
 from quorate.errors import Conflict, TaskDefinitionError, ValidationError
 from quorate.testing import eager
 from quorate.wire.applications import VersionRequest
 from tests.quorate.application.application_site import Site, site
+from tests.quorate.application.limited_service import (
+    BY_CUSTOMER,
+    Service,
+    calling,
+    finish,
+    peak_of,
+    submit,
+)
 from tests.quorate.application.pipeline_steps import admit, roll_out
 
 __all__ = ["site"]  # a fixture
 pytestmark = pytest.mark.slow
-
-BY_CUSTOMER = {"customer": Argument("customer")}
-
-
-class Service:
-    """What the jobs call. It records its callers, by application and by customer."""
-
-    def __init__(self) -> None:
-        self.running = Counter[str]()
-        self.peak = Counter[str]()
-        self.starts: list[float] = []
-        self.is_down = False
-
-    async def call(self, *labels: str, seconds: float = 1) -> None:
-        self.starts.append(asyncio.get_running_loop().time())
-        if self.is_down:
-            raise ConnectionError("the service is down")
-        self.running.update(labels)
-        self.peak |= self.running
-        try:
-            await asyncio.sleep(seconds)
-        finally:
-            self.running.subtract(labels)
-
-
-def calling(
-    app: Scheduler, service: Service, label: str = "shop", task: str = "send", **options: Any
-) -> Scheduler:
-    async def send(customer: str = "c1") -> None:
-        await service.call(label, f"{label} {customer}")
-
-    app.task(task, **options)(send)
-    return app
-
-
-async def submit(client: Client, count: int, task: str = "send", **options: Any) -> list[Any]:
-    customers = options.pop("customers", ["c1"])
-    payloads = [{"customer": customers[n % len(customers)]} for n in range(count)]
-    return [await client.submit(task, each, **options) for each in payloads]
-
-
-async def finish(jobs: list[Any]) -> None:
-    for job in jobs:
-        await job.result(timeout=600)
-
-
-async def peak_of(site: Site, service: Service, label: str = "shop", **options: Any) -> int:
-    service.peak.clear()
-    await finish(await submit(site.client, 8, **options))
-    return service.peak[label]
 
 
 async def test_a_backlog_from_before_the_first_worker_keeps_the_limit(site: Site) -> None:
@@ -250,13 +207,13 @@ async def test_a_changed_limit_applies_to_running_and_waiting_jobs(site: Site, o
     for number, limit in enumerate((4, 2, None), 2):
         await admit(site.client, app := release(limit), str(number))
         await site.start(app, release=str(number))
+        await asyncio.sleep(1.5)
         before = service.running["shop"]
         await site.client.apps.promote("shop", str(number), timeout=0)
-        for worker in () if limit or on == "task" else site.workers[:-1]:
-            await site.stop(worker)  # A removed key limit lasts while its release has workers.
+        await site.client.apps.retire("shop")
         await asyncio.sleep(1.5 if limit else 0.1)
         assert service.running["shop"] == limit if limit else service.running["shop"] > 10
-        assert before == {4: 1, 2: 4, None: 2}[limit]  # A canary changes no limit.
+        assert before == {4: 1, 2: 2, None: 2}[limit]  # A canary only lowers a limit.
 
 
 async def test_a_new_task_of_a_canary_has_its_limit(site: Site) -> None:
@@ -348,7 +305,7 @@ async def test_both_keys_are_limited_while_a_release_changes_a_tasks_key(
     assert service.peak["shop"] == 1
 
 
-async def test_an_exception_for_one_value_applies_only_while_its_release_is_current(
+async def test_an_exception_for_one_value_applies_only_while_no_other_release_limits_it(
     site: Site,
 ) -> None:
     service = Service()
@@ -365,6 +322,8 @@ async def test_an_exception_for_one_value_applies_only_while_its_release_is_curr
     await site.start(generous, release="2")
     assert await peak_of(site, service) == 1
     await site.client.apps.promote("shop", "2", timeout=0)
+    assert await peak_of(site, service) == 1
+    await site.client.apps.retire("shop", "1")
     assert await peak_of(site, service) == 6
     await site.client.apps.promote("shop", "1", timeout=0)
     assert await peak_of(site, service) == 1
