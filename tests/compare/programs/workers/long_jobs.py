@@ -62,7 +62,7 @@ def never_looks() -> None:
 def continues(ctx: Context, first: int = 0) -> None:
     send(first)
     if first == 0:
-        while not ctx.cancelled:
+        while ctx.attempt == 1 and not ctx.cancelled:
             time.sleep(0.05)
         continues.submit_sync(1)
 
