@@ -18,6 +18,7 @@ from random_functions import Outside
 
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from quorate.testing.simulation.time_and_fault_control import World
+from quorate.wire.durable import FUNCTION_RAISES
 
 JOBS = 25  # in one world
 FAULTS = ("kill", "kill", "deploy", "deploy", "stall", "stall", "kill_leader")
@@ -38,8 +39,10 @@ def false_alarms() -> Iterator[dict[str, list[str]]]:
 
     class Collector(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            if "ReplayDiverged" in record.getMessage():
-                alarms[str(vars(record)["job_id"])].append(record.getMessage())
+            message = record.getMessage()
+            is_intended = f"{FUNCTION_RAISES}RuntimeError: a bug between steps" in message
+            if "ReplayDiverged" in message and not is_intended:
+                alarms[str(vars(record)["job_id"])].append(message)
 
     logger = logging.getLogger("quorate.task")
     with (

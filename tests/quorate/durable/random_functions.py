@@ -30,6 +30,9 @@ LEAVES = ("step", "step", "thread", "flaky", "fails", "slow", "sleep", "until", 
 ANYWHERE = (*LEAVES, "patched")
 LEDGER_FILE = "RANDOM_FUNCTIONS_LEDGER"  # For tasks that have a process of their own.
 
+if os.environ.get(LEDGER_FILE):  # In real time, the delay of a stopped job would take too long.
+    RETRY["on_error"] = "fail"
+
 
 # -- programs --------------------------------------------------------------------------------------
 
