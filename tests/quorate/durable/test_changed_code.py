@@ -26,6 +26,7 @@ from quorate import (
 )
 from quorate.cli.command_line import run
 from quorate.cli.plan_output import plan_lines, plan_summary
+from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
 from quorate.errors import Conflict, JobFailed
 from quorate.extend import StepRecords
@@ -185,6 +186,9 @@ async def test_an_added_step_leaves_the_way_back_open(shop: Shop, added: str, st
         assert (bool(plan.affected), plan.unchecked) == (step == "pay", [])
     else:
         assert (plan.affected, [each.ids for each in plan.unchecked]) == ([], [[shop.job.id]])
+        with pytest.raises(Conflict, match="accepted: function:order"):
+            await deploy(shop.app(new), shop.site.client, release="next")
+        assert all(each.can_wait for each in plan.findings)
     await shop.deploy(new)
     assert (await shop.check(old)).verdict == "resumes"
     await shop.deploy(old)

@@ -141,6 +141,7 @@ export function Replay({ ids, filter, total, exampleId, close, onDone }) {
   const body = ids ? { ids } : { filter: { ...bodyOf(filter), before: until } };
   if (merge) body.payload_merge = merge;
   if (payload !== undefined) body.payload = payload;
+  if (queue) body.queue = queue;
   const isChanged = Boolean(merge) || payload !== undefined;
   if (choices.from) body.from_step = choices.from;
   if (!choices.from && choices.keep_steps && isChanged) body.keep_steps = true;
@@ -149,7 +150,7 @@ export function Replay({ ids, filter, total, exampleId, close, onDone }) {
   const refused = dryRun?.items.find((item) => item.preview);
   const names = useStepNames(dryRun?.preview?.work.length ? dryRun.preview : refused?.preview);
   const act = async (report) => {
-    await inParts((more) => repair("/v1/dlq/replay", { ...body, queue: queue || undefined, ...more }), total, report, !ids);
+    await inParts((more) => repair("/v1/dlq/replay", { ...body, ...more }), total, report, !ids);
     onDone?.();
   };
   return html`<${Dialog} title=${`Replay ${jobs(total)}`} verb=${`Replay ${jobs(total)}`} act=${act} close=${close} isReady=${!error}>
