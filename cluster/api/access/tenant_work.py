@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
+from cluster.actors.history.cluster_reads import HistoryRead, read_history
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import prefix_for_tenant
 from cluster.api.errors import ProblemError
+from cluster.history.record_types import HistoryQuery
 from cluster.machine import views
 from cluster.machine.access.tenant_records import NO_TENANT
 from cluster.machine.access.views import is_tenant
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.workflows import views as workflow_views
 
 
@@ -22,6 +27,7 @@ async def reject_adoption(services: Services, tenant: str) -> None:
         any(queue.name.startswith(prefix) for queue in views.queues(state))
         or await schedule_ids(services, tenant)
         or await count_unfinished_workflows(services, tenant)
+        or await _has_ended_work(services, QueueSet(beginnings=(prefix,)))
     ):
         raise ProblemError(
             "conflict",
@@ -29,6 +35,21 @@ async def reject_adoption(services: Services, tenant: str) -> None:
             "their jobs: choose another name, or let an admin give them to the tenant first with "
             f"`quorate access quotas {tenant} --jobs none`",
         )
+
+
+async def _has_ended_work(services: Services, queues: QueueSet) -> bool:
+    """Ended work outlives its queue's entry in the list of queues. Raises HistoryError."""
+    state, slicer = services.raft.state, TimeSlicer(services.clock)
+    for found in chain(
+        views.scan_dead_letters(state, views.JobFilter(queues=queues)),
+        workflow_views.workflows(state, 0, "", "", queues),
+    ):
+        if found:
+            return True
+        await slicer.step()
+    await services.raft.between_entries()
+    read = HistoryRead("list", query=HistoryQuery(queues=queues))
+    return bool((await read_history(services, read)).rows)
 
 
 async def count_unfinished_workflows(services: Services, tenant: str) -> int:
