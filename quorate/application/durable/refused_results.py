@@ -100,6 +100,16 @@ def lost_result(producer: Producer, error: QuorateError) -> RefusedResult:
     return RefusedResult(json.decode(key), problem, is_lost=True)
 
 
+def unfinished(producer: Producer, error: QuorateError) -> RefusedResult:
+    """Returns the record for a step or task whose checkpoint was refused."""
+    key, noun, name = producer
+    problem = (
+        f"The {noun} {name!r} has not finished: {error}. Fix the {noun}, and use {ACCEPT} to run "
+        "it again from its previous checkpoint."
+    )
+    return RefusedResult(json.decode(key), problem, is_lost=True, is_unfinished=True)
+
+
 def is_usable(refusal: RefusedResult, codec: Codec, text: bytes) -> bool:
     """Returns whether the annotation restores the refused value, asks for its JSON form, or needs
     no result."""

@@ -63,11 +63,7 @@ def for_checkpoint(context: Context, error: BaseException | None) -> ResultRefus
         return None
     if context.has_steps and context.function().calls:
         return None
-    problem = (
-        f"The task {context.name!r} has not finished: {error}. Fix the task, and use "
-        f"{refused_results.ACCEPT} to run it again from its previous checkpoint."
-    )
-    return ResultRefused(RefusedResult(json.decode(KEY), problem, is_lost=True, is_unfinished=True))
+    return ResultRefused(refused_results.unfinished(_producer(context.name), error))
 
 
 async def stop(function: Function, refusal: RefusedResult) -> Exception:

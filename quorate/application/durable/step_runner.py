@@ -21,6 +21,7 @@ from ...wire.durable_values import (
     RANDOM_RESULT,
     RefusedResult,
 )
+from ..attempts.checkpoints import CheckpointRefused
 from . import refused_results, saved_errors, step_keys, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
@@ -90,6 +91,9 @@ class StepRunner:
                         STEP.reset(token)
                     if threads.is_saved_for_undo:  # The function must not get the result.
                         deferred = deferred or asyncio.CancelledError()
+                except CheckpointRefused as error:
+                    refused = refused_results.unfinished(Producer.of(step), error), b""
+                    break
                 except Exception as error:
                     if (move := tries.failed(error, began)) is None:
                         raise
@@ -132,20 +136,20 @@ class StepRunner:
                     refused = refused_results.refusal_of(
                         Producer.of(step), step.codec, value, error
                     )
-                else:
-                    return text
+                    break
+                return text
             except asyncio.CancelledError:
                 is_unknown = text is None and not function.is_lost
                 if is_unknown and (use := self._key_use(threads, began)) is not None:
                     function.keep_in_background(use.name, self._save_key_use(use))
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
-            if isinstance(self._store, NullStepStorage):  # A direct call has no job to stop.
-                raise StepRefused(refused[0].problem)
-            saving = self._save_refused(step, threads, tries, began, *refused)
-            function.keep_in_background(key, saving)
-            step.state = "held"
-            await function.stop_after_running_steps(refused[0].problem)
+        if isinstance(self._store, NullStepStorage):  # A direct call has no job to stop.
+            raise StepRefused(refused[0].problem)
+        saving = self._save_refused(step, threads, tries, began, *refused)
+        function.keep_in_background(key, saving)
+        step.state = "held"
+        return await function.stop_after_running_steps(refused[0].problem)
 
     def _completion(
         self, step: OpenCall, threads: StepThreads, text: bytes, began: int, seconds: float

@@ -154,7 +154,7 @@ async def test_a_refused_checkpoint_neither_undoes_nor_repeats_work(shop: Shop) 
     assert "has int keys" in job.error_message and job.attempt > 1
     await deploy(shop, release(str))
     assert shop.done == ["reserve", "charge 0"]
-    await shop.jobs.retry(job.job_id, accept_changes=True)
+    await shop.jobs.retry(job.job_id, accept_changes=True, confirm="yes")
     await shop.job.result(timeout=60)
     assert shop.done == ["reserve", "charge 0", "charge 0", "charge 1"]
 
@@ -267,3 +267,40 @@ async def test_an_operator_lets_a_call_with_a_refused_argument_fail(shop: Shop) 
     await shop.send()
     assert shop.done == ["reserve", "apologise", "release"]
     assert await shop.job.status() == "failed"
+
+
+@pytest.mark.parametrize("place", ["checkpoint", "cursor", "step"])
+async def test_a_refused_checkpoint_stops_a_function(shop: Shop, place: str) -> None:
+    def release(key: Any) -> Scheduler:
+        app = new_app(shop)
+
+        @app.task()
+        async def order(ctx: Context) -> None:
+            async def charge() -> None:
+                shop.done.append("charge")
+                ctx.checkpoint({key(7): True})
+
+            await shop.step("reserve", "release")
+            try:
+                if place == "step":
+                    await ctx.run("charge", charge)
+                elif place == "checkpoint":
+                    ctx.checkpoint({key(7): True})
+                else:
+                    with ctx.step("rows") as step:
+                        step.cursor = {key(7): True}
+            except Exception:
+                await shop.step("refund")
+                raise
+
+        return app
+
+    await begin(shop, release(int))
+    job = await shop.jobs.get(shop.job.id)
+    assert (job.error_type, "has int keys" in job.error_message) == ("ReplayDiverged", True)
+    await deploy(shop, release(str))
+    if place == "step":
+        assert shop.done == ["reserve", "charge"]
+        await shop.jobs.retry(job.job_id, accept_changes=True, confirm="yes")
+    await shop.job.result(timeout=600)
+    assert shop.done == ["reserve", *["charge", "charge"] * (place == "step")]
