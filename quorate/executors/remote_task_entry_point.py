@@ -86,6 +86,8 @@ class InProcessWorker:
             self._job.checkpoint(message.state.decode())
         elif isinstance(message, wire.CostReport):
             self._job.say("used", [message.key, message.amount])
+        elif isinstance(message, wire.PublicIdRead):
+            self._job.say("public_id_read", True)
         elif isinstance(message, wire.StoreRequest):
             self.send(wire.StoreResponse(message.number, b"", NO_STEPS))
 

@@ -216,6 +216,8 @@ class ProgramOutput:
                 self._checkpoint.own = value
             elif message_type == "used":
                 self._context.used(*value)
+            elif message_type == "public_id_read":
+                self._context._note_public_id_read()
 
     def _track_line(self, position: str, size: int) -> None:
         """Moves the resume position past the lines that a later attempt will not need."""

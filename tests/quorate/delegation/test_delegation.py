@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -15,9 +17,12 @@ from engine_in_memory import EngineInMemory
 
 import quorate
 from quorate import Context, Scheduler, Secret, Worker
+from quorate.attached import Attached
 from quorate.contrib.engines import base
 from quorate.contrib.engines.base import run_on_engine
 from quorate.errors import NonRetryable, RetryLater
+from quorate.executors.process_messages import PublicIdRead
+from quorate.executors.remote_task_entry_point import InProcessWorker
 from quorate.testing import ContextStub, local_node
 
 PROGRAM = Path(quorate.__file__).with_name("attached.py")
@@ -86,6 +91,23 @@ async def test_a_program_reports_its_progress_log_and_result_to_its_job() -> Non
     assert stub.lines == ["half a line\nread 100000 17 default"]
     assert stub.reports == [(0.5, "half")]
     await removed(engine)
+
+
+async def test_a_function_on_an_engine_reports_a_read_of_its_public_id() -> None:
+    engine, stub = EngineInMemory(), ContextStub()
+    task = await attempt(engine, stub)
+    mark = engine.work.environment["QUORATE_MARK"]
+
+    class Program(Attached):
+        def say(self, what: str, value: Any) -> None:
+            engine.work.write(f"{mark}a-1.{json.dumps({what: value})}")
+
+    assert not stub._has_read_public_id
+    with socket.socket() as unused:
+        InProcessWorker(unused, Program())._handle(PublicIdRead())
+    engine.work.end(0)
+    await task
+    assert stub._has_read_public_id
 
 
 async def test_malformed_messages_from_a_program_are_logged_and_ignored() -> None:
