@@ -19,6 +19,7 @@ from cluster.api.erasures.state_index import StateIndex, Term, workflow_key_pare
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.step_journal_queries import find_step_journal
 from cluster.api.jobs.submitting_job import (
+    ORIGIN,
     QueueNotes,
     agreed_metadata,
     fingerprints,
@@ -68,6 +69,9 @@ class Work:
     celery_task_id: str = ""
     # Without a filter, a child is selected only if all its metadata is among these pairs.
     metadata: Mapping[str, str] = field(default_factory=dict)
+    # The next two are set only without a filter.
+    ancestry: Mapping[str, str] = field(default_factory=dict)  # as in its notes
+    doubt: str = ""  # why the work that it has submitted may be another person's
 
     def ran_at(self, at_ms: int) -> bool:
         return self.run_time is not None and self.run_time[0] <= at_ms <= self.run_time[1]
@@ -247,6 +251,8 @@ class Selection:
                 return
             await self._add_job(view)
             self.work[view.id].metadata = inherited
+            if not workflow_of(view):
+                self.work[view.id].doubt = self._doubt_of_parent(decode_notes(view.notes))
         self.work[view.id].parent_id = parent_id
 
     def _note_key_match(
@@ -313,21 +319,40 @@ class Selection:
         """Returns why a descendant may be another person's work, or an empty string."""
         if is_keyed:
             return SHARED_KEY
+        if doubt := self._doubt_of_parent(notes):
+            return doubt
         if self.metadata.keys() & notes.shared_names:
             return BELOW_SHARED_KEY
         if any(self._descends_from_another(notes, queue) for _, queue in own[:1]):
             return BELOW_ANOTHER
         return MAY_STAY if any(self._may_be_shared(*each, inherited) for each in own) else ""
 
+    def _doubt_of_parent(self, notes: Notes) -> str:
+        """Works like `_doubt` in an erasure by id. A call's callbacks and undo record the caller as
+        their parent, but the call may be shared, or may name another person."""
+        if self.metadata or (parent := self.work.get(notes.parent)) is None:
+            return ""
+        if parent.doubt or notes.in_shared_run:
+            return parent.doubt or BELOW_SHARED_KEY
+        metadata = dict(parent.metadata)
+        if (flow := self._tables.workflows.by_id.get(parent.workflow_id)) is not None:
+            metadata = agreed_metadata(self._services, notes_of_steps(flow)) | metadata
+        own = self.fingerprints(parent.queue, metadata)
+        others = notes.ancestry.items() - parent.ancestry.items() - own.items()
+        return BELOW_ANOTHER if any(name != ORIGIN for name, _ in others) else ""
+
+    def fingerprints(self, queue: str, metadata: Mapping[str, str]) -> dict[str, str]:
+        return fingerprints(self._services, self._owner(queue), metadata)
+
     def _descends_from_another(self, notes: Notes, queue: str) -> bool:
-        marks = fingerprints(self._services, self._owner(queue), self.metadata)
+        marks = self.fingerprints(queue, self.metadata)
         return any(notes.ancestry.get(name, mark) != mark for name, mark in marks.items())
 
     def _inherited(self, notes: Notes, queue: str) -> Mapping[str, str]:
         """Returns the metadata that a descendant may have without counting as shared."""
         if (parent := self.work.get(notes.parent)) is not None:
             return parent.metadata
-        marks = fingerprints(self._services, self._owner(queue), notes.metadata)
+        marks = self.fingerprints(queue, notes.metadata)
         return {name: notes.metadata[name] for name, _ in marks.items() & notes.ancestry.items()}
 
     def _adopt(self, work_id: int, parent_id: int, inherited: Mapping[str, str]) -> None:
@@ -375,6 +400,8 @@ class Selection:
         files = files_in(self._services, texts)
         work = Work(flow.id, "workflow", flow.plans[0].spec.queue, files=files)
         work.metadata = agreed_metadata(self._services, notes_of_steps(flow))
+        if not self.metadata and (steps := notes_of_steps(flow)):
+            work.ancestry = decode_notes(steps[0][0]).ancestry
         work.end_times = {flow.ended_ms} - {0}
         work.unique_key = flow.key and stored_key(flow.key)
         self._add(work)
@@ -388,7 +415,8 @@ class Selection:
     async def _add_job(self, view: JobView) -> None:
         if view.id in self.work:
             return
-        metadata = decode_notes(view.notes).metadata
+        notes = decode_notes(view.notes)
+        metadata = notes.metadata
         work = Work(
             view.id,
             "job",
@@ -402,6 +430,7 @@ class Selection:
             unique_key="" if attributes.is_cache_key(view.unique_key) else view.unique_key,
             celery_task_id=metadata.get(TASK_ID, ""),
             metadata={} if self.metadata else metadata,
+            ancestry={} if self.metadata else notes.ancestry,
         )
         self._add(work)
         if view.attempt:

@@ -524,3 +524,63 @@ async def test_work_below_a_calls_callback_belongs_to_the_person_of_that_call(
     assert "fail for bob" in await everything(cluster)
     assert (await jobs.erase(metadata=bob, descendants=True)).complete
     assert "fail for bob" not in await everything(cluster)
+
+
+@pytest.mark.parametrize("caller", [None, ALICE])
+@pytest.mark.parametrize("call", ["own", "shared key", "another person"])
+@pytest.mark.parametrize("way", ["undo", "on_success"])
+@simulation()
+async def test_an_erasure_by_id_leaves_the_work_below_calls_for_others(
+    cluster: ObservedCluster, way: str, call: str, caller: dict[str, str] | None
+) -> None:
+    app = cluster.app
+    options: Any = {
+        "own": {},
+        "shared key": {"key": "flush"},
+        "another person": {"metadata": dict.fromkeys(ALICE, "bob")},
+    }[call]
+
+    @app.task(name="notify")
+    async def notify(job: Any = None) -> None:
+        await app.submit("echo", "the mail")
+
+    @app.task()
+    async def pay() -> None: ...
+
+    if way == "undo":
+
+        @pay.undo
+        async def refund() -> None:
+            await app.submit("echo", "the mail")
+
+    @app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.call("pay", pay, **options, **({} if way == "undo" else {way: notify}))
+        raise NonRetryable("undo the call")
+
+    await start_with_echo(cluster)
+    job = await order.submit(metadata=caller)
+    await asyncio.sleep(10)
+    (mail,) = (await app.client.jobs.list(name="echo")).items
+    answer = await app.client.jobs.erase([job.id], descendants=True)
+    assert (mail.id in answer.jobs) == (call == "own")
+    assert (mail.id in [each.id for each in answer.left]) == (call != "own")
+
+
+@simulation()
+async def test_an_erasure_lists_work_that_may_descend_through_a_missing_job(
+    cluster: ObservedCluster,
+) -> None:
+    @cluster.app.task()
+    async def relay(depth: int) -> None:
+        if depth:
+            await relay.submit(depth - 1)
+
+    await cluster.start_worker()
+    await relay.submit(3)
+    await asyncio.sleep(5)
+    jobs = cluster.app.client.jobs
+    last, missing, named, _ = [each.id for each in (await jobs.list()).items]
+    await jobs.erase([missing], keep_descendants=True)
+    answer = await jobs.erase([named], descendants=True)
+    assert (answer.jobs, [each.id for each in answer.left]) == ([named], [last])
