@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import json
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any, Literal
 import aiohttp
 import pytest
 from msgspec import Raw
+from observed_nodes import ObservedCluster, simulation
 
 from quorate import Batch, Context, Scheduler, Worker
 from quorate.cli.command_line import build_parser
@@ -112,6 +114,30 @@ async def test_none_from_python_never_selects_the_default() -> None:
             assert await job.result() == 7
         with pytest.raises(PayloadInvalid, match="`limit` does not accept None"):
             await number.submit(None)
+
+
+@simulation()
+async def test_none_reaches_a_workflow_and_a_schedule(cluster: ObservedCluster) -> None:
+    app, received = cluster.app, []
+    flow = app.workflow("nightly")
+
+    @app.every("1h", id="task", payload=None)
+    @app.task()
+    async def export(limit=7):  # type: ignore[no-untyped-def]
+        received.append(limit)
+
+    flow.task()(export)
+    app.every("1h", id="flow", payload=None)(flow)
+    await cluster.start_worker()
+    await flow.submit(None)
+    await flow.submit(payload=None)
+    await asyncio.sleep(5)
+    for schedule_id in ("task", "flow"):
+        await app.client.schedules.trigger(schedule_id)
+    await asyncio.sleep(5)
+    await flow.submit()
+    await asyncio.sleep(5)
+    assert received == [None] * 4 + [7]
 
 
 async def _told(url: str, path: str, body: Any) -> Any:
