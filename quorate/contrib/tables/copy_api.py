@@ -110,6 +110,7 @@ def copy(
                 load.retry_rejected(rows)
             load.run(rows, progress, batch, rejected_max)
             destination.publish()
+            load.advance_sequences()
         except Exception:
             table.discard()
             raise

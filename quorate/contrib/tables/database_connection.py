@@ -149,6 +149,10 @@ class SqlConnection(ABC):
         """Map the columns that the database fills itself to "identity" or "computed"."""
         return {}
 
+    def advance_sequences(self, table: str) -> list[str]:
+        """Move the table's own sequences past its values. Returns those that the role may not."""
+        return []
+
     def dependents(self, table: str) -> list[str]:
         """Describe each way in which deleting the table's rows could change another table."""
         return []
@@ -674,6 +678,35 @@ class PostgreSQLConnection(SqlConnection):
             table,
         )
         return {row[0]: row[1] for row in rows}
+
+    def advance_sequences(self, table: str) -> list[str]:
+        sequences = self.ask(
+            f"""
+            SELECT attname, seqrelid::regclass::text, seqmax,
+                has_sequence_privilege(seqrelid, 'SELECT')
+                AND has_sequence_privilege(seqrelid, 'UPDATE')
+                AND has_column_privilege(attrelid, attnum, 'SELECT')
+            FROM pg_attribute JOIN pg_depend ON (refobjid, refobjsubid) = (attrelid, attnum)
+                JOIN pg_sequence ON seqrelid = objid
+            WHERE attrelid = to_regclass({PARAMETER_MARK}) AND seqincrement > 0
+                AND (classid, refclassid) = ('pg_class'::regclass, 'pg_class'::regclass)
+                AND atttypid = ANY ('{{int2, int4, int8}}'::regtype[])
+            """,
+            table,
+        )
+        denied = []
+        for name, sequence, maximum, is_allowed in sequences:
+            if not is_allowed:
+                denied.append(sequence)
+                continue
+            column = quote_identifier(name)
+            self.do(
+                f"SELECT setval({PARAMETER_MARK}, highest) FROM {sequence}, (SELECT max({column}) "
+                f"AS highest FROM {table} WHERE {column} <= {maximum}) AS loaded "
+                "WHERE highest >= last_value",
+                sequence,
+            )
+        return denied
 
     def dependents(self, table: str) -> list[str]:
         """Describe what else is affected when the table's rows are deleted. The partitions of a

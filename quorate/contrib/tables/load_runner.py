@@ -175,6 +175,13 @@ class TableLoad:
                 f"run the load {retry_hint}.{reason}"
             )
 
+    def advance_sequences(self) -> None:
+        for sequence in self._target.advance_sequences():
+            self._warn(
+                f"The sequence {sequence} was not advanced, so a later insert may reuse a loaded "
+                "id. Grant SELECT and UPDATE on the sequence, and SELECT on the table."
+            )
+
     def loaded(self) -> Loaded:
         cursor = dict(zip(self._order.by, self._cursor, strict=False))
         seconds = round(time.monotonic() - self._began_at, 3)

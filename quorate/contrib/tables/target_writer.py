@@ -530,6 +530,10 @@ class TargetWriter:
                 f"constraint: {reason}"
             ) from error
 
+    def advance_sequences(self) -> list[str]:
+        """Keep later inserts from reusing loaded ids. Returns the sequences that stay behind."""
+        return self.store.advance_sequences(self._target_table)
+
     def _publish(self) -> None:
         store, existing = self.store, self.existing_columns()
         if existing:
