@@ -2,7 +2,7 @@
 
 A scope may hold a transaction, which a crash or an exception rolls back. But a saved step never
 runs again, so its rows would be lost. A step inside a scope therefore stops the job before it runs,
-unless the scope is declared with `steps_commit`.
+unless the scope is declared with `steps_commit`. A checkpoint is refused for the same reason.
 """
 
 from __future__ import annotations
@@ -45,6 +45,14 @@ class JobScope:
             async with self._require_async(scope):
                 return await call()
 
+    @property
+    def refusal_of_checkpoints(self) -> str:
+        return (
+            f"a checkpoint cannot be saved in the job scope {self.name}. If that scope holds a "
+            "transaction, the next attempt would skip the rows that a rollback has removed. Commit "
+            "before each checkpoint, and pass steps_commit=True to job_scope"
+        )
+
     def _require_async(self, scope: object) -> AbstractAsyncContextManager[Any]:
         if not isinstance(scope, AbstractAsyncContextManager):
             raise TypeError(
@@ -56,12 +64,12 @@ class JobScope:
     @contextmanager
     def _refusing_steps(self, context: Context) -> Iterator[None]:
         """The undos of steps run after the scope has ended, and are not refused."""
-        outer = context._refusal_of_steps
-        context._refusal_of_steps = outer or self.refusal
+        outer = context._refusing_scope
+        context._refusing_scope = outer or (self if self.refusal else None)
         try:
             yield
         finally:
-            context._refusal_of_steps = outer
+            context._refusing_scope = outer
 
 
 def _refusal_of_steps(name: str) -> str:

@@ -51,7 +51,8 @@ class Place(msgspec.Struct, omit_defaults=True):
     missed_at: float = 0.0  # Since when the job has waited for a worker that reaches its engine.
 
     def save(self, context: Context) -> None:
-        context.checkpoint(msgspec.json.decode(msgspec.json.encode(self)))
+        # A job scope may refuse `checkpoint`, but its transaction does not cover an engine's work.
+        context._checkpoints().keep(msgspec.json.decode(msgspec.json.encode(self)))
 
     after_rest: str = ""  # The position from its "@" on.
     first: str = ""  # The position of the first line after `after`, to detect log rotation.

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Any
 
 import pytest
+from observed_nodes import ObservedCluster, simulation
 from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, SyncContext
@@ -154,3 +155,31 @@ async def test_the_test_kit_refuses_only_steps() -> None:
         await (await calling.submit()).result()
         with pytest.raises(QuorateError, match=r"has stopped: .*steps_commit=True"):
             await (await stepping.submit()).result()
+
+
+@pytest.mark.parametrize("steps_commit", [False, True])
+@pytest.mark.parametrize("way", ["checkpoint", "block"])
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_checkpoint_needs_a_scope_that_commits(
+    cluster: ObservedCluster, kind: str, way: str, steps_commit: bool
+) -> None:
+    done = []
+
+    def load(ctx: Context) -> None:
+        if way == "checkpoint":
+            ctx.checkpoint(1)
+            done.append("rows")
+        else:
+            with ctx.step("rows"):
+                done.append("rows")
+
+    async def load_async(ctx: Context) -> None:
+        load(ctx)
+
+    cluster.app.task("load")(load if kind == "plain" else load_async)
+    cluster.app.hooks.job_scope(nullcontext, steps_commit=steps_commit)
+    await cluster.start_worker()
+    job = await cluster.finished((await cluster.app.submit("load")).id)
+    assert (job["status"], done) == (("completed", ["rows"]) if steps_commit else ("failed", []))
+    assert ("pass steps_commit=True" in str(job)) != steps_commit
