@@ -2,7 +2,7 @@
 
 Cancelling a job also cancels its children. A child has a key that starts with the parent's id, or
 has no key and is being awaited by the parent. When the parent is retried, its failed children run
-again instead of returning their old failure.
+again instead of returning their old failure. A durable function that only resumes keeps them.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from .connection.sync_async_bridge import RUNNER
 from .current_job import CURRENT, RunningJob
 from .job_request_builder import JobRequest
 from .job_tenant import outside_tenant
+from .replayed_submissions import follows_failure, is_replaying
 from .submission_batching import is_new, submit_all
 from .transport import Transport
 
@@ -114,26 +115,47 @@ async def register_child_jobs(
     job is a retry, jobs that were found by key and had failed are submitted again."""
     if CURRENT.get(None) is None:
         return ids
+    if is_retry_attempt() and (failed := await _failed_positions(jobs, requests, ids)):
+        ids = await _run_again(jobs, transport, requests, ids, failed)
+    keys = (request.unique_key for request in requests)
+    track_children(jobs.cancel_many, zip(ids, keys, strict=True))
+    return ids
+
+
+async def _failed_positions(
+    jobs: Jobs, requests: Sequence[JobRequest], ids: Sequence[str]
+) -> list[int]:
+    """Returns the positions of the requests that have found an unsuccessful job by its key."""
     existing_positions: dict[str, int] = {
         job_id: position
         for position, job_id in enumerate(ids)
         if not is_new(job_id) and requests[position].on_conflict in (None, "return")
     }
-    if existing_positions and is_retry_attempt():
-        statuses = await jobs.status_many(existing_positions)
-        failed_positions = [
-            existing_positions[item.id]
-            for item in statuses
-            if item.status in UNSUCCESSFUL and item.id in existing_positions
-        ]
-        resubmissions = [
-            replace(requests[position], on_conflict="replace") for position in failed_positions
-        ]
-        ids = [*ids]
-        for position, job_id in zip(
-            failed_positions, await submit_all(transport, resubmissions), strict=True
-        ):
-            ids[position] = job_id
-    keys = (request.unique_key for request in requests)
-    track_children(jobs.cancel_many, zip(ids, keys, strict=True))
-    return ids
+    statuses = await jobs.status_many(existing_positions) if existing_positions else ()
+    return [
+        existing_positions[item.id]
+        for item in statuses
+        if item.status in UNSUCCESSFUL and item.id in existing_positions
+    ]
+
+
+async def _run_again(
+    jobs: Jobs,
+    transport: Transport,
+    requests: Sequence[JobRequest],
+    ids: list[str],
+    failed: list[int],
+) -> list[str]:
+    """Returns `ids` with new jobs at the `failed` positions, unless the parent merely resumes."""
+    found = dict(enumerate(ids))
+    if is_replaying():
+        if not await follows_failure(transport):
+            return ids
+        # An ordinary submission is refused if the dead letter may have had effects.
+        new_ids = await submit_all(transport, [requests[position] for position in failed])
+        found.update(zip(failed, new_ids, strict=True))
+        failed = await _failed_positions(jobs, requests, [*found.values()])
+    # Below feature level 18, every dead job keeps its key.
+    replacements = [replace(requests[position], on_conflict="replace") for position in failed]
+    found.update(zip(failed, await submit_all(transport, replacements), strict=True))
+    return [*found.values()]

@@ -160,6 +160,7 @@ class ProcessFunction(Executor):
                 context._stops_for_result,
                 context._as_parent,
                 may_leave_early=context._may_leave_early,
+                has_past=context._is_replaying,
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))

@@ -14,6 +14,8 @@ ALL_CELLS_HEADER = "X-Quorate-Cells"  # In `GET /v1/access`, for a key without a
 SENDER_HEADER = "X-Quorate-Job-Sender"
 # `true` if a running job sends a request, which may then use the reserve of a full node.
 FROM_JOB_HEADER = "X-Quorate-From-Job"
+# `true` if a job repeats a submission, and means the last holders of its keys, even dead ones.
+REPLAY_HEADER = "X-Quorate-Replay"
 # The tenant of a job whose request does not act for that tenant. Its key encrypts the payloads.
 SOURCE_HEADER = "X-Quorate-Source-Tenant"
 # A percent-encoded queue, which leads a batch to its cell even if the batch is empty.

@@ -263,3 +263,25 @@ async def test_the_document_and_the_routes_agree(api: Any) -> None:
             assert is_valid == ((await api("POST", path, body)).status == 200), body
     replay = await api("POST", "/v1/dlq/replay", {"ids": [1], "from_step": -1e99})
     assert replay.json["errors"][0]["pointer"] == "/from_step"
+
+
+@pytest.mark.parametrize("is_erased", [False, True])
+async def test_an_erasure_keeps_the_key_of_an_evicted_workflow(
+    api: Any, monkeypatch: pytest.MonkeyPatch, is_erased: bool
+) -> None:
+    monkeypatch.setattr("cluster.machine.workflows.table.KEPT_MAX", 1)
+
+    async def submit(key: str, user: str) -> Any:
+        steps = [of(user) | {"id": "a"}]
+        return await api("POST", "/v1/workflows", {"name": "f", "key": key, "steps": steps})
+
+    ids = []
+    for key, user in (("k", "alice"), ("l", "bob"), ("m", "bob")):
+        ids.append((await submit(key, user)).json["id"])
+        await api("POST", f"/v1/workflows/{ids[-1]}/cancel")
+    assert int(ids[0]) not in api.node.raft.state.tables.workflows.by_id
+    if is_erased:
+        assert not reasons(await api("POST", ERASE, ALICE))
+    again = await submit("k", "alice")
+    assert (again.status, again.json["id"] == ids[0]) == (200 if is_erased else 201, is_erased)
+    assert (b"secret of alice" in state_of(api)) != is_erased

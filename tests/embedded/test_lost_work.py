@@ -15,6 +15,7 @@ from cluster.history.retention.policy import Retention
 from quorate import Client, Context, QuorateError, Scheduler, Worker
 from quorate.clients.switchover_and_failover import fail_over
 from quorate.node import Node
+from quorate.wire.parsing.encoded_attributes import SENDER_TAG
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.usefixtures("forked")]
 
@@ -684,10 +685,11 @@ async def test_in_a_shared_queue_only_the_same_tenant_supersedes_lost_work(
     ]
 
     async def submit(tenant: str) -> list[str]:
-        headers, ids = {"X-Quorate-Job-Tenant": f"{tenant}; compatible"}, []
+        """Submits work with the tag that release 0.7.0 gave it."""
+        tagged, ids = f'"queue": "billing", "tags": ["{SENDER_TAG}{tenant}"]', []
         for path, request in requests:
-            body = json.dumps(request).encode()
-            response = await client.transport.request("POST", f"/v1/{path}", body, headers=headers)
+            body = json.dumps(request).replace('"queue": "billing"', tagged).encode()
+            response = await client.transport.request("POST", f"/v1/{path}", body)
             ids.append(response.json().get("job_id") or response.json()["id"])
         return ids
 
@@ -707,6 +709,33 @@ async def test_in_a_shared_queue_only_the_same_tenant_supersedes_lost_work(
     mailboxes = disaster.standby.raft.state.tables.mailboxes.by_job
     assert [len(mailboxes[int(found[ids[-1]])].unread) for ids in (red, blue, green)] == [1, 2, 2]
     assert (await submit("red"))[2:] == [found[each] for each in red[2:]]
+
+
+async def test_a_copy_yields_to_newer_dead_work_but_not_to_older(
+    disaster: Disaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await disaster.site.require_keys(monkeypatch)
+    client, prices = disaster.site.client, Prices(disaster)
+    key = (await client.access.create("runbook", "submitter")).key
+
+    async def submit(label: str) -> list[str]:
+        flow = await client.workflows.submit("f", [{"id": "a", "name": "price"}], key=label)
+        return [await prices.submit(label, "return"), flow.id]
+
+    async def submit_and_cancel(label: str) -> list[str]:
+        job_id, flow_id = await submit(label)
+        await client.jobs.cancel(job_id)
+        await client.workflows.cancel(flow_id)
+        return [job_id, flow_id]
+
+    older = await submit_and_cancel("a")
+    await disaster.cut()
+    after_older, before_newer = await submit("a"), await submit("b")
+    await disaster.fail_over()
+    newer = await submit_and_cancel("b")
+    found = new_ids((await recover_as(disaster, key))[1])
+    assert [found[each] for each in before_newer] == newer
+    assert {found[each] for each in after_older}.isdisjoint([None, *older])
 
 
 async def test_no_copy_repeats_or_overtakes_a_function_with_completed_steps(

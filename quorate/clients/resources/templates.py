@@ -32,6 +32,7 @@ from .. import payloads
 from ..child_jobs import track_children
 from ..durations import Duration, to_seconds
 from ..handle import Handle
+from ..replayed_submissions import as_replay, is_replaying
 from ..response_types import read
 from .base import CrudResource
 from .workflows import Run
@@ -229,9 +230,10 @@ class Templates(CrudResource[TemplateView]):
             None if delay is None else to_seconds(delay),
         )  # fmt: skip
         path = self._item_path(name, "submit")
-        response = await self._transport.request(
-            "POST", path, payloads.encode_payload(body), may_arrive_late=True
-        )
+        with as_replay(is_replaying()):
+            response = await self._transport.request(
+                "POST", path, payloads.encode_payload(body), may_arrive_late=True
+            )
         created = read(response.body, dict[str, Any], "POST")
         client = self._client
         if "steps" in created:

@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 import pytest
 from api_fakes import Answer, Api, continuing
 
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.hooks.webhook_routes import DEDUPLICATION_MS
 
 SECRET = "known to the sender"
@@ -232,3 +233,33 @@ async def test_a_delivery_without_the_hooks_job_key_gets_a_reason(
     answer = (await post(api, b"{}", **BEARER)).json
     assert answer["job_id"] and "the job has no key" in answer["reason"]
     assert "hook h" in caplog.text
+
+
+@pytest.mark.parametrize("on_conflict", ["return", "reject"])
+@pytest.mark.parametrize("end", ["cancelled", "failed", "lost"])
+async def test_a_new_delivery_takes_a_freed_key_but_a_repeat_does_not(
+    api: Api, end: str, on_conflict: str
+) -> None:
+    job = {"name": "t", "key": "/id", "on_conflict": on_conflict, "max_retries": 0}
+    await hook(api, "github", job=job)
+
+    async def deliver(delivery_id: str) -> Any:
+        answer = await post(api, b'{"id": 1}', **signed("github", b'{"id": 1}', delivery_id))
+        assert answer.status == 200, answer
+        return answer.json
+
+    first_id = (await deliver("a"))["job_id"]
+    if end == "cancelled":
+        await api("POST", "/v1/jobs/cancel", {"ids": [first_id]})
+        assert (await deliver("a"))["job_id"] == first_id
+    else:
+        worker = await api.worker()
+        await worker.take()
+        error_type = "ProcessCrashed" if end == "lost" else "ValueError"
+        error = AttemptError(int(first_id), 1, error_type, "broken")
+        assert await api.node.registry.fail(worker.id, [error]) == []
+    second = await deliver("b")
+    assert second["is_new"] == (end != "lost")
+    if end == "lost":
+        assert second["job_id"] == (first_id if on_conflict == "return" else None)
+        assert "has the same key" in second["reason"]

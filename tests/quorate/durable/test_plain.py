@@ -41,6 +41,12 @@ async def on_loop(name: str) -> str:
 def declines() -> None:
     raise ValueError("declined")
 
+@app.task(kind="process")
+def submits(ctx: SyncContext) -> str:
+    child = submits.submit_sync(key="child", queue="idle")
+    ctx.event("go", timeout="1h")
+    return child.id
+
 @app.task(kind="process", max_retries=1, retry=AGAIN)
 def order(number: int, ctx: SyncContext) -> list[str]:
     plan = ctx.run("plan", note, "a") + ctx.run("more", on_loop, "b")
@@ -251,6 +257,21 @@ async def test_functions_in_a_process_save_steps_through_their_worker(
         assert [line for text in logs for line in text.splitlines() if "ran" in line] == [
             "ran a", "ran b", "ran a", "ran b", "ran 17",
         ]  # fmt: skip
+
+
+@pytest.mark.real
+async def test_a_replay_in_a_process_gets_its_cancelled_child(
+    app: Scheduler, module: ModuleType
+) -> None:
+    async with Worker(module.app, slots=1, queues=["default"]):
+        handle = await app.submit("submits")
+        # There is only one process, so this job can run only after the function is suspended.
+        await (await app.submit("process_id")).result(60)
+        (child,) = (await app.client.jobs.list(queue="idle")).items
+        await app.client.jobs.cancel(child.id)
+        await app.client.events.send("go")
+        assert await handle.result(60) == child.id
+        assert (await app.client.jobs.get(handle.id)).attempt == 2
 
 
 @pytest.mark.counts_work

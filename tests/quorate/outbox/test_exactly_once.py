@@ -114,3 +114,30 @@ async def test_a_proxy_that_refuses_what_was_accepted_makes_no_job_twice(
     assert await served.submitted() == [*range(40)]
     ((error,),) = served.ask("error")
     assert "too large for this proxy" in error
+
+
+async def test_a_batch_that_is_sent_again_does_not_take_the_key_of_its_dead_job(
+    served: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)
+    request = Transport.request
+
+    async def request_and_die(transport: Transport, *asked: Any, **more: Any) -> Any:
+        answer = await request(transport, *asked, **more)
+        if "X-Quorate-Key-Number" in (more.get("headers") or {}):
+            raise Killed
+        return answer
+
+    served.write(range(1), key="k")
+    with monkeypatch.context() as patch, pytest.raises(Killed):
+        patch.setattr(Transport, "request", request_and_die)
+        await Relay(served.address, served.app).run()
+    (job,) = (await served.app.client.jobs.list()).items
+    await served.app.client.jobs.cancel(job.id)
+    assert len(served.ask("id")) == 1
+    async with Relay(served.address, served.app):
+        await served.emptied()
+        assert await served.submitted() == [0]
+        served.write(range(1, 2), key="k")
+        await served.emptied()
+    assert await served.submitted() == [0, 1]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from consensus_helpers import until
 
-from quorate import Scheduler
+from quorate import Context, JobFailed, NonRetryable, Scheduler, Worker
 from quorate.cli.command_line import run
 from quorate.contrib.outbox.relay import text_now
 from quorate.contrib.outbox.row_claims import OutboxRow
@@ -90,6 +90,30 @@ async def test_jobs_wait_for_a_full_queue_with_one_line_in_the_log(
         assert await shop.submitted() == [0, 1]
         await shop.app.close()
     assert len(caplog.messages) == 2
+
+
+@pytest.mark.real
+async def test_a_row_is_refused_while_a_dead_letter_keeps_its_key(served: Any) -> None:
+    @served.app.task()
+    async def charge(ctx: Context, number: int) -> None:
+        await ctx.run("charge", lambda: number)
+        raise NonRetryable("broken")
+
+    async with Worker(served.app):
+        dead = await charge.submit(0, key="k")
+        with pytest.raises(JobFailed):
+            await dead.result()
+    charge.submit_sync(1, key="k", outbox=served.database)
+    served.write(range(2, 3))
+    async with Relay(served.address, served.app):
+        await served.emptied(1)
+        ((error,),) = served.ask("error")
+        assert f"quorate jobs retry {dead.id}" in error
+        assert await served.submitted() == [0, 2]
+        await served.app.client.dlq.purge([dead.id])
+        assert run(["outbox", "retry", served.address, "1"]) == 0
+        await served.emptied()
+    assert 1 in await served.submitted()
 
 
 def test_times_count_from_when_a_job_was_written() -> None:
