@@ -143,14 +143,14 @@ async def test_a_batch_that_is_taken_over_after_the_map_has_changed_is_stored_on
     assert shop.effects("shipped") == expected
 
 
-async def test_a_relay_that_does_not_divide_its_batch_is_told_to_upgrade(shop: Shop) -> None:
+async def test_a_batch_with_a_job_of_another_cell_is_refused(shop: Shop) -> None:
     await shop.shard()
     job = f'{{"name":"ship","payload":{{"customer":"{shop.customer_in("c2")}","order":1}}}}'
     async with Client(shop.cells.url("home"), key=ADMIN) as client:
         outcome = await relay.hand_over(
             client.transport, ClaimedBatch("ab.1", [OutboxRow(1, job, 0)])
         )
-    assert "upgrade the relay" in outcome.no_room
+    assert "does not belong to the cell home" in outcome.no_room
     assert not any(shop.submitted().values())
 
 
