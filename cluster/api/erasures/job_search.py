@@ -10,10 +10,12 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
+from cluster.actors.alerts.watched_values import NOTIFY
 from cluster.actors.history.cluster_reads import HistoryRead, read_history
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import (
     PAGE_BYTES_MAX,
@@ -25,6 +27,7 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.history.record_types import HistoryQuery, exceeds
 from cluster.machine import views
+from cluster.machine.durable.questions import Question
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.key_and_date_filter import KeysAndDates, Origins
 from cluster.machine.undo.log import LIST_ONLY_KINDS
@@ -110,6 +113,19 @@ def skipped_at(services: Services, times: Iterable[Span]) -> AsyncIterator[JobVi
     spans = _merged(times)
     dates = (KeysAndDates(finished=(first, last + 1)) for first, last in spans)
     return search(services, None, (HistoryQuery("skipped", keys_and_dates=each) for each in dates))
+
+
+async def notifications(services: Services, question: Question) -> AsyncIterator[JobView]:
+    """Yields the notifications of an ended question, which records only the last one."""
+    if (last := await job_or_none(services, question.message)) is not None:
+        yield last
+    if question.notifications < 2:
+        return
+    dates = KeysAndDates(created=(question.asked_ms, question.ended_ms + 1))
+    in_state = JobFilter(name=NOTIFY, keys_and_dates=dates)
+    async for view in search(services, in_state, [HistoryQuery(name=NOTIFY, keys_and_dates=dates)]):
+        if b'"question":%d}' % question.id in decrypt_payload(services, view.payload):
+            yield view
 
 
 def _merged(spans: Iterable[Span]) -> list[Span]:

@@ -237,8 +237,8 @@ class Selection:
 
     async def _add_notifications(self, parents: Mapping[int, Work]) -> None:
         for job_id in parents:
-            for message_id in self.index.notifications.get(job_id, ()):
-                if (view := await job_search.job_or_none(self._services, message_id)) is not None:
+            for question in self.index.notified_questions.get(job_id, ()):
+                async for view in job_search.notifications(self._services, question):
                     await self._add_child(view, job_id)
 
     async def _add_child(self, view: JobView, parent_id: int) -> None:

@@ -17,7 +17,7 @@ from cluster.api.erasures import job_search
 from cluster.api.jobs.submitting_job import key_parent, notes_of_steps
 from cluster.history.record_types import HistoryQuery
 from cluster.machine import views
-from cluster.machine.durable.questions import questions
+from cluster.machine.durable.questions import Question, questions
 from cluster.machine.jobs.description_and_metadata import Search, decode_notes
 from cluster.machine.jobs.key_and_date_filter import leading_id
 from cluster.machine.views import JobFilter, JobView
@@ -106,12 +106,12 @@ class StateIndex:
         return [view for term in terms for view in self._undoable.get(term, ())]
 
     @cached_property
-    def notifications(self) -> dict[int, list[int]]:
-        """The ids of the last notifications of ended questions, by the job that has asked."""
-        by_job: dict[int, list[int]] = {}
+    def notified_questions(self) -> dict[int, list[Question]]:
+        """The ended questions that have had a notification, by the job that has asked."""
+        by_job: dict[int, list[Question]] = {}
         for question in questions(self._services.raft.state).ended.values():
             if question.message:
-                by_job.setdefault(question.job_id, []).append(question.message)
+                by_job.setdefault(question.job_id, []).append(question)
         return by_job
 
 

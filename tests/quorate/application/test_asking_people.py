@@ -10,6 +10,7 @@ from typing import Any, Literal
 import pytest
 
 from cluster.actors.alerts import question_notifier as asking
+from cluster.actors.alerts.watched_values import NOTIFY
 from quorate import Context, JobFailed, Scheduler, Worker
 from quorate.cli.command_line import run
 from quorate.errors import Conflict, NotFound, ValidationError
@@ -177,3 +178,29 @@ async def test_an_answer_resumes_a_suspended_function(app: Scheduler) -> None:
         assert [view.id for view in await opened(app)] == [question.id]
         await app.client.questions.answer(question.id, True)
         assert await handle.result(30) == [True, 2]
+
+
+@pytest.mark.slow
+async def test_an_erasure_finds_every_notification_of_its_question(app: Scheduler) -> None:
+    @app.task()
+    async def refund(ctx: Context) -> None:
+        await ctx.ask("Refund?", bool, timeout="1h", to="ops", remind=0.1)
+
+    async def notifications(**filters: Any) -> dict[str, Any]:
+        found = app.client.jobs.iterate(name=NOTIFY, **filters)
+        return {each.id: str(each.payload["question"]) async for each in found}
+
+    async with receiving(hook=Hook()) as place, Worker(app), asyncio.timeout(60):
+        await app.client.channels.set("ops", "webhook", url=f"{place}hook")
+        erased, _ = await refund.submit(), await refund.submit()
+        questions = await opened(app, 2)
+        while len(await notifications()) < 6:
+            pass
+        for each in questions:
+            await app.client.questions.answer(each.id, True)
+        await erased.result()
+        while (before := await notifications()) != await notifications(status="completed"):
+            pass
+        assert (await app.client.jobs.erase([erased.id])).complete
+        (other,) = [each.id for each in questions if each.job_id != erased.id]
+        assert await notifications() == {n: each for n, each in before.items() if each == other}
