@@ -575,8 +575,8 @@ async def test_the_worker_and_the_plan_warn_of_a_limit_whose_key_no_task_has(
     for key in ("customer", "database", "custmer"):
         app.limit(key, concurrency=1)
     plan = await plan_deploy(app, site.client)
-    (finding,) = plan.strict_findings
-    assert (finding.id, plan.findings) == ("limit:custmer", [])
-    assert finding.text in plan.notes
+    (note,) = [each for each in plan.notes if "limit key" in each]
+    assert "'custmer'" in note
+    assert plan.findings == plan.strict_findings == []
     await site.start(app)
-    assert [each for each in caplog.messages if "limit key" in each] == [finding.text]
+    assert [each for each in caplog.messages if "limit key" in each] == [note]
