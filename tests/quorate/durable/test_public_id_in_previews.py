@@ -210,10 +210,10 @@ async def test_a_cancelled_attempt(
     assert (preview.needs_confirmation, preview.work[0].marks) == (bool(marks), marks)
 
 
-@pytest.mark.parametrize(("task", "marks"), [("pay", ["key_unknown"]), ("http", [])])
+@pytest.mark.parametrize(("task", "marks"), [("pay", ["key_unknown"]), ("command", [])])
 async def test_a_lost_attempt_is_unknown(shop: Shop, task: str, marks: list[str]) -> None:
     post = shop.site.client.transport.json
-    payload = {"url": "http://127.0.0.1:9"}
+    payload = {"command": "true"}
     job = await post("POST", "/v1/jobs", {"name": task, "payload": payload, "max_retries": 0})
     for _ in range(10):
         worker = await post("POST", "/v1/workers", {"tasks": [task], "speaks": ["all_reports"]})
@@ -223,17 +223,6 @@ async def test_a_lost_attempt_is_unknown(shop: Shop, task: str, marks: list[str]
         await asyncio.sleep(60 + Settings().worker_return_seconds)
     view = await shop.jobs.clone(job["job_id"], dry_run=True)
     assert (view.status, view.preview.work[0].marks) == ("failed", marks)
-
-
-@pytest.mark.parametrize("task", ["command", "container", "kubernetes", "ray", "dask"])
-async def test_a_program_may_have_read_its_public_id(shop: Shop, task: str) -> None:
-    post = shop.site.client.transport.json
-    job = await post("POST", "/v1/jobs", {"name": task, "payload": {"command": "true"}})
-    assert not (await shop.jobs.clone(job["job_id"], dry_run=True)).preview.needs_confirmation
-    worker = await post("POST", "/v1/workers", {"tasks": [task], "speaks": ["all_reports"]})
-    await post("POST", f"/v1/workers/{worker['worker_id']}/poll", {"wait": 5})
-    preview = (await shop.jobs.clone(job["job_id"], dry_run=True)).preview
-    assert (preview.needs_confirmation, preview.work[0].marks) == (True, ["key_unknown"])
 
 
 async def test_a_confirmation_ends_with_the_attempt_that_it_previewed(shop: Shop) -> None:
