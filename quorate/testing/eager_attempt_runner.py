@@ -164,7 +164,7 @@ class Run:
         self._run_call = partial(run_call, self)
         self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
         self._postponements = 0
-        self._stop_message = ""  # Why the latest postponed attempt has stopped its job.
+        self.stop_message = ""  # Why the latest postponed attempt has stopped its job.
         self._context: ContextStub | None = None
         self._store, self._mailbox = EagerStepStore(), mailbox
         self._early_events = [*events]
@@ -255,9 +255,9 @@ class Run:
     def _postponed(self, attempt: FailedAttempt) -> FailedAttempt:
         self._postponements += 1  # some functions never end
         stop_message = attempt.error_message if attempt.error_type == REPLAY_DIVERGED else ""
-        if stop_message and stop_message == self._stop_message:  # Only other code would help.
+        if stop_message and stop_message == self.stop_message:  # Only other code would help.
             self._postponements = POSTPONED_MAX
-        self._stop_message = stop_message
+        self.stop_message = stop_message
         return attempt._replace(retry_after_ms=PARKED_MS) if self.is_parked else attempt
 
     def _next_context(self) -> ContextStub:

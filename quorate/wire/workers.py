@@ -31,6 +31,8 @@ MemoryBytes = Annotated[
     int, Meta(ge=0, le=1 << 50, description="Resident memory with child processes.")
 ]
 
+SMALL_OUTPUT_BYTES = 64 << 10  # The cluster accepts smaller outputs from any job.
+
 
 class WorkerRequest(Request, kw_only=True):
     """Registers a worker that polls over HTTP."""
@@ -238,11 +240,12 @@ class HeartbeatAnswer(Answer, omit_defaults=True):
 class OutputLimitAnswer(Answer):
     """The output size limit. An output above `bytes` should go to the external store, and the job
     should return a reference. For `mark`, see `StoreView`. With `encrypt`, the file must be
-    encrypted."""
+    encrypted. The cluster refuses an output above `bytes_max`, which nodes of 0.7.0 leave out."""
 
     bytes: int
     mark: str = ""
     encrypt: bool = False
+    bytes_max: int | None = None
 
 
 # -- reports of attempts -------------------------------------------------------------------------

@@ -25,6 +25,7 @@ def fitted_payload(run: RunningAttempt, payload: bytes) -> tuple[bytes, str]:
         run.resolved_payload = payload
         return payload, ""
     fit = fit_of(task, payload, check.contract)
+    run.resolved_payload = fit.payload
     if fit.problem and check.may_refuse:
         raise ArgumentsDoNotFit(fit.problem)
     if fit.problem and check.is_accepted:

@@ -35,13 +35,15 @@ from ..errors import PayloadInvalid, QuorateError
 from ..executors.async_function import AsyncFunction
 from ..executors.base import NeverStarted
 from ..wire.parsing.encoded_attributes import split_traceparent
+from ..wire.workers import SMALL_OUTPUT_BYTES
 from .argument_checks import fitted_payload
 from .attempt_result_reporting import OutcomeReporter
 from .frame_decoding import AttemptKey
 from .job_context_backend import JobPort
-from .large_output_store import SMALL_OUTPUT_BYTES, check_output_size
+from .large_output_store import OutputNotStored, OutputStore, check_output_size
 from .report_queue import ReportQueue
 from .running_attempt import RELEASED, RunningAttempt
+from .unreadable_inputs import stop_if_unreadable
 
 SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
 THREAD_POLL_SECONDS = 0.05
@@ -66,9 +68,15 @@ class AttemptTasks(JobPort):
         self._next_task: asyncio.Task[None] | None = None
         self._changed: asyncio.Event | None = None
         # `resolve_references` resolves the references in a payload. `store_large_output` stores a
-        # large output and returns its reference.
+        # large output and returns its reference. `check_output_limit` asks whether the cluster
+        # would take an output.
         self.resolve_references: Callable[[AttemptKey, bytes], Awaitable[bytes]] | None = None
         self.store_large_output: Callable[[AttemptKey, bytes], Awaitable[bytes]] | None = None
+        self.check_output_limit: Callable[[AttemptKey, bytes], Awaitable[None]] | None = None
+
+    def use_outputs(self, outputs: OutputStore) -> None:
+        self.resolve_references, self.store_large_output = outputs.fill, outputs.keep
+        self.check_output_limit = outputs.check_limit
 
     @property
     def running(self) -> dict[AttemptKey, RunningAttempt]:
@@ -205,6 +213,8 @@ class AttemptTasks(JobPort):
             forked_child_exit.exit_if_forked(error)
         if run.created_context is not None:
             error = await self._finish(run, run.created_context, error)
+        if error is not None:
+            error = await stop_if_unreadable(run, error)
         # Queue the report, and forget the attempt.
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.in_flight:
@@ -256,12 +266,21 @@ class AttemptTasks(JobPort):
         self.awaited_calls.difference_update(calls)
 
     async def _store_or_check_size(self, run: RunningAttempt, output: bytes) -> bytes:
+        context, is_saved = run.context(), run.saved_result is not None
+        stops = is_saved or refused_task_results.stops_job(context, run.definition.executor.task)
+        try:
+            if stops and self.check_output_limit is not None:
+                await self.check_output_limit(run.key, output)
+        except (PayloadInvalid, OutputNotStored) as error:
+            raise refused_task_results.for_size(context, output, error, is_saved=is_saved) from None
         try:
             if self.store_large_output is None:
                 return check_output_size(output)
             return await self.store_large_output(run.key, output)
-        except PayloadInvalid as error:
-            raise error_for(run.context(), run.definition.executor.task, error)  # noqa: B904
+        except (PayloadInvalid, OutputNotStored) as error:
+            if not (is_saved or (stops and isinstance(error, PayloadInvalid))):
+                raise
+            raise refused_task_results.for_size(context, output, error, is_saved=is_saved) from None
 
     def _end_with_error(
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None

@@ -4,7 +4,7 @@ because the other job would compute with the changed value."""
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import IntEnum
+from enum import IntFlag
 
 from msgspec.structs import replace
 
@@ -18,18 +18,23 @@ from quorate.wire.contracts import FitCheck
 GRAPHS_CACHED = 256
 
 
-class ResultUse(IntEnum):
-    """What depends on a job's result."""
+class ResultUse(IntFlag):
+    """What depends on a job's result, and whether the job depends on other results."""
 
     NOTHING = 0
-    STARTS_UNDOS = 1  # No job receives it, but its refusal would undo the steps of a workflow.
+    STARTS_UNDOS = 1  # Its refusal would undo the steps of a workflow.
     FEEDS_JOB = 2
+    READS_RESULTS = 4  # The job is a step that receives results, in a workflow with undos.
 
     def added_to(self, fit: FitCheck | None) -> FitCheck | None:
         if self is ResultUse.NOTHING:
             return fit
-        feeds_job = self is ResultUse.FEEDS_JOB
-        return replace(fit or FitCheck(), feeds_job=feeds_job, starts_undos=not feeds_job)
+        return replace(
+            fit or FitCheck(),
+            feeds_job=ResultUse.FEEDS_JOB in self,
+            starts_undos=ResultUse.STARTS_UNDOS in self,
+            stops_for_input=ResultUse.READS_RESULTS in self,
+        )
 
 
 class ResultConsumers:
@@ -46,8 +51,8 @@ class ResultConsumers:
         uses: dict[int, ResultUse] = {}
         for job_id in job_ids:
             for watcher in watched.of(job_id):
-                if (use := self._use(state, watcher)) > uses.get(job_id, ResultUse.NOTHING):
-                    uses[job_id] = use
+                if use := self._use(state, watcher):
+                    uses[job_id] = use | uses[job_id] if job_id in uses else use
         return uses
 
     def _use(self, state: State, watcher: JobWatcher) -> ResultUse:
@@ -66,8 +71,18 @@ class ResultConsumers:
         if graph not in self._uses_by_graph:
             if len(self._uses_by_graph) >= GRAPHS_CACHED:
                 self._uses_by_graph.clear()
-            steps = {index for index, plan in enumerate(flow.plans) if plan.undo}
-            uses = dict.fromkeys(range(len(flow.plans)) if steps else (), ResultUse.STARTS_UNDOS)
-            steps.update(source for plan in flow.plans for source in plan.data_sources())
-            self._uses_by_graph[graph] = uses | dict.fromkeys(steps, ResultUse.FEEDS_JOB)
+            self._uses_by_graph[graph] = _derive_uses(flow)
         return self._uses_by_graph[graph]
+
+
+def _derive_uses(flow: Workflow) -> dict[int, ResultUse]:
+    feeding = {index for index, plan in enumerate(flow.plans) if plan.undo}
+    uses: dict[int, ResultUse] = {}
+    if feeding:
+        reading = ResultUse.STARTS_UNDOS | ResultUse.READS_RESULTS
+        for index, plan in enumerate(flow.plans):
+            uses[index] = reading if plan.data_sources() else ResultUse.STARTS_UNDOS
+    feeding.update(source for plan in flow.plans for source in plan.data_sources())
+    for index in feeding:
+        uses[index] = uses.get(index, ResultUse.NOTHING) | ResultUse.FEEDS_JOB
+    return uses

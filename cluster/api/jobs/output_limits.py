@@ -60,9 +60,12 @@ class OutputChecker(NamedTuple):
         fault = output_rejection(output, self.bytes_max)
         if fault is None or fault.code != TOO_LARGE:
             return fault
-        if not is_output_consumed(self.raft.state, job_id):
-            return fault
-        return output_rejection(output, max(self.bytes_max, CONSUMED_OUTPUT_BYTES_MAX))
+        return output_rejection(output, self.bytes_max_of(job_id))
+
+    def bytes_max_of(self, job_id: int) -> int:
+        if is_output_consumed(self.raft.state, job_id):
+            return max(self.bytes_max, CONSUMED_OUTPUT_BYTES_MAX)
+        return self.bytes_max
 
     def offload_threshold(self, job_id: int) -> int:
         """Returns the size above which the worker should store the output externally."""
@@ -97,4 +100,5 @@ async def output_limit(call: ApiRequest[None, Query]) -> OutputLimitAnswer:
             "the worker, and install quorate[secrets] there",
         )
     mark = file_prefixes_of(call.services).own
-    return OutputLimitAnswer(outputs.offload_threshold(job_id), mark, encrypt)
+    threshold, bytes_max = outputs.offload_threshold(job_id), outputs.bytes_max_of(job_id)
+    return OutputLimitAnswer(threshold, mark, encrypt, bytes_max)

@@ -25,7 +25,9 @@ from quorate.wire.durable_values import (
     HAS_UNDO,
     IN_HANDLER,
     KEY_USED,
+    REFUSED_RESULT,
     RENAMED,
+    TASK_RESULT,
 )
 
 STATUSES = {
@@ -49,6 +51,7 @@ class Note(msgspec.Struct):
     restarts: int = 0
     type: str = ""  # of a saved error
     message: str = ""
+    is_lost: bool = False  # of a refused result
 
 
 @dataclass(slots=True)
@@ -84,6 +87,19 @@ def value_of(services: Services, record: Record) -> bytes:
         return decrypt_payload(services, bytes(record.value))
     except DataKeyMissing:
         return b""
+
+
+def has_saved_result(services: Services, row: Function) -> bool:
+    """Returns whether the job has stopped with its own result, so that its code is not called."""
+    if not row.records or row.cancellation() is not None:
+        return False
+    last = row.records[-1]
+    if name_of(services, last.name) != [TASK_RESULT, REFUSED_RESULT]:
+        return False
+    try:
+        return not decoders.decode(value_of(services, last), type=Note).is_lost
+    except msgspec.DecodeError:
+        return False
 
 
 def reserved_part(name: Any) -> str:

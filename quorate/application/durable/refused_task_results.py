@@ -8,14 +8,16 @@ reads it (see refused_results.py), and otherwise stops again.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from types import NoneType
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from ...errors import PayloadInvalid, ReplayDiverged, RetryLater
-from ...wire.durable import StepView
+from ...errors import PayloadInvalid, QuorateError, ReplayDiverged, RetryLater
+from ...wire.durable import STEP_BYTES_MAX, StepView
 from ...wire.durable_values import ADDED, JOB_NOTES, REFUSED_RESULT, TASK_RESULT, RefusedResult
+from ...wire.workers import SMALL_OUTPUT_BYTES
 from ..attempts.checkpoints import CheckpointRefused
 from ..task_kind_validation import ENGINE_KINDS
 from . import refused_results
@@ -41,19 +43,39 @@ class ResultRefused(Exception):
         self.refusal = refusal
 
 
-def error_for(
-    context: Context, task: Task[Any] | None, error: PayloadInvalid, value: Any = None
-) -> Exception:
-    """Returns what to raise for a refused result. Without a `value`, the result is lost."""
+def stops_job(context: Context, task: Task[Any] | None) -> bool:
+    """Returns whether a refused result stops the job, because a failure would affect other work."""
     if task is None or task.kind in ENGINE_KINDS:
-        return error
-    if not (context._stops_for_result or (context.has_steps and context.function().calls)):
+        return False
+    if context.in_process is not None and (context.has_saved_step or context._is_replaying):
+        return True  # Only the pool process knows the function's calls.
+    return context._stops_for_result or (context.has_steps and bool(context.function().calls))
+
+
+def error_for(
+    context: Context, task: Task[Any] | None, error: PayloadInvalid, value: Any
+) -> Exception:
+    """Returns what to raise for a refused result."""
+    if task is None or not stops_job(context, task):
         return error
     producer = _producer(task.name)
-    if value is None:
-        return ResultRefused(refused_results.lost_result(producer, error))
     refusal, text = refused_results.refusal_of(producer, task.signature().result, value, error)
     return ResultRefused(replace(refusal, result=text.decode()))
+
+
+def for_size(context: Context, output: bytes, error: QuorateError, *, is_saved: bool) -> Exception:
+    """Returns what to raise for a valid result that cannot become the job's output. `is_saved` says
+    that it is the `saved_result`."""
+    if len(output) > STEP_BYTES_MAX:
+        return ResultRefused(refused_results.lost_result(_producer(context.name), error))
+    problem = (
+        f"The task {context.name!r} has run, and its result is saved, but the cluster has not "
+        f"taken it as the output: {error}. Start the worker with --large-outputs or raise the "
+        "limit, and the job continues. If nothing needs the result, "
+        "annotate the task's function with `-> None` instead."
+    )
+    refusal = RefusedResult(TASK_RESULT, problem, result=output.decode(), is_too_large=True)
+    return _halt(context.function(), refusal) if is_saved else ResultRefused(refusal)
 
 
 def for_checkpoint(context: Context, error: BaseException | None) -> ResultRefused | None:
@@ -118,6 +140,10 @@ async def saved_result(function: Function, task: Task[Any]) -> bytes:
     record, refusal = journal.refusals[KEY]
     text = refusal.result.encode() or b"null"
     if not journal.has_new_payload:
+        if codec.kind in (None, NoneType) and len(text) > SMALL_OUTPUT_BYTES:
+            return b"null"
+        if refusal.is_too_large:
+            return text  # The worker checks its size again.
         if refused_results.is_usable(refusal, codec, text):
             return text
         if not journal.is_accepted(record):
@@ -131,9 +157,9 @@ async def saved_result(function: Function, task: Task[Any]) -> bytes:
     raise RetryLater(0, "the task runs again, because its refused result was given up")
 
 
-def _halt(function: Function, refusal: RefusedResult) -> BaseException:
-    function.halted = ReplayDiverged(refusal.problem)
-    return function.halted
+def _halt(function: Function, refusal: RefusedResult) -> Exception:
+    error = function.halted = ReplayDiverged(refusal.problem)
+    return error
 
 
 def _producer(task_name: str) -> Producer:

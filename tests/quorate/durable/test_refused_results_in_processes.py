@@ -90,3 +90,46 @@ async def test_the_annotation_continues_the_job(
         async with release("annotated_shop", " -> datetime") as app:
             assert await app.client.handle(job_id).result() == 2030
     assert ledger.read_text().split() == ["charge", "book"]
+
+
+LARGE_RELEASE = """
+from quorate import Scheduler, SyncContext
+
+app = Scheduler({url!r}, name="shop")
+
+def note(effect: str) -> None:
+    with open({ledger!r}, "a") as ledger:
+        print(effect, file=ledger)
+
+@app.task(name="trip", kind="process")
+def trip(ctx: SyncContext) -> str:
+    ctx.with_options(undo=lambda _: note("refund")).run("charge", note, "charge")
+    note("book")
+    return "x" * 100_000
+"""
+
+
+async def test_a_store_continues_a_function_with_a_large_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    ledger = tmp_path / "ledger"
+    async with local_node() as url, asyncio.timeout(120):
+        (tmp_path / "large_shop.py").write_text(LARGE_RELEASE.format(url=url, ledger=str(ledger)))
+        importlib.invalidate_caches()
+        app = importlib.import_module("large_shop").app
+        jobs = app.client.jobs
+        try:
+            async with Worker(app, slots=1):
+                job = await app.submit("trip")
+                while True:
+                    if error_type := (await jobs.get(job.id)).error_type:
+                        break
+                    await asyncio.sleep(0.05)
+                assert error_type == "ReplayDiverged"
+            async with Worker(app, slots=1, large_outputs=(tmp_path / "store").as_uri()):
+                assert (await job.wait()).status == "completed"
+        finally:
+            await app.close()
+            del sys.modules["large_shop"]
+    assert ledger.read_text().split() == ["charge", "book"]

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 NOON_TEXT = "2030-05-01T12:00:00Z"
+LARGE = "x" * 100_000
 
 
 @pytest.fixture
@@ -64,10 +66,10 @@ def caller(shop: Shop, value: Any, returns: Any = Any, **options: Any) -> Schedu
     return app
 
 
-async def deploy(shop: Shop, app: Scheduler) -> Scheduler:
+async def deploy(shop: Shop, app: Scheduler, **options: Any) -> Scheduler:
     await shop.stop()
     shop._releases += 1
-    await shop.site.start(app, release=str(shop._releases))
+    await shop.site.start(app, release=str(shop._releases), **options)
     await asyncio.sleep(3)
     return app
 
@@ -222,6 +224,180 @@ async def test_a_workflow_step_waits_for_its_annotation(shop: Shop, is_last: boo
     await asyncio.sleep(30)
     assert (await shop.site.client.workflows.get(run.id)).status == "completed"
     assert shop.done == ["reserve", "charge"]
+
+
+def shipping(shop: Shop, value: Any, returns: Any, takes: Any, shape: str = "step") -> Any:
+    """Returns an application and its workflow, in which `ship` receives the result of `charge`."""
+    app = new_app(shop)
+    flow = app.workflow("trip")
+
+    @flow.task()
+    async def reserve() -> list[int]:
+        shop.done.append("reserve")
+        return [1]
+
+    @reserve.undo
+    async def release(job: EndedJob) -> None:
+        shop.done.append("release")
+
+    async def charge(reserve):
+        shop.done.append("charge")
+        return value
+
+    async def ship(charge):
+        shop.done.append("ship")
+        if charge == "invalid":
+            raise PayloadInvalid("the carrier refuses it")
+
+    charge.__annotations__["return"] = returns
+    charged = flow.task(name="charge", each=reserve if shape == "each" else None)(charge)
+
+    def ship_in_thread(charge):
+        shop.done.append("ship")
+
+    async def ship_in_steps(charge, ctx: Context):
+        await shop.step("ship")
+
+    receiver = {"thread": ship_in_thread, "durable": ship_in_steps}.get(shape, ship)
+    receiver.__annotations__["charge"] = takes
+    flow.task(name="ship", each=charged if shape == "items" else None)(receiver)
+    return app, flow
+
+
+async def run_workflow(shop: Shop, app: Scheduler, flow: Any) -> Any:
+    await deploy(shop, app)
+    run = await flow.submit()
+    await asyncio.sleep(30)
+    return run
+
+
+async def status_of(shop: Shop, run: Any) -> str:
+    await asyncio.sleep(30)
+    return (await shop.site.client.workflows.get(run.id)).status
+
+
+@pytest.mark.parametrize(
+    ("shape", "value", "before", "after"),
+    [
+        ("step", None, (str, str), (str | None, str | None)),
+        ("step", {"id": "7"}, (Any, dict[str, int]), (Any, dict[str, str])),
+        ("thread", None, (str, str), (str, str | None)),
+        ("durable", None, (str, str), (str, str | None)),
+        ("each", "seven", (int, list[int]), (str, list[str])),
+        ("items", ["seven"], (list[int], int), (list[str], str)),
+    ],
+)
+async def test_a_step_waits_until_it_can_read_a_result(
+    shop: Shop, shape: str, value: Any, before: tuple[Any, Any], after: tuple[Any, Any]
+) -> None:
+    run = await run_workflow(shop, *shipping(shop, value, *before, shape))
+    assert shop.done == ["reserve", "charge"]
+    job = await stopped(shop, "ship")
+    assert "has not started" in job.error_message and job.attempt > 1
+    await deploy(shop, shipping(shop, value, *after, shape)[0])
+    assert await status_of(shop, run) == "completed"
+    assert shop.done == ["reserve", "charge", "ship"]
+
+
+async def test_a_wrong_annotation_is_harmless_if_the_receiver_accepts_the_value(shop: Shop) -> None:
+    run = await run_workflow(shop, *shipping(shop, None, str, str | None))
+    assert await status_of(shop, run) == "completed"
+
+
+async def test_a_step_that_raises_payload_invalid_itself_fails(shop: Shop) -> None:
+    await run_workflow(shop, *shipping(shop, "invalid", str, str))
+    assert shop.done == ["reserve", "charge", "ship", "release"]
+
+
+@pytest.mark.parametrize("shape", ["step", "thread"])
+@pytest.mark.parametrize("status", ["failed", "cancelled"])
+async def test_an_operator_ends_a_step_that_cannot_read_a_result(
+    shop: Shop, status: str, shape: str
+) -> None:
+    run = await run_workflow(shop, *shipping(shop, None, str, str, shape))
+    job = await stopped(shop, "ship")
+    if status == "failed":
+        await shop.jobs.retry(job.job_id, accept_changes=True)
+    else:
+        await run.cancel()
+    assert await status_of(shop, run) == status
+    assert shop.done == ["reserve", "charge", "release"]
+
+
+async def test_a_fix_does_not_start_a_stopped_step_that_was_cancelled(shop: Shop) -> None:
+    run = await run_workflow(shop, *shipping(shop, None, str, str))
+    await shop.stop()
+    await run.cancel()
+    await deploy(shop, shipping(shop, None, str, str | None)[0])
+    assert await status_of(shop, run) == "cancelled"
+    assert shop.done == ["reserve", "charge", "release"]
+
+
+async def test_the_kit_reports_a_step_that_cannot_read_a_result(shop: Shop) -> None:
+    app, flow = shipping(shop, None, str, str)
+    with eager(app), pytest.raises((QuorateError, AssertionError), match="has not started"):
+        await (await flow.submit()).result()
+    assert shop.done == ["reserve", "charge"]
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+async def test_a_large_result_of_a_called_task_waits_for_a_store(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_durable: bool
+) -> None:
+    def release() -> Scheduler:
+        return caller(shop, LARGE, str, is_durable=is_durable)
+
+    await begin(shop, release())
+    job = await stopped(shop)
+    assert "--large-outputs" in job.error_message and job.attempt > 1
+    await shop.jobs.retry(job.job_id, accept_changes=True)
+    await asyncio.sleep(30)
+    await stopped(shop)
+    monkeypatch.setenv("QUORATE_LARGE_OUTPUTS", tmp_path.as_uri())
+    await deploy(shop, release())
+    await asyncio.sleep(30)
+    assert await shop.job.status() == "completed"
+    assert shop.done == ["reserve", *["authorise"] * is_durable, "charge"]
+
+
+async def test_a_large_result_of_a_step_waits_for_a_store(shop: Shop, tmp_path: Path) -> None:
+    run = await run_workflow(shop, *shipping(shop, LARGE, str, list[str], "each"))
+    await stopped(shop)
+    app, _ = shipping(shop, LARGE, str, list[str], "each")
+    await deploy(shop, app, large_outputs=tmp_path.as_uri())
+    assert await status_of(shop, run) == "completed"
+    assert shop.done == ["reserve", "charge", "ship"]
+
+
+async def test_a_large_result_that_the_cluster_takes_does_not_stop(shop: Shop) -> None:
+    run = await run_workflow(shop, *shipping(shop, LARGE * 20, str, str))
+    assert await status_of(shop, run) == "completed"
+
+
+async def test_a_large_result_that_nothing_needs_is_dropped(shop: Shop) -> None:
+    await begin(shop, caller(shop, [NOON, LARGE]))
+    await deploy(shop, caller(shop, [NOON, LARGE], list[str]))
+    assert "output_max_bytes" in (await stopped(shop)).error_message
+    await deploy(shop, caller(shop, [NOON, LARGE], None))
+    assert await shop.job.result(timeout=60) == "None"
+    assert shop.done == ["reserve", "charge"]
+
+
+async def test_why_names_the_stopped_job_that_a_caller_waits_for(shop: Shop) -> None:
+    await begin(shop, caller(shop, NOON))
+    job_id = (await stopped(shop)).job_id
+    assert f"job {job_id}, which has stopped (`quorate why {job_id}`)" in await shop.why()
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize(("value", "runs_again"), [(NOON, False), (object(), True)])
+async def test_accepting_warns_only_if_the_task_runs_again(
+    shop: Shop, value: Any, runs_again: bool, is_durable: bool
+) -> None:
+    await begin(shop, caller(shop, value, is_durable=is_durable))
+    job = await stopped(shop)
+    preview = await shop.jobs.retry(job.job_id, accept_changes=True, dry_run=True)
+    assert ("may charge again" in repr(preview)) == runs_again
 
 
 async def test_the_kit_reports_the_stop_of_a_called_task(shop: Shop) -> None:

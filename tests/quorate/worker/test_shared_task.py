@@ -19,8 +19,8 @@ from msgspec.msgpack import decode as unpack
 from quorate import Scheduler, current
 from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
+from quorate.wire.workers import SMALL_OUTPUT_BYTES
 from quorate.worker import job_asyncio_tasks
-from quorate.worker.large_output_store import SMALL_OUTPUT_BYTES
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 
