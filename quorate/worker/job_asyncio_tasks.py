@@ -203,8 +203,10 @@ class AttemptTasks(JobPort):
                 except PayloadInvalid as refused:
                     raise error_for(run.context(), executor.task, refused, value)  # noqa: B904
                 output = text
-                if len(output) > SMALL_OUTPUT_BYTES:
-                    output = await self._store_or_check_size(run, output)
+            if definition.fit is not None and definition.fit.needs_list and not run.saved_result:
+                refused_task_results.require_list(run.context(), definition.executor.task, output)
+            if output is not None and len(output) > SMALL_OUTPUT_BYTES:
+                output = await self._store_or_check_size(run, output)
         except BaseException as caught:  # sys.exit() in a task must not end the worker
             if self._is_garbage_collected(caught, run.task):
                 raise

@@ -12,6 +12,7 @@ from cluster.machine.durable.child_call_table import CALLS
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.state import State
+from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import WORKFLOWS, Workflow
 from quorate.wire.contracts import FitCheck
 
@@ -25,6 +26,7 @@ class ResultUse(IntFlag):
     STARTS_UNDOS = 1  # Its refusal would undo the steps of a workflow.
     FEEDS_JOB = 2
     READS_RESULTS = 4  # The job is a step that receives results, in a workflow with undos.
+    GIVES_ITEMS = 8  # Unless the result is a list, a map step fails and starts undos.
 
     def added_to(self, fit: FitCheck | None) -> FitCheck | None:
         if self is ResultUse.NOTHING:
@@ -34,6 +36,7 @@ class ResultUse(IntFlag):
             feeds_job=ResultUse.FEEDS_JOB in self,
             starts_undos=ResultUse.STARTS_UNDOS in self,
             stops_for_input=ResultUse.READS_RESULTS in self,
+            needs_list=ResultUse.GIVES_ITEMS in self,
         )
 
 
@@ -82,7 +85,15 @@ def _derive_uses(flow: Workflow) -> dict[int, ResultUse]:
         reading = ResultUse.STARTS_UNDOS | ResultUse.READS_RESULTS
         for index, plan in enumerate(flow.plans):
             uses[index] = reading if plan.data_sources() else ResultUse.STARTS_UNDOS
+            if plan.each is not None and _always_maps(plan) and not flow.plans[plan.each].is_group:
+                uses[plan.each] |= ResultUse.GIVES_ITEMS
     feeding.update(source for plan in flow.plans for source in plan.data_sources())
     for index in feeding:
         uses[index] = uses.get(index, ResultUse.NOTHING) | ResultUse.FEEDS_JOB
     return uses
+
+
+def _always_maps(plan: StepPlan) -> bool:
+    """A map step with a condition or another dependency may be skipped, and then needs no list."""
+    is_unconditional = all(edge.step == plan.each and edge.when is None for edge in plan.after)
+    return is_unconditional and {*plan.data_sources()} == {plan.each}

@@ -78,6 +78,18 @@ def for_size(context: Context, output: bytes, error: QuorateError, *, is_saved: 
     return _halt(context.function(), refusal) if is_saved else ResultRefused(refusal)
 
 
+def require_list(context: Context, task: Task[Any] | None, output: bytes | None) -> None:
+    """Raises ResultRefused unless a step with `each` can go through the output."""
+    if (output or b"").lstrip().startswith(b"[") or not stops_job(context, task):
+        return
+    problem = (
+        f"The task {context.name!r} has run, but its result is no list, which a later step with "
+        f"`each` needs. Fix the task, and use {refused_results.ACCEPT} to run it again with the "
+        "same idempotency key."
+    )
+    raise ResultRefused(RefusedResult(TASK_RESULT, problem, is_lost=True, is_unfinished=True))
+
+
 def for_checkpoint(context: Context, error: BaseException | None) -> ResultRefused | None:
     """Returns the refusal that stops a job without steps, if the error is a refused checkpoint and
     a failure would affect other work."""

@@ -299,6 +299,18 @@ async def test_a_step_waits_until_it_can_read_a_result(
     assert shop.done == ["reserve", "charge", "ship"]
 
 
+@pytest.mark.parametrize("value", [None, "seven"])
+async def test_only_an_operator_repeats_a_step_that_gives_no_list(shop: Shop, value: Any) -> None:
+    run = await run_workflow(shop, *shipping(shop, value, list[str], str, "items"))
+    assert shop.done == ["reserve", "charge"]
+    await deploy(shop, shipping(shop, ["c-1"], list[str], str, "items")[0])
+    job = await stopped(shop)
+    assert "is no list" in job.error_message
+    await shop.jobs.retry(job.job_id, accept_changes=True, confirm="yes")
+    assert await status_of(shop, run) == "completed"
+    assert shop.done == ["reserve", "charge", "charge", "ship"]
+
+
 async def test_a_wrong_annotation_is_harmless_if_the_receiver_accepts_the_value(shop: Shop) -> None:
     run = await run_workflow(shop, *shipping(shop, None, str, str | None))
     assert await status_of(shop, run) == "completed"

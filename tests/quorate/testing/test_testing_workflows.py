@@ -142,7 +142,7 @@ async def test_the_undo_of_a_task_counts_in_a_chain_too(app: Scheduler) -> None:
     def refund(job: EndedJob) -> None: ...
 
     @app.task(max_retries=0)
-    def ship(charge: int) -> None:
+    def ship(charge: int | list[int]) -> None:
         raise OSError("no stock")
 
     with eager(app) as jobs:
