@@ -87,7 +87,8 @@ def run_erase(resource: str, args: Namespace) -> int:
     if answer.complete:
         return 0
     for each in () if wants_json(args) else answer.left[:NAMED_MAX]:
-        complain(f"{each.kind} {each.id} is not erased ({each.reason}): {each.detail}")
+        name = f"{each.kind} {each.id}" if each.id else "other work"
+        complain(f"{name} is not erased ({each.reason}): {each.detail}")
     hint = "; --json lists them all" if len(answer.left) > NAMED_MAX else ""
     complain(f"the erasure is incomplete: {len(answer.left)} left{hint}")
     return EXIT_INCOMPLETE
@@ -114,7 +115,7 @@ def _summary(answer: EraseAnswer) -> str:
             lines.append(f"{label}: {_first_ids(ids)}")
     if answer.files:
         lines.append(f"Large files for workers to delete: {len(answer.files):,}")
-    if kept := [each.id for each in answer.related]:
+    if kept := [each.id or "(outside the tenant)" for each in answer.related]:
         lines.append(f"Kept descendants: {_first_ids(kept)}")
     if answer.erasure is not None or answer.request is not None:
         lines.append(SCRUB_NOTE)

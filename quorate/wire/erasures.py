@@ -40,7 +40,8 @@ class EraseRequest(Request):
 
 
 class NotErased(Answer):
-    """Something that an erasure has left alone. The `id` of a file is its address."""
+    """Something that an erasure has left alone. The `id` of a file is its address. The entry for
+    descendants outside the caller's tenant has an empty `id`."""
 
     id: str
     kind: Annotated[str, choice("job", "workflow", "file", "cell", "member", "schedule")] = "job"

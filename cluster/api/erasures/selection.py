@@ -323,7 +323,7 @@ class Selection:
             return doubt
         if self.metadata.keys() & notes.shared_names:
             return BELOW_SHARED_KEY
-        if any(self._descends_from_another(notes, queue) for _, queue in own[:1]):
+        if self._descends_from_another(notes):
             return BELOW_ANOTHER
         return MAY_STAY if any(self._may_be_shared(*each, inherited) for each in own) else ""
 
@@ -344,8 +344,8 @@ class Selection:
     def fingerprints(self, queue: str, metadata: Mapping[str, str]) -> dict[str, str]:
         return fingerprints(self._services, self._owner(queue), metadata)
 
-    def _descends_from_another(self, notes: Notes, queue: str) -> bool:
-        marks = self.fingerprints(queue, self.metadata)
+    def _descends_from_another(self, notes: Notes) -> bool:
+        marks = fingerprints(self._services, self.tenant, self.metadata)
         return any(notes.ancestry.get(name, mark) != mark for name, mark in marks.items())
 
     def _inherited(self, notes: Notes, queue: str) -> Mapping[str, str]:

@@ -17,8 +17,8 @@ KEYS = {"red": "cd" * 32, "green": "ef" * 32}
 class Site:
     """An application whose jobs run the test's functions. Red and green are encrypted."""
 
-    def __init__(self, admin: Client, app: Scheduler) -> None:
-        self.admin, self.app = admin, app
+    def __init__(self, admin: Client, app: Scheduler, url: str = "") -> None:
+        self.admin, self.app, self.url = admin, app, url
         self.recorded: set[str] = set()
 
         @app.task(name="where")
@@ -116,7 +116,7 @@ async def running(
             await admin.access.create(tenant, role="admin", tenant=tenant)
             if tenant != "blue":
                 await admin.transport.json("PUT", f"/v1/tenants/{tenant}/encryption", {})
-        site = Site(admin, Scheduler(url, key=key, name="shop"))
+        site = Site(admin, Scheduler(url, key=key, name="shop"), url)
         stack.push_async_callback(site.app.close)
         await enter(Worker(site.app, queues=QUEUES, grace=0))
         with outside_tenant():  # The test shares the worker's process, but is no job.
