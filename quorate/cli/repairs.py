@@ -81,7 +81,7 @@ async def repair(
                 confirm = YES
                 continue
             show_refusal(error.preview)
-            if error.code != UNCONFIRMED or error.preview is None:
+            if error.code not in (UNCONFIRMED, CONFIRMATION_REQUIRED) or error.preview is None:
                 raise
             shown = error.preview
             confirm = _confirmation(args, shown)

@@ -291,10 +291,10 @@ class SyncTemplates:
     def bring(self, name: str, content: bytes, source: str) -> TemplateView:
         """Stores a template that the application `source` declares. Declaring the same content again changes nothing, even if another version was activated since."""
         ...
-    def rollback(self, name: str, version: int | str | None=None, *, reason: str='', if_version: int | None=None, pending: bool=False, replay_failed: bool=False) -> ActivatedTemplate:
+    def rollback(self, name: str, version: int | str | None=None, *, reason: str='', if_version: int | None=None, pending: bool=False, replay_failed: bool=False, confirm: str | None=None) -> ActivatedTemplate:
         """Activates `version`, by default the previously active one. Calling it twice goes back two versions. It restores parameters and options, never the code of a task."""
         ...
-    def activate(self, name: str, version: int | str, *, reason: str='', if_version: int | None=None, pending: bool=False, replay_failed: bool=False) -> ActivatedTemplate:
+    def activate(self, name: str, version: int | str, *, reason: str='', if_version: int | None=None, pending: bool=False, replay_failed: bool=False, confirm: str | None=None) -> ActivatedTemplate:
         """Makes a version the active one, by number or tag."""
         ...
     def tag(self, name: str, tag: str, version: int | str) -> TemplateView:

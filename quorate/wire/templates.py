@@ -22,6 +22,7 @@ from .jobs import Delay
 from .parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE, Instant, Label, PrintableLabel
 from .parsing.name_validation import is_label
 from .parsing.size_limits import COUNT_MAX
+from .repairs import Confirm, RepairPreview
 from .schedules import FieldChange
 from .template_parameters import (
     CONTENT_BYTES_MAX,
@@ -166,6 +167,7 @@ class ActivateRequest(Request):
             )
         ),
     ] = False
+    confirm: Confirm = None
 
 
 class TagRequest(Request):
@@ -246,7 +248,8 @@ class ActivatedTemplate(TemplateView):
     those that fail. `left_count` counts the jobs, schedules and workflows that could not be updated
     and keep their version. `left` lists the first 100 of them, each with the reason. `more` is true
     if the request reached its limit before it had updated all jobs. To continue, repeat the request
-    with this version as `if_version`.
+    with this version as `if_version`. With `replay_failed`, `preview` describes the durable
+    functions among the dead letters.
     """
 
     jobs_changed: int = 0
@@ -256,6 +259,7 @@ class ActivatedTemplate(TemplateView):
     left_count: int = 0
     left: list[LeftAlone] = []
     more: bool = False
+    preview: RepairPreview | None = None
 
 
 def add_activation_counts(before: ActivatedTemplate, part: ActivatedTemplate) -> ActivatedTemplate:

@@ -270,7 +270,10 @@ class CodeFit:
             return ""
         return f"the current release has other parameters for step {reader.id}, which reads it"
 
-    def step_problem(self, version: Version, flow: Workflow, index: int) -> str:
+    def step_problem(
+        self, version: Version, flow: Workflow, index: int, *, is_chosen: bool = False
+    ) -> str:
+        """With `is_chosen`, answer as if an operator had chosen the run's graph."""
         owners, plan = self.owners_of(flow), flow.plans[index]
         if version.application not in owners:
             lane = plan.spec.queue, plan.spec.name
@@ -278,7 +281,7 @@ class CodeFit:
             return next(filter(None, problems), "")
         if awaits_current_graph(self._state(), self, version, flow):
             return "its run is about to get the current graph"
-        is_chosen = flow.id in self._state().tables[ChosenGraphs].by_id
+        is_chosen |= flow.id in self._state().tables[ChosenGraphs].by_id
         if plan.teardown_of is None and not is_chosen:
             other = continued_runs.overtaking_version(self._state(), self, version, flow, index)
             if other is not None:

@@ -62,9 +62,18 @@ def _has_moved(state: State, version: Version, plan: StepPlan) -> bool:
     return code is not None and not offers(queue, task) and offers(code.queue, task)
 
 
-def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collection[int]) -> str:
+def retry_warning(
+    state: State,
+    fit: CodeFit,
+    flow: Workflow,
+    repeated: Collection[int],
+    *,
+    is_chosen: bool = False,
+) -> str:
     """Warn if a retry of these steps would wait, because the code of no live worker can run one of
-    the steps that are then unfinished, or if the run would skip new steps. Otherwise return ""."""
+    the steps that are then unfinished, or if the run would skip new steps. Otherwise return "".
+
+    `is_chosen` says that the operator has asked for the run's own graph."""
     versions = [*filter(None, map(fit.current_version, fit.owners_of(flow)))]
     if not versions:
         return ""
@@ -75,11 +84,11 @@ def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collecti
     has_results = any(each.is_over for each in steps) or any(
         each.completed or each.bad for each in flow.steps
     )
-    may_take_graph = not (flow.schedule_id or has_results) and all(
+    may_take_graph = not (flow.schedule_id or has_results or is_chosen) and all(
         flow.name in each.outline.graphs for each in versions
     )
     flow = replace(flow, steps=steps)
-    continued = fit.continued_differences(versions[0], flow)
+    continued = None if is_chosen else fit.continued_differences(versions[0], flow)
     unfit_rest = continued and continued.in_unfinished_steps(flow)
     continues_earlier_step = False  # Then the run cannot return to its own release.
     for index, (plan, step) in enumerate(zip(flow.plans, steps, strict=True)):
@@ -93,10 +102,12 @@ def retry_warning(state: State, fit: CodeFit, flow: Workflow, repeated: Collecti
             )
         if may_take_graph:  # It starts again like a new run, with the current graph.
             continue
-        problems = [_code_problem(state, fit, each, flow, index) for each in versions]
+        problems = [
+            _code_problem(state, fit, each, flow, index, is_chosen=is_chosen) for each in versions
+        ]
         if all(_has_moved(state, each, plan) for each in versions):
             problems = [f"the task {plan.spec.name} has moved to another queue"]
-        if all(problems) and not has_fitting_worker(state, fit, flow, index):
+        if all(problems) and not has_fitting_worker(state, fit, flow, index, is_chosen=is_chosen):
             advice = advice_for_step(state, fit, versions[0], flow, index)
             if not continues_earlier_step:
                 advice = (
@@ -119,9 +130,18 @@ def step_names(step_ids: Sequence[str]) -> str:
     return ", ".join(step_ids[:STEPS_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
 
 
-def _code_problem(state: State, fit: CodeFit, current: Version, flow: Workflow, index: int) -> str:
+def _code_problem(
+    state: State,
+    fit: CodeFit,
+    current: Version,
+    flow: Workflow,
+    index: int,
+    *,
+    is_chosen: bool = False,
+) -> str:
     spec = flow.plans[index].spec
-    return fit.step_problem(current, flow, index) or Footprint(state, current.application).problem(
+    problem = fit.step_problem(current, flow, index, is_chosen=is_chosen)
+    return problem or Footprint(state, current.application).problem(
         current.outline, current.served, spec.queue, spec.name, is_bound=True
     )
 
@@ -163,7 +183,9 @@ def _mismatch(
     return Mismatch(f"{message}. {advice}", is_replaced)
 
 
-def has_fitting_worker(state: State, fit: CodeFit, flow: Workflow, index: int) -> bool:
+def has_fitting_worker(
+    state: State, fit: CodeFit, flow: Workflow, index: int, *, is_chosen: bool = False
+) -> bool:
     spec, tried = flow.plans[index].spec, set[str]()
     for row in state.tables.workers.values():
         if row.draining or spec.name not in row.spec.tasks:
@@ -174,7 +196,9 @@ def has_fitting_worker(state: State, fit: CodeFit, flow: Workflow, index: int) -
             continue
         if (version := fit.version_of_worker(row.id)) is None:
             return True
-        if version.name not in tried and not fit.step_problem(version, flow, index):
+        if version.name not in tried and not fit.step_problem(
+            version, flow, index, is_chosen=is_chosen
+        ):
             return True
         tried.add(version.name)
     return False

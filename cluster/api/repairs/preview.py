@@ -48,6 +48,7 @@ WARNINGS = {
 KEY_USES = ("key_read", "key_unknown")  # These marks matter only together with a new key.
 NEED_CONFIRMATION = (
     *KEY_USES, "key_may_change", "key_stays", "path_may_change", "maybe_compensated",
+    "list_may_change",
 )  # fmt: skip
 UNLESS_MARKED = (None, IF_UNMARKED)  # the values of `confirm` that accept no risk
 

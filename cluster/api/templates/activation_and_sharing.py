@@ -21,6 +21,7 @@ from cluster.api.templates.lookup import (
     shared_template_error,
     version_of,
 )
+from cluster.api.templates.replay_checks import ReplayChecks
 from cluster.api.templates.template_routes import (
     PATH_PARAMETERS,
     TEMPLATE_PATH,
@@ -36,11 +37,13 @@ routes = Routes("templates", PATH_PARAMETERS, cells=Cells.EACH)
 
 @routes.add(
     "POST", f"{TEMPLATE_PATH}/activate", "Activate another version of a template",
-    need=OPERATE_TENANT, problems=("version_mismatch", "quota_exceeded"), forward_timeout_s=60.0,
+    need=OPERATE_TENANT, forward_timeout_s=60.0,
+    problems=("version_mismatch", "quota_exceeded", "unconfirmed", "confirmation_required"),
 )  # fmt: skip
 async def activate(call: ApiRequest[wire.ActivateRequest, Query]) -> wire.ActivatedTemplate:
     """The version is validated again first, and is not activated if it has become invalid. A tenant
-    that uses a shared template can only migrate its own jobs to the active version."""
+    that uses a shared template can only migrate its own jobs to the active version. If the replay
+    needs a confirmation and has none, the version is not activated either."""
     options, services, name = call.body, call.services, call.path("name")
     row = find(services, name)
     version = version_of(row, options.version)
@@ -50,11 +53,18 @@ async def activate(call: ApiRequest[wire.ActivateRequest, Query]) -> wire.Activa
         raise ProblemError(
             "validation", detail, pointer="/pending" if options.pending else "/replay_failed"
         )
+    if not is_owned_by_caller(row) and (version.number != row.active or not migrates):
+        raise shared_template_error(services, row)
+    checks = ReplayChecks(services, options.confirm)
+    preview = None
+    if options.replay_failed:
+        target = MigrationTarget(row, version, name)
+        await TemplateMigration(services, target, checks).preview_failed()
+        preview = checks.preview.confirmed(options.confirm)
     if is_owned_by_caller(row):
         await _activate_version(services, row, version, options)
-    elif version.number != row.active or not migrates:
-        raise shared_template_error(services, row)
-    migration = TemplateMigration(services, MigrationTarget(find(services, name), version, name))
+    target = MigrationTarget(find(services, name), version, name)
+    migration = TemplateMigration(services, target, checks)
     if options.pending:
         await migration.pending()
     if options.replay_failed:
@@ -71,6 +81,7 @@ async def activate(call: ApiRequest[wire.ActivateRequest, Query]) -> wire.Activa
         left_count=progress.skipped_count,
         left=progress.skipped,
         more=progress.more,
+        preview=preview,
     )
 
 

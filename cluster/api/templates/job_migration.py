@@ -6,6 +6,7 @@ repeating the request continues with the remaining jobs.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -35,6 +36,7 @@ from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import VersionPrecondition, partial_update, update
 from cluster.api.schedules.inherited_task_options import changed_options
 from cluster.api.schedules.render import schedule_definition
+from cluster.api.templates.replay_checks import ReplayChecks
 from cluster.api.templates.validation_and_filling import (
     check_expanded_size,
     decode_request,
@@ -130,8 +132,8 @@ def failed_since_ms(row: Template, number: int) -> int:
 class TemplateMigration:
     """Migrates jobs and schedules to the chosen version, for one request."""
 
-    def __init__(self, services: Services, target: MigrationTarget) -> None:
-        self._services, self._target = services, target
+    def __init__(self, services: Services, target: MigrationTarget, checks: ReplayChecks) -> None:
+        self._services, self._target, self._checks = services, target, checks
         self._slicer = TimeSlicer(services.clock)
         last, number = target.row.versions[-1].number, target.version.number
         self._tag = template_tag(target.label, number)
@@ -161,8 +163,14 @@ class TemplateMigration:
         if kind_of(self._content) == "schedule":
             await self._migrate_schedules()
 
-    async def failed(self) -> None:
-        """Migrates and replays the dead letters that failed while another version was active."""
+    async def preview_failed(self) -> None:
+        """Adds the durable functions that `failed` would replay to the preview of the checks."""
+        functions = self._services.raft.state.tables.functions.by_job
+        ids = [each for each in await self._dead_letters() if each in functions]
+        for start in range(0, len(ids), PART_JOBS):
+            await self._command(ids[start : start + PART_JOBS], self._checks.add_to_preview)
+
+    async def _dead_letters(self) -> list[int]:
         since_ms = failed_since_ms(self._target.row, self._target.version.number)
         job_filter, ids = (
             restrict_to_visible(JobFilter("failed", tags=frozenset(self._tags))),
@@ -173,7 +181,11 @@ class TemplateMigration:
         ):
             ids += [each.id for each in part if each.finished_ms >= since_ms]
             await self._slicer.step()
-        ids.reverse()
+        return ids[::-1]
+
+    async def failed(self) -> None:
+        """Migrates and replays the dead letters that failed while another version was active."""
+        ids = await self._dead_letters()
         for start in range(0, len(ids), PART_JOBS):
             part_ids = ids[start : start + PART_JOBS]
             try:
@@ -228,7 +240,8 @@ class TemplateMigration:
                 if self.done.pending + self.done.replayed + changed >= JOBS_MAX:
                     self.done.more = True
                     break
-                command = await self._command(ids[start : start + PART_JOBS])
+                part = ids[start : start + PART_JOBS]
+                command = await self._command(part, self._checks.require_confirmed)
                 if not command.jobs:
                     continue
                 # After a failover, the request starts again on the new leader.
@@ -243,7 +256,7 @@ class TemplateMigration:
                         self.done.skip("job", str(job_id), why)
         return changed
 
-    async def _command(self, ids: list[int]) -> RemakeJobs:
+    async def _command(self, ids: list[int], on_replay: Callable[[Remade], None]) -> RemakeJobs:
         jobs, specs = list[Remade](), dict[JobSpec, int]()
         now_ms = self._services.clock.now_ms()
         for count, job_id in enumerate(ids):
@@ -253,7 +266,11 @@ class TemplateMigration:
             if job is None or not self._is_same_tenant(job.spec):
                 continue
             try:
-                jobs.append(self._new_definition(job_id, job, specs, now_ms))
+                remade = self._new_definition(job_id, job, specs, now_ms)
+                if job_id in self._services.raft.state.tables.dead:
+                    self._checks.require_served([*specs][remade.spec])
+                    on_replay(remade)
+                jobs.append(remade)
             except (Unfit, ProblemError) as error:
                 self.done.skip("job", str(job_id), _reason_of(error))
         return RemakeJobs(jobs, [*specs])

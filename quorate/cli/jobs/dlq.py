@@ -145,7 +145,9 @@ def run_replay(args: argparse.Namespace) -> int:
     _print_count(args, verb, response | {"refused": refused})
     if not args.ids:
         print_not_retried(response["items"])
-        return 1 if args.require_all and (refused or response["more"]) else 0
+        if args.require_all:
+            return 1 if refused or response["more"] else 0
+        return 1 if refused and not args.dry_run else 0
     return _report_failures(response)
 
 

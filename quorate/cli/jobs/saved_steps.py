@@ -46,7 +46,7 @@ def add_require_all_option(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--require-all",
         action="store_true",
-        help="exit with 1 if any selected job is left out; the others are still repaired",
+        help="also exit with 1 if a dry run finds refused jobs, or if a replay needs another run",
     )
 
 

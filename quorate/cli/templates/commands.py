@@ -26,6 +26,7 @@ from ..output import (
     wants_json,
     whole_output,
 )
+from ..repairs import add_repair_options, repair
 from . import file_sync
 from .file_sync import diff_lines
 
@@ -96,6 +97,8 @@ def add(verbs: Subparsers) -> None:
         action="store_true",
         help="rerun the jobs that failed while another version was active",
     )
+    add_repair_options(rollback)
+    rollback.set_defaults(dry_run=False)
     tag = add_client_command(
         verbs, "tag", run_tag, "tag a version, which also keeps it from being discarded"
     )
@@ -204,16 +207,43 @@ async def run_diff(client: Client, args: Namespace) -> Printer:
 
 async def run_rollback(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates rollback`."""
-    view = await client.templates.rollback(
-        args.name, args.to, reason=args.reason, if_version=args.if_version,
-        pending=args.pending, replay_failed=args.replay_failed,
-    )  # fmt: skip
+    from ...errors import Conflict
+    from ...wire.repairs import IF_UNMARKED
+    from ...wire.templates import version_before
+
+    version, if_version = args.to, args.if_version
+    if version is None and args.replay_failed:  # A confirmed request must go no further back.
+        history = await client.templates.history(args.name)
+        if version := version_before(history) or None:
+            if_version = if_version or history.activations[0].version
+
+    async def send(confirm: str | None) -> ActivatedTemplate:
+        return await client.templates.rollback(
+            args.name,
+            version,
+            reason=args.reason,
+            if_version=if_version,
+            pending=args.pending,
+            replay_failed=args.replay_failed,
+            confirm=None if confirm == IF_UNMARKED else confirm,  # 0.7.0 lacks the field.
+        )
+
+    view = await repair(args, send)
     for each in view.left:
         complain(f"{each.kind} {each.id} keeps its version: {each.reason}")
     text = (
         f"template {args.name} is at version {view.active_version}{_rollback_details(args, view)}"
     )
-    return text_printer(f"{text}\n{NEVER_CODE}", view)
+
+    def show(args: Namespace) -> None:
+        print_done(args, f"{text}\n{NEVER_CODE}", to_dicts(view))
+        if view.left_count:
+            raise Conflict(
+                f"Version {view.version} is active, but some work keeps its version. If you repeat "
+                "the command, name that version."
+            )
+
+    return show
 
 
 def _rollback_details(args: Namespace, view: ActivatedTemplate) -> str:

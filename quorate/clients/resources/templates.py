@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...errors import Conflict
+from ...wire.repairs import YES
 from ...wire.schedules import ScheduleView
 from ...wire.templates import (
     ActivatedTemplate,
@@ -35,6 +36,7 @@ from ..handle import Handle
 from ..replayed_submissions import as_replay, is_replaying
 from ..response_types import read
 from .base import CrudResource
+from .repair_requests import warned
 from .workflows import Run
 
 if TYPE_CHECKING:
@@ -123,6 +125,7 @@ class Templates(CrudResource[TemplateView]):
         if_version: int | None = None,
         pending: bool = False,
         replay_failed: bool = False,
+        confirm: str | None = None,
     ) -> ActivatedTemplate:
         """Activates `version`, by default the previously active one. Calling it twice goes back two
         versions. It restores parameters and options, never the code of a task.
@@ -144,7 +147,7 @@ class Templates(CrudResource[TemplateView]):
             if_version = (await self.get(name)).active_version or None
         return await self.activate(
             name, version, reason=reason, if_version=if_version, pending=pending,
-            replay_failed=replay_failed,
+            replay_failed=replay_failed, confirm=confirm,
         )  # fmt: skip
 
     async def delete(self, name: str, *, if_version: int | None = None) -> None:
@@ -161,21 +164,31 @@ class Templates(CrudResource[TemplateView]):
         if_version: int | None = None,
         pending: bool = False,
         replay_failed: bool = False,
+        confirm: str | None = None,
     ) -> ActivatedTemplate:
         """Makes a version the active one, by number or tag.
 
         Args:
             pending: Also apply the version to pending jobs.
             replay_failed: Also replay the jobs that failed since this version was replaced.
+            confirm: The digest of the replay's preview, or "yes" for any preview.
 
         Raises:
-            Conflict: Another version was activated before all jobs were updated.
+            Conflict: The replay needs a confirmation, or another version was activated before all
+                jobs were updated.
         """
-        body = ActivateRequest(version, reason, if_version, pending, replay_failed)
-        total = part = await self._activate(name, body)
+        body = ActivateRequest(version, reason, if_version, pending, replay_failed, confirm)
+        total = part = warned(await self._activate(name, body), dry_run=False)
+        if confirm is not None and total.preview is not None and total.preview.needs_confirmation:
+            confirm = YES  # The accepted preview has covered the jobs of all requests.
         while part.more:
             next_request = ActivateRequest(
-                total.version, reason, total.version, pending, replay_failed
+                total.version,
+                reason,
+                total.version,
+                pending,
+                replay_failed,
+                confirm if confirm == YES else None,
             )
             part = await self._activate(name, next_request)
             total = add_activation_counts(total, part)

@@ -345,6 +345,16 @@ async def test_restored_code_runs_no_step_that_a_continued_fan_out_has_replaced(
     assert site.ran == [("2", 2), f"report on {release}"]
 
 
+async def test_a_rerun_of_a_graph_that_no_worker_can_run_needs_a_confirmation(site: Site) -> None:
+    run = await failed_run(site)
+    await roll_out(site, "2", billing(site, "2", "summary")[0])
+    with pytest.raises(Conflict, match="will wait at step report"):
+        await run.rerun("charge", graph="original")
+    assert (await run.view()).status == "failed"
+    await site.start(billing(site, "1", "report")[0], release="1")
+    await run.rerun("charge", graph="original")
+
+
 async def test_a_continued_fan_out_can_take_the_graph_of_a_third_release(site: Site) -> None:
     run = await failed_run(site)
     await roll_out(site, "2", billing(site, "2", continues=True)[0])

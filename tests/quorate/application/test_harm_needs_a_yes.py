@@ -169,6 +169,21 @@ async def test_a_repair_into_a_dropped_queue_is_refused_with_its_remedy(
     assert site.ran == [7]
 
 
+async def test_a_templates_rollback_replays_no_job_into_a_dropped_queue(
+    site: Site, command: Command
+) -> None:
+    await roll_out(site, "1", resizing(site, "small"))
+    for priority in (1, 2):
+        definition = {"name": "resize", "queue": "small", "payload": 7, "priority": priority}
+        await site.client.templates.set("thumbnail", job=definition)
+    job = await site.client.templates.submit("thumbnail")
+    await asyncio.sleep(5)
+    await roll_out(site, "2", resizing(site, "large"))
+    exit_code, text = await command("templates rollback thumbnail --replay-failed --yes")
+    assert (exit_code, "would wait in the queue small" in text) == (1, True)
+    assert await job.status() == "failed"
+
+
 async def test_a_queue_that_is_idle_or_still_served_takes_a_repair(site: Site) -> None:
     old = resizing(site, "small")
     await roll_out(site, "1", old)

@@ -14,6 +14,7 @@ from cluster.machine.invariants import check_invariants
 from cluster.machine.schedules import ledger
 from quorate import Client, Context, QuorateError, Scheduler, sensors
 from quorate.cli import main
+from quorate.errors import Conflict
 from quorate.testing import local_node, simulated
 
 pytestmark = pytest.mark.slow
@@ -680,7 +681,9 @@ async def test_the_original_graph_does_not_feed_a_function_with_other_inputs() -
         world.cluster.app.use_nodes(world.cluster.urls)
         world.kill_worker()
         await world.run("5m")
-        await schedules.rerun("sales", DAY_1, DAY_1, "load", graph="original")
+        with pytest.raises(Conflict, match="will wait at step load"):
+            await schedules.rerun("sales", DAY_1, DAY_1, "load", graph="original")
+        await schedules.rerun("sales", DAY_1, DAY_1, "load", graph="original", confirm="yes")
         await world.run("5m")
         assert loaded == [100]
         await schedules.rerun("sales", DAY_1, DAY_1, "load")

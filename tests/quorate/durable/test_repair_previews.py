@@ -202,17 +202,25 @@ async def test_the_repair_of_a_fan_out_names_the_retry_of_its_failed_items(
     code, text = await command(shop, repair.format(run_id), "n\n")
     assert code == 1 and "may charge again: 'ann'" in text
     shop.done[:] = ["try"]
-    assert (await command(shop, advice(text), ""))[0] == 0
+    assert (await command(shop, advice(text), "y\n" if has_teardown else ""))[0] == 0
     work = ["try", ["ann", "bob", "cy"]]
     assert shop.done[1:] == (["connect", *work, "disconnect"] if has_teardown else work)
     assert (await shop.site.client.workflows.get(run_id)).status == "completed"
+
+
+async def test_kept_items_of_a_list_that_may_change_need_a_confirmation(shop: Shop) -> None:
+    run_id = await start_billing(shop, has_teardown=True)
+    shop.done.clear()
+    code, text = await command(shop, f"workflows retry {run_id} --keep-items")
+    assert (code, shop.done) == (1, [])
+    assert "A new item does not run" in text
 
 
 async def test_kept_items_outlast_a_failure_of_their_setup(shop: Shop) -> None:
     run_id = await start_billing(shop, has_teardown=True)
     for done, status in (["outage"], "failed"), (["try"], "completed"):
         shop.done[:] = done
-        await command(shop, f"workflows retry {run_id} --keep-items")
+        await command(shop, f"workflows retry {run_id} --keep-items --yes")
         assert (await shop.site.client.workflows.get(run_id)).status == status
     assert shop.done == ["try", "connect", "try", ["ann", "bob", "cy"], "disconnect"]
 
@@ -226,8 +234,9 @@ async def test_a_script_can_tell_that_jobs_were_refused(shop: Shop) -> None:
     for line in ("dlq replay --all", "jobs retry --name order"):
         code, text = await command(shop, line)
         (answer,) = [json.loads(each) for each in text.splitlines() if each.startswith("{")]
-        assert (code, answer["refused"]) == (0, 1)
-        assert (await command(shop, f"{line} --require-all"))[0] == 1
+        assert (code, answer["refused"]) == (1, 1)
+        assert (await command(shop, f"{line} --dry-run"))[0] == 0
+        assert (await command(shop, f"{line} --dry-run --require-all"))[0] == 1
 
 
 async def test_a_clone_has_a_dry_run_and_warns_a_script(

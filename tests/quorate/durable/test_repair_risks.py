@@ -97,8 +97,8 @@ async def test_every_retry_after_a_failed_handler_needs_a_choice(shop: Shop, by_
     run_id = await run_flow(shop, app, flow)
     job_id = (await shop.site.client.workflows.get(run_id)).steps[0].job_id
     for line in (
-        "dlq replay --all --require-all",
-        "jobs retry --name sale.order --require-all",
+        "dlq replay --all",
+        "jobs retry --name sale.order",
         f"workflows retry {run_id}",
         f"workflows rerun {run_id} --failed",
         f"{by_id} {job_id} 999",
@@ -356,7 +356,7 @@ async def test_kept_items_fail_if_their_list_has_grown(shop: Shop) -> None:
 
     run_id = await run_flow(shop, app, flow)
     for _ in range(2):
-        await command(shop, f"workflows retry {run_id} --keep-items")
+        await command(shop, f"workflows retry {run_id} --keep-items --yes")
         view = await shop.site.client.workflows.get(run_id)
         assert (view.status, keys(shop)) == ("failed", {"ann": 1})
         assert "from 1 to 2 items" in str(view.steps)
@@ -386,7 +386,7 @@ async def test_kept_items_keep_their_inputs_in_a_shorter_list(shop: Shop, has_st
         pass
 
     run_id = await run_flow(shop, app, flow)
-    await command(shop, f"workflows retry {run_id} --keep-items")
+    await command(shop, f"workflows retry {run_id} --keep-items --yes")
     assert (await shop.site.client.workflows.get(run_id)).status == "completed"
     assert sorted(billed) == ["ann", "bob", "cy"]
     assert keys(shop) == (dict.fromkeys(billed, 1) if has_steps else {})

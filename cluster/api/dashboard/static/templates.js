@@ -6,6 +6,7 @@ import { html } from "./html.js";
 import { Check } from "./inputs.js";
 import { usePoll } from "./live.js";
 import { Copy, Dialog, Drawer, Given, Json, Line, Time, Trouble, go, link, onRowKey } from "./parts.js";
+import { repair } from "./repairs.js";
 import { Parameters, curlLine, textsOf, valuesOf } from "./parameters.js";
 
 const pathOf = (name) => `/v1/templates/${encodeURIComponent(name)}`;
@@ -69,7 +70,7 @@ function Activate({ template, version, close, onDone }) {
     const done = { jobs_changed: 0, jobs_replayed: 0, schedules_changed: 0 };
     for (let first = true; more; first = false) {
       const said = { ...fields, version, if_version: (first ? template.active_version : version) || null };
-      const part = await change("POST", `${pathOf(template.name)}/activate`, said);
+      const part = await repair(`${pathOf(template.name)}/activate`, said);
       for (const name of Object.keys(done)) done[name] += part[name];
       report(`${count(done.jobs_changed)} jobs changed`);
       more = part.more;
