@@ -78,7 +78,7 @@ ON_CONFLICT = {
 # Grouping yields after this many bytes of work. Checking payloads takes about 20 ms per MiB, and
 # creating a group costs as much as 1 KiB.
 BYTES_AT_ONCE, GROUP_COSTS_BYTES, PRIORITY_COSTS_BYTES = 64 << 10, 1 << 10, 64
-UNIQUE_KEYS_AT_ONCE = 250
+UNIQUE_KEYS_AT_ONCE, COMMANDS_AT_ONCE = 250, 1_000
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
@@ -349,6 +349,8 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
             request.payload = UNSET
         elif payload is UNSET:
             payload, request.command = Raw(_command_payload(request.command)), ""
+            if not (position + 1) % COMMANDS_AT_ONCE:
+                yield
         if key is not None:
             request.unique_key = "+"
         if request != head:
