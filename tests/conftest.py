@@ -107,13 +107,9 @@ def _mentions(path: Path, *words: str) -> bool:
 
 
 @pytest.fixture(autouse=True)
-def outside_web_servers(request: pytest.FixtureRequest) -> Iterator[None]:
+def outside_web_servers() -> Iterator[None]:
     """Once a test has imported a web server, every later client of the process would give up after
-    two seconds, as in a web request. Only tests about web servers get that."""
-    servers = default_retry_duration.WEB_SERVERS
-    if sys.modules.keys().isdisjoint(servers) or _mentions(request.path, "web_se", *servers):
-        yield
-        return
+    two seconds, as in a web request. So no module counts as a web server unless a test says so."""
     with patch.object(default_retry_duration, "WEB_SERVERS", ()):
         yield
 

@@ -168,12 +168,8 @@ class Outage(Transport):
 @pytest.mark.parametrize("status", [0, 503])  # the asked node has died, or the leader behind it
 @pytest.mark.parametrize(("retry_seconds", "away_seconds"), [(2, 0.5), (10, 5), (None, 20)])
 def test_an_outage_during_a_long_poll_gets_the_full_retry_time(
-    retry_seconds: float | None, away_seconds: float, status: int, monkeypatch: pytest.MonkeyPatch
+    retry_seconds: float | None, away_seconds: float, status: int
 ) -> None:
-    # Other tests may have made this process look like a web server, whose clients give up sooner.
-    monkeypatch.setattr(
-        "quorate.clients.connection.default_retry_duration.is_in_web_server", lambda: False
-    )
     short, long = Outage(retry_seconds, away_seconds, status), Outage(retry_seconds, 35, status)
     assert run_virtual(short.request("GET", "/v1/jobs/1", answer_seconds=30)).status == 200
     assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.effective_retry_seconds

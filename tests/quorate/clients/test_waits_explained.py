@@ -11,6 +11,7 @@ import pytest
 from quorate import Client, ResultTimeout, RetryLater, Scheduler, Unavailable, Worker
 from quorate.application.context import CURRENT, Context
 from quorate.clients.connection import default_retry_duration as patience
+from quorate.clients.connection.default_retry_duration import WEB_SERVERS
 from quorate.clients.handle import Handle
 from quorate.errors import NotFound
 from quorate.testing import local_node
@@ -68,7 +69,8 @@ async def test_a_handle_says_whether_its_job_is_new() -> None:
 async def test_web_requests_learn_soon_that_the_cluster_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for name in patience.WEB_SERVERS:
+    monkeypatch.setattr(patience, "WEB_SERVERS", WEB_SERVERS)  # conftest.py has emptied the list.
+    for name in WEB_SERVERS:
         monkeypatch.delitem(sys.modules, name, raising=False)
     assert patience.default_seconds() == 30.0
     monkeypatch.setitem(sys.modules, "gunicorn", sys)
