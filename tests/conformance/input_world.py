@@ -19,6 +19,7 @@ from input_values import REPEATS
 from cluster.api.access.single_sign_on_routes import COOKIE, _Attempt
 from cluster.machine.alerts.table import MoveIncident
 from cluster.machine.durable.questions import questions
+from quorate.wire.large_value_store import ENCRYPTS_HEADER
 
 P = {"$param": "p"}
 HOOK_SECRET = "the-secret-of-the-hook"
@@ -146,7 +147,7 @@ EXAMPLES: dict[str, list[Any]] = {
         {"watch": "failures", "limit": 1, "schedule": "<schedule>"},
         {"watch": "checkins", "limit": 1, "checkin": "<checkin>"},
     ],
-    "SecretRequest": [{"value": "the-value-of-a-secret"}],
+    "SecretRequest": [{"value": "the-value-of-a-secret", "tasks": ["t"]}],
     "SignOnRequest": [{"issuer": "https://example.invalid", "client_id": "c", "grants": [
         {"claim": "c", "value": "v", "role": "viewer"},
     ]}],
@@ -173,7 +174,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "EraseRequest": [{"ids": ["<dead>"]}, {"filter": {"metadata": {"user": "42"}}}],
     "StoredJobsRequest": [{"job_ids": ["<job>"]}],
     "StoredFilesRequest": [{"files": []}],
-    "WorkerRequest": [{"tasks": ["nothing"]}],
+    "WorkerRequest": [{"tasks": ["nothing"], "speaks": []}],
     "PoolReleaseRequest": [{"pool": "<pool>"}],
     "PromoteRequest": [{"release": "a"}],
     "PollRequest": [{"wait": 1}],
@@ -253,6 +254,7 @@ SIGN_ON_ATTEMPT = urlsafe_b64encode(msgspec.json.encode(_Attempt("it", "s", "n",
 HEADERS = {
     "GET /": {"Accept": "text/html"},
     "POST /v1/hooks/{name}": HOOK_HEADERS,
+    "GET /v1/jobs/{job_id}/output-limit": {ENCRYPTS_HEADER: "default"},
     "GET /v1/access/return": {"Cookie": f'{COOKIE}="{SIGN_ON_ATTEMPT.decode()}"'},
 }
 

@@ -260,9 +260,10 @@ async def a_schedule_with_a_follow_up(caller: Caller) -> AsyncIterator[None]:
 
 @kind
 async def a_backfill_of_workflows(caller: Caller) -> AsyncIterator[None]:
-    tell = {"name": "tell", "queue": QUEUE, "payload": {"of": "{{ quorate.interval_start_date }}"}}
+    day = "{{ quorate.interval_start_date }}"
+    tell = {"name": "tell", "queue": QUEUE, "payload": {"of": day}}
     steps = [
-        {"id": "wait", "queue": QUEUE, "wait_for": {"event": "arrived"}},
+        {"id": "wait", "queue": QUEUE, "wait_for": {"event": f"arrived:{day}"}},
         {"id": "tell", "after": ["wait"], **tell},
     ]
     nightly = {"schedule": "0 0 29 2 *", "workflow": {"name": "etl", "steps": steps}}
@@ -270,9 +271,9 @@ async def a_backfill_of_workflows(caller: Caller) -> AsyncIterator[None]:
     leap_days = {"from": "2020-01-01", "to": "2024-12-31", "max_parallel": 1}
     await caller.must("POST", "/v1/schedules/etl/backfill", leap_days)
     yield
-    await caller.must("POST", "/v1/events/arrived", {})
-    await told("2016-02-29")
-    await told("2020-02-29")
+    for date in ("2016-02-29", "2020-02-29"):
+        await caller.must("POST", f"/v1/events/arrived:{date}", {})
+        await told(date)
     assert len((await caller.must("GET", "/v1/schedules/etl/dates"))["items"]) == 2
 
 

@@ -132,7 +132,7 @@ async def test_a_worker_written_with_curl_can_fail_and_complete_a_job(shell: She
     base = "http://localhost:8000/v1"
     submit = f"""curl -s {base}/jobs -d '{{"name": "report", "retry": {{"base_seconds": 0.1}}}}'"""
     job_id = await shell.run(f"{submit} | jq -r .job_id")
-    enlist = f"""curl -s {base}/workers -d '{{"tasks": ["report"]}}'"""
+    enlist = f"""curl -s {base}/workers -d '{{"tasks": ["report"], "speaks": []}}'"""
     worker = await shell.run(f"{enlist} | jq -r .worker_id")
     poll = f"""curl -s {base}/workers/{worker}/poll -d '{{"wait": 30}}' | jq -r '.jobs[0].job_id'"""
     put = f"curl -s -w '%{{http_code}}' -X PUT {base}/jobs/{job_id}"

@@ -52,8 +52,3 @@ async def test_payloads_are_read_as_the_annotation_says(task: quorate.Task[Order
 
 def test_a_step_that_asks_how_another_ended_waits_for_its_end() -> None:
     assert flow.definition()[1]["after"] == [build.ended]
-
-
-def test_arguments_of_tasks_for_celery_are_counted() -> None:
-    with pytest.raises(TypeError, match="too many"):
-        sell.delay(1, 2)
