@@ -212,6 +212,10 @@ class AssignmentAnswer(Answer):
     has_locks: Annotated[
         bool | UnsetType, Meta(description="The job holds locks until you report its end.")
     ] = UNSET
+    overtime_seconds: Annotated[
+        float | UnsetType,
+        Meta(description="Extends the timeout of a durable function that cleans up."),
+    ] = UNSET
 
 
 class PollAnswer(Answer):

@@ -176,6 +176,8 @@ class JobPort:
             return NullStepStorage()
         store = self.steps.store_of(context.key)
         store.cleans_up = self._executors[context.name].cleans_up
+        if store.cleans_up:
+            store.on_declared = self.outlast_deadline
         if isinstance(context, SyncContext):
             store.suspend_timeouts = IN_THREAD
         return store
@@ -292,6 +294,9 @@ class JobPort:
     @abstractmethod
     def running(self) -> dict[AttemptKey, RunningAttempt]:
         """The running attempts, by key. Use it only on the event loop's thread."""
+
+    @abstractmethod
+    def outlast_deadline(self, key: AttemptKey) -> None: ...
 
     @abstractmethod
     def _stop(self, run: RunningAttempt, reason: str) -> None: ...

@@ -97,6 +97,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
         logical=None if job.logical_time is UNSET else LogicalTime.read(job.logical_time),
         fit=None if job.fit is UNSET else job.fit,
         has_locks=job.has_locks is True,
+        overtime_ms=0 if job.overtime_seconds is UNSET else round(job.overtime_seconds * 1000),
     )
 
 

@@ -145,6 +145,7 @@ class Runner(AttemptTasks):
                 job.has_steps,
                 job.logical,
                 job.has_locks,
+                job.overtime_ms,
             )
         self._start_task_and_timer()  # Continues in `AttemptTasks._run_queued`.
 
@@ -166,6 +167,7 @@ class Runner(AttemptTasks):
         has_steps: bool = False,
         logical: LogicalTime | None = None,
         has_locks: bool = False,
+        overtime_ms: int = 0,
     ) -> None:
         """Queues attempts that share their task and options, for `AttemptTasks._run_attempt`.
         `failures` has the number of earlier failures of each job, and may be an infinite
@@ -197,6 +199,7 @@ class Runner(AttemptTasks):
             options.fit,
             has_references or has_factories or (options.fit is not None and options.fit.is_changed),
             has_locks,
+            overtime_ms,
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append
@@ -323,6 +326,18 @@ class Runner(AttemptTasks):
         self._sweep_timer = (
             self._loop.call_later(SWEEP_SECONDS, self._sweep) if self.running_count else None
         )
+
+    def outlast_deadline(self, key: AttemptKey) -> None:
+        """Gives a durable function its whole timeout. The cluster cancels the function at the job's
+        deadline, so that a running step that has an undo can finish."""
+        run = self.running.get(key)
+        if run is None or not (run.stop_at and run.definition.overtime_ms):
+            return
+        definition = run.definition  # A job with a deadline has its own.
+        run.stop_at += definition.overtime_ms / 1000
+        definition.timeout_ms += definition.overtime_ms
+        definition.overtime_ms = 0
+        self.extend_deadline(run.stop_at)
 
     def _stop_timed_out(self, now: float) -> None:
         self._next_stop_at = math.inf

@@ -49,6 +49,7 @@ class JobDefinition(msgspec.Struct):
     fit: FitCheck | None = None
     needs_preparation: bool = False  # There are references, factories or another contract.
     has_locks: bool = False
+    overtime_ms: int = 0  # by which the job's deadline has shortened `timeout_ms`
 
     @property
     def feeds_job(self) -> bool:

@@ -131,11 +131,14 @@ class AssignedJobs:
         checks: FitChecks | None = None,
         with_locks: Mapping[int, object] = {},
         without_retries: str = "",
+        has_overtime: bool = False,
     ) -> None:
         """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
         job has a `JobTiming`. The keys of `with_locks` are the ids of the jobs that have locks.
-        `without_retries` is the result of `tasks_without_retries` for the worker."""
+        `without_retries` is the result of `tasks_without_retries` for the worker. `has_overtime`
+        says that a deadline cancels a running durable function."""
         self._without_retries = without_retries
+        self._has_overtime = has_overtime
         self._with_locks = with_locks
         self._jobs = jobs
         self._checks = checks
@@ -225,18 +228,23 @@ class AssignedJobs:
             checkpoint,
             has_steps=self._has_steps(job),
         )
-        if job.id in self._with_locks:
-            row = replace(row, has_locks=True)
+        row = self._with_locks_and_overtime(job, row)
         if self._data_keys is None and row.logical is None:
             return row
         return _as_sent(row, self._data_keys)
 
     def _unread(self, job: Job) -> UnreadAssignment:
         row = _row(job, self._checks, self._without_retries, b"", has_steps=self._has_steps(job))
-        if job.id in self._with_locks:
-            row = replace(row, has_locks=True)
+        row = self._with_locks_and_overtime(job, row)
         checkpoint = self._checkpoint(job)
         return UnreadAssignment(job.id, job.attempt, row, job.payload, checkpoint, self._data_keys)
+
+    def _with_locks_and_overtime(self, job: Job, row: Assignment) -> Assignment:
+        if job.id in self._with_locks:
+            row = replace(row, has_locks=True)
+        if row.deadline_ms and self._has_overtime:
+            row = replace(row, overtime_ms=max(job.spec_row.spec.timeout_ms - row.timeout_ms, 0))
+        return row
 
     def _decrypt(self, text: bytes, queue: str) -> bytes:
         assert self._data_keys is not None

@@ -194,18 +194,20 @@ def encode_trimmed(frame: Registered | Drain | HomogeneousJobs) -> bytes:
 
 
 def encode_jobs(rows: list[Assignment]) -> bytes:
-    """Encodes a `jobs` frame. The last five fields are omitted where unused."""
+    """Encodes a `jobs` frame. The last six fields are omitted where unused."""
     return encode(("jobs", [_without_trailing_defaults(row) for row in rows]))
 
 
 def _without_trailing_defaults(row: Assignment) -> Assignment | tuple[Any, ...]:
-    if row.has_locks:
+    if row.overtime_ms:
         return row
-    if row.fit is not None:
+    if row.has_locks:
         return astuple(row)[:-1]
-    if row.logical is not None:
+    if row.fit is not None:
         return astuple(row)[:-2]
-    return astuple(row)[: -3 if row.has_steps else -4 if row.checkpoint else -5]
+    if row.logical is not None:
+        return astuple(row)[:-3]
+    return astuple(row)[: -4 if row.has_steps else -5 if row.checkpoint else -6]
 
 
 def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:

@@ -127,6 +127,7 @@ def assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswe
         public_id or UNSET,
         job.fit or UNSET,
         job.has_locks or UNSET,
+        job.overtime_ms / 1000 or UNSET,
     )
 
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from cluster.machine import broker_records, locks
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_18
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
 from cluster.machine.checkins import on_due_timer
@@ -148,10 +148,21 @@ def _job_past_deadline(state: State, job: Job, due_ms: int, effects: Effects) ->
             fail_pending_job(state, job, "deadline", DEADLINE_TEXT, effects)
         elif job.state == lifecycle.RETRYING:
             make_due_now(state, job, effects)
+    elif job.state == lifecycle.RUNNING and _acts_on_cancellation(state, job):
+        clean_up_after_deadline(state, job)  # The attempt keeps its own timeout.
+        effects.functions_woken.append((job.worker_id, job.id, job.attempt))
     elif job.state == lifecycle.RUNNING:
         # A running job without a timer counts as overdue, so a new leader finds it too.
         state.timers.release(job)
         effects.jobs_overdue.append((job.id, job.attempt))
+
+
+def _acts_on_cancellation(state: State, job: Job) -> bool:
+    """Return whether a running job is a durable function that can end by itself at its deadline.
+    It then finishes a step that has an undo, where an interruption would repeat the step."""
+    functions = state.tables.functions
+    is_declared = functions.declarations.is_declared(job.id, job.attempt)
+    return state.level >= LEVEL_18 and is_declared and functions.cleans_up(job, state)
 
 
 class TimeLimit(NamedTuple):

@@ -16,7 +16,9 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     than the job's `deadline_ms` (epoch ms). `checkpoint` comes from an earlier attempt. `has_steps`
     is true if the durable function has saved steps or waits. `logical` is set for the jobs of a
     scheduled run. `fit` is only sent to a worker whose manifest has a contract for the task.
-    `has_locks` is true if the job holds locks, which the report of its end frees."""
+    `has_locks` is true if the job holds locks, which the report of its end frees.
+    `overtime_ms` is added to `timeout_ms` once the attempt has declared a durable function that
+    cleans up, because the deadline then reaches it as a cancellation."""
 
     job_id: int
     attempt: int
@@ -32,6 +34,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     logical: LogicalTime | None = None
     fit: FitCheck | None = None
     has_locks: bool = False
+    overtime_ms: int = 0
 
 
 class Registered(Struct, array_like=True, tag="registered"):

@@ -137,7 +137,9 @@ async def test_a_caller_is_not_restored_once_its_call_is_to_be_undone(shop: Shop
     assert shop.done == [*charges] != []
 
 
-async def start_workflow(shop: Shop, timeouts: int = 0, **step: Any) -> tuple[Any, set[str]]:
+async def start_workflow(
+    shop: Shop, timeouts: int = 0, patience: int | None = None, **step: Any
+) -> tuple[Any, set[str]]:
     """Returns the run, and the keys of its charges. A charge takes five seconds."""
     charges: set[str] = set()
     app = shop.app(lambda: None)
@@ -165,7 +167,7 @@ async def start_workflow(shop: Shop, timeouts: int = 0, **step: Any) -> tuple[An
         shop.done.append("shipped")
 
     await shop.site.start(app, release="1")
-    return await flow.submit(), charges
+    return await flow.submit(timeout=patience), charges
 
 
 @pytest.mark.parametrize(
@@ -209,6 +211,67 @@ async def test_cancelling_its_job_ends_a_begun_workflow_step(shop: Shop) -> None
     await shop.jobs.cancel(job.job_id)
     await asyncio.sleep(1)
     assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
+
+
+@pytest.mark.parametrize(("timeouts", "seconds"), [(0, 3), (1, 3), (1, BETWEEN_TRIES_S)])
+async def test_a_begun_step_outlasts_the_workflows_timeout_and_is_undone(
+    shop: Shop, timeouts: int, seconds: int
+) -> None:
+    run, charges = await start_workflow(shop, timeouts, seconds)
+    await asyncio.sleep(25)
+    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
+    assert shop.done == [*charges] != []
+
+
+async def test_only_the_begun_items_outlast_the_workflows_timeout(shop: Shop) -> None:
+    run, charges = await start_workflow(shop, patience=3, each=range(40), concurrency=12)
+    await asyncio.sleep(25)
+    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
+    assert 0 < len(charges) <= 12
+    assert sorted(shop.done) == sorted(charges)
+
+
+async def test_a_step_that_has_not_begun_fails_at_the_workflows_timeout(shop: Shop) -> None:
+    await shop.site.client.queues.pause("payments")
+    run, charges = await start_workflow(shop, patience=3, queue="payments")
+    await asyncio.sleep(5)
+    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
+    assert not charges
+
+
+@pytest.mark.parametrize(("total_timeout", "status"), [(4, "failed"), (8, "completed")])
+async def test_a_begun_step_keeps_its_own_total_timeout(
+    shop: Shop, total_timeout: int, status: str
+) -> None:
+    run, _ = await start_workflow(shop, patience=2, total_timeout=total_timeout)
+    await asyncio.sleep(20)
+    assert (await shop.site.client.workflows.get(run.id)).steps[0].status == status
+
+
+async def test_a_late_last_step_fails_its_workflow_until_a_retry_is_in_time(shop: Shop) -> None:
+    app, seconds = shop.app(lambda: None), [5, 1]
+    flow = app.workflow("checkout")
+
+    @flow.task()
+    async def pay() -> None:
+        shop.done.append("charge")
+        await asyncio.sleep(seconds.pop(0))
+
+    @pay.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append("refund")
+
+    await shop.site.start(app, release="1")
+    run, workflows = await flow.submit(timeout=3), shop.site.client.workflows
+    await asyncio.sleep(10)
+    view = await workflows.get(run.id)
+    assert (view.status, shop.done) == ("failed", ["charge", "refund"])
+    assert "longer than its timeout" in str(view.reason)
+
+    await workflows.retry(run.id, confirm="yes")
+    await asyncio.sleep(10)
+    assert (await workflows.get(run.id)).status == "completed"
+    assert shop.done == ["charge", "refund", "charge"]
 
 
 async def test_eager_undoes_a_call_during_which_its_caller_is_cancelled() -> None:

@@ -10,7 +10,7 @@ from itertools import takewhile
 
 import msgspec
 
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_15, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_15, LEVEL_16, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
@@ -170,6 +170,9 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         if is_deadline and clean_up_after_deadline(state, job):
             _requeue(state, job, state.now_ms, effects)
             return
+    if failure.outcome != "failed" and _has_met_deadline(state, job):
+        _requeue(state, job, state.now_ms, effects)
+        return
     if failure.outcome == "timeout" and failure.retry_at_ms and _has_saved_step(state, job):
         _requeue(state, job, state.now_ms, effects)
         return
@@ -191,6 +194,14 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     state.totals.retries += 1
     effects.jobs_retrying += 1
     _requeue(state, job, retry_at_ms, effects)
+
+
+def _has_met_deadline(state: State, job: Job) -> bool:
+    """Return whether the total timeout has cancelled the function during this attempt. If that
+    attempt is lost or times out, the next one cleans up."""
+    row = state.tables.functions.find(job.id) if state.level >= LEVEL_18 else None
+    record = None if row is None else row.cancellation()
+    return record is not None and record.event_number > 0 and record.attempt == job.attempt
 
 
 def _has_saved_step(state: State, job: Job) -> bool:
@@ -228,8 +239,8 @@ def cancellation_reason(state: State, job: Job) -> str | None:
 
 
 def clean_up_after_deadline(state: State, job: Job) -> bool:
-    """Handle the total timeout of a job that is not running. If its function cleans up,
-    cancel the function, remove the deadline and return True. The caller then lets the job run."""
+    """Handle the total timeout of a job. If its function cleans up, cancel the function, remove the
+    deadline and return True. The caller then lets the job run."""
     table, extra = state.tables.functions, job.extra
     row = table.find(job.id)
     if row is None or extra is None or not extra.deadline_ms or not table.cleans_up(job, state):

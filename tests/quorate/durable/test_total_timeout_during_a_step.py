@@ -1,0 +1,86 @@
+"""A `total_timeout` lets a running step that has an undo finish, as a cancellation does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+from shop_releases import Shop, open_shop
+
+from quorate import Context
+from quorate.worker.runner import Runner
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    async with open_shop() as found:
+        yield found
+
+
+async def place_order(shop: Shop, *, is_last: bool = False, waits_first: bool = False) -> Any:
+    """Returns the ended job. The deadline passes after 4 seconds, and a charge takes 20."""
+
+    async def charge() -> None:
+        shop.done.append("charge")
+        await asyncio.sleep(20)
+
+    async def order(ctx: Context) -> None:
+        if waits_first:
+            await ctx.sleep("pause", 2)
+        await ctx.with_options(undo=lambda _: shop.effect("refund")).run("pay", charge)
+        if not is_last:
+            await shop.step("ship")
+
+    await shop.begin(order, total_timeout=4)
+    await asyncio.sleep(60)
+    return await shop.job.job()
+
+
+@pytest.mark.parametrize("max_retries", [0, 3])
+@pytest.mark.parametrize("where", [{}, {"is_last": True}, {"waits_first": True}])
+async def test_the_step_runs_once_and_is_undone(
+    shop: Shop, max_retries: int, where: dict[str, bool]
+) -> None:
+    shop.options = {"max_retries": max_retries}
+    job = await place_order(shop, **where)
+    assert shop.done == ["charge", "refund"]
+    assert (job.status, job.error_type) == ("failed", "deadline")
+
+
+async def test_the_attempt_keeps_its_own_timeout(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop.options = {"timeout": 10, "max_retries": 0}
+    job = await place_order(shop)
+    assert "ran longer than its timeout of 10 s" in caplog.text
+    assert job.status == "failed"
+
+
+async def test_a_function_without_clean_up_is_interrupted(shop: Shop) -> None:
+    shop.options = {"clean_up": False}
+    job = await place_order(shop)
+    assert shop.done == ["charge"]
+    assert job.status == "failed"
+
+
+@pytest.mark.parametrize("max_retries", [0, 3])
+async def test_a_worker_that_stops_at_the_deadline_loses_no_undo(
+    shop: Shop, max_retries: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Workers of 0.7.0 do so."""
+    monkeypatch.setattr(Runner, "outlast_deadline", lambda *_: None)
+    shop.options = {"max_retries": max_retries}
+
+    async def order(ctx: Context) -> None:
+        await shop.step("charge", undo="refund")
+        await ctx.run("pack", asyncio.sleep, 20)
+
+    await shop.begin(order, total_timeout=4)
+    await asyncio.sleep(60)
+    job = await shop.job.job()
+    assert shop.done == ["charge", "refund"]
+    assert (job.status, job.error_type) == ("failed", "deadline")
