@@ -90,9 +90,9 @@ async def test_a_node_makes_a_snapshot_only_where_its_log_has_none(
     saved: list[Path] = []
     save = Backups.save
 
-    async def count(self: Backups, path: Path) -> dict[str, object]:
+    async def count(self: Backups, path: Path, *, history: bool) -> dict[str, object]:
         saved.append(path)
-        return await save(self, path)
+        return await save(self, path, history=history)
 
     monkeypatch.setattr(Backups, "save", count)
     async with local_node() as url, Client(url) as client:

@@ -1,4 +1,4 @@
-"""A result that JSON changes fails its job only if another job would receive that result."""
+"""A result that JSON changes stops its job only if another job would receive that result."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, QuorateError, Scheduler, Worker
+from quorate import Context, Scheduler, Worker
+from quorate.clients.response_types import JobView
 from quorate.testing import local_node
 
 pytestmark = pytest.mark.real
@@ -35,6 +36,10 @@ async def parent(ctx: Context, name: str) -> None:
     await ctx.call("discounts", app.tasks[name])
 
 
+async def jobs_with_errors(task: str) -> list[JobView]:
+    return [job async for job in app.client.jobs.iterate(name=task) if job.error_message]
+
+
 @pytest.mark.parametrize(
     ("task", "protocol"),
     [(discounts, "stream"), (discounts, "poll"), (discounts_in_process, "stream")],
@@ -48,8 +53,12 @@ async def test_only_a_consumed_result_must_survive_json(task: Any, protocol: Any
             assert [await job.result() for job in plain] == [{"7": 20}] * 20
             last = await app.chain(task.job(0), task.job(1)).submit()
             assert await last.result() == {"7": 20}
-            chain = await app.chain(task, bill).submit()
-            for each in (*followed, chain, await parent.submit(task.name)):
-                with pytest.raises(QuorateError, match="has int keys"):
-                    await each.result()
+            await app.chain(task, bill).submit()
+            await parent.submit(task.name)
+            while len(stopped := await jobs_with_errors(task.name)) < len(followed) + 2:
+                await asyncio.sleep(0.05)
+            assert {job.id for job in followed} < {job.id for job in stopped}
+            for job in stopped:
+                assert (job.error_type, job.finished) == ("ReplayDiverged", False)
+                assert "has int keys" in (job.error_message or "")
         await app.close()
