@@ -158,7 +158,7 @@ def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
         yield Obstacle(
             "dependencies", f"it waits for the end of jobs {ids_text}".rstrip(), "passes"
         )
-    elif view.state == lifecycle.SCHEDULED:
+    elif view.state == lifecycle.SCHEDULED and not has_diverged(services, view):
         yield Obstacle("scheduled", f"it is due at {until}", "passes", time_field(view.run_at_ms))
     elif view.is_away:
         for text, due_ms in describe_waits(services, view):

@@ -220,6 +220,8 @@ async def test_a_workflow_step_waits_for_its_annotation(shop: Shop, is_last: boo
     run = await flow.submit()
     await asyncio.sleep(30)
     assert shop.done == ["reserve", "charge"]
+    with pytest.raises(TimeoutError, match="step charge waits: it has stopped"):
+        await run.result(timeout=1)
     await deploy(shop, release(datetime)[0])
     await asyncio.sleep(30)
     assert (await shop.site.client.workflows.get(run.id)).status == "completed"
