@@ -21,7 +21,7 @@ async def reserve(number: int) -> str:
 
 
 @reserve.undo
-async def free(job: EndedJob) -> None:
+async def free(job: EndedJob[str]) -> None:
     print(f"{job.output} is free again")
 
 
@@ -32,7 +32,7 @@ async def charge(shelf: str) -> dict[str, str]:
 
 
 @charge.undo
-async def refund(job: EndedJob) -> None:
+async def refund(job: EndedJob[dict[str, str]]) -> None:
     print(f"{job.output['receipt']} is paid back")
 
 

@@ -45,8 +45,9 @@ class Undoable:
         """Declares the decorated function as the undo (saga compensation), which runs when a later
         part of the work fails.
 
-        The function takes `job: EndedJob`. The options are those of `app.task`. If the caller or
-        the workflow is cancelled, work that has begun finishes, with its retries, and is undone.
+        The function takes `job: EndedJob[T]`, where `T` is the type of the result. The options are
+        those of `app.task`. If the caller or the workflow is cancelled or times out, work that has
+        begun finishes, with its retries, and is undone.
 
         Args:
             finish_calls: If False, a cancellation interrupts a `ctx.call` of this task. An

@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar, Literal, get_args
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Generic,
+    Literal,
+    TypeVar,
+    cast,
+    get_args,
+)
 
 from msgspec import UNSET, Meta, UnsetType, field
 
@@ -409,8 +419,20 @@ class JobView(Answer):
         return self.status in FINISHED
 
 
-class EndedJob(Answer):
-    """The outcome of a job, which its follow-up job receives in the payload field `job`."""
+if TYPE_CHECKING:
+    import typing_extensions
+
+    Output = typing_extensions.TypeVar("Output", default=Any)
+else:
+    Output = TypeVar("Output")  # Defaults need Python 3.13.
+
+
+class EndedJob(Answer, Generic[Output], frozen=True):
+    """The outcome of a job, which its undo or follow-up job receives in the payload field `job`.
+
+    With the annotation `EndedJob[Decimal]`, `output` is a `Decimal`. Without a type, it is the
+    result's JSON. It is None if the job has not completed.
+    """
 
     id: str
     name: str = ""
@@ -418,7 +440,10 @@ class EndedJob(Answer):
     attempt: int = 0
     error_type: str | None = None
     error_message: str | None = None
-    output: Any = None
+    if TYPE_CHECKING:  # An undo always has a result, and needs no check for None.
+        output: Output = field(default=cast(Any, None))
+    else:
+        output: Output | None = None
 
 
 class ResultAnswer(Answer):

@@ -50,8 +50,8 @@ _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def is_ended_job(annotation: Any) -> bool:
-    """Returns whether the annotation is `EndedJob`, an argument that the cluster fills in."""
-    return EndedJob in union_members(annotation)
+    """Returns whether the annotation is an `EndedJob`, an argument that the cluster fills in."""
+    return any((typing.get_origin(each) or each) is EndedJob for each in union_members(annotation))
 
 
 def union_members(annotation: Any) -> tuple[Any, ...]:
