@@ -176,8 +176,7 @@ class JobPort:
             return NullStepStorage()
         store = self.steps.store_of(context.key)
         store.cleans_up = self._executors[context.name].cleans_up
-        if store.cleans_up:
-            store.on_declared = self.outlast_deadline
+        store.on_declared = self.outlast_deadline
         if isinstance(context, SyncContext):
             store.suspend_timeouts = IN_THREAD
         return store
