@@ -37,7 +37,7 @@ STATUSES = {
     journal.JOB_UNSUCCESSFUL: "failed",
     journal.TRIED: "unfinished",
 }
-KEYLESS_MARKS = (journal.NO_KEY_READ_MARK, journal.KEYLESS_MARK)
+KEYLESS_MARKS = (*journal.NO_KEY_READ_MARKS, journal.KEYLESS_MARK)
 
 
 class Note(msgspec.Struct):

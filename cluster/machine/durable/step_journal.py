@@ -73,7 +73,10 @@ FREE_TRY_MARK = 13  # From level 17 on: an adaptive limit has excused this TRIED
 # previews tell it from KEY_READ_MARK.
 PUBLIC_ID_MARK = 14
 KEY_READ_MARKS = (KEY_READ_MARK, PUBLIC_ID_MARK)
-RESULT_MARKS = (0, KEYLESS_MARK, NO_KEY_READ_MARK, *KEY_READ_MARKS)
+# From level 18 on: as NO_KEY_READ_MARK, for the saved time of a job without retries.
+TIME_MARK = 15
+NO_KEY_READ_MARKS = (NO_KEY_READ_MARK, TIME_MARK)
+RESULT_MARKS = (0, KEYLESS_MARK, *NO_KEY_READ_MARKS, *KEY_READ_MARKS)
 CALL_TO_REPEAT = b'{"tries":0,"is_call":true}'  # The value of the TRIED record of a call.
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.

@@ -23,7 +23,7 @@ from cluster.machine.durable.step_journal import (
     KEYLESS_UNDO_MARK,
     LARGE_VALUE_BYTES,
     LASTING_MARK,
-    NO_KEY_READ_MARK,
+    NO_KEY_READ_MARKS,
     RANDOM_MARK,
     RESULT_MARKS,
     TRIED,
@@ -82,7 +82,7 @@ def records_before_first_key(row: Function) -> int:
     keyless_calls = {each.name for each in (row.call_seeds or {}).values() if each.is_keyless}
     for number in range((row.repair or Repair()).keyless_count, len(row.records)):
         record = row.records[number]
-        has_no_key = record.event_number == NO_KEY_READ_MARK or record.name in keyless_calls
+        has_no_key = record.event_number in NO_KEY_READ_MARKS or record.name in keyless_calls
         if has_no_key and record.attempt:  # A clone does not repeat what it has taken over.
             continue
         if is_work(record) or is_random(record) or record.kind == JOB_UNSUCCESSFUL:

@@ -19,6 +19,7 @@ from ...wire.durable_values import (
     NO_KEY_READ,
     PUBLIC_ID_READ,
     RANDOM_RESULT,
+    TIME_RESULT,
     RefusedResult,
 )
 from ..attempts.checkpoints import CheckpointRefused
@@ -127,8 +128,8 @@ class StepRunner:
                             move = replace(move, known=KEYLESS_RESULT)
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
-                    if not (self._context.max_retries or self._has_begun_clean_up):
-                        self._context._note_resume_point()
+                    if not self._context.max_retries:
+                        move = self._note_progress(step, move)
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
                         self._context.has_saved_step = not self._context.is_stopped
@@ -160,6 +161,15 @@ class StepRunner:
         elif step.has_undo and self.random_values:
             known = KEYLESS_RESULT
         return DurableRequest("completed", step.key, Raw(text), began, seconds, known=known)
+
+    def _note_progress(self, step: OpenCall, move: DurableRequest) -> DurableRequest:
+        """Lets a job without retries resume after this step. A time or random value is no progress,
+        which the cluster learns from the returned move."""
+        if step.kind != "value" and not self._has_begun_clean_up:
+            self._context._note_resume_point()
+        elif step.kind == "value" and move.known == NO_KEY_READ:
+            return replace(move, known=TIME_RESULT)
+        return move
 
     def _key_use(self, threads: StepThreads, began: int) -> DurableRequest | None:
         if not threads.has_read_key:

@@ -135,6 +135,33 @@ async def test_without_retries_only_a_job_with_progress_starts_again(
     )
 
 
+@pytest.mark.parametrize(
+    ("fault", "error_type"),
+    [("deploy", "worker_stopped"), ("kill", "worker_lost"), ("timeout", "timeout")],
+)
+@simulation(worker_return_seconds=10)
+async def test_a_saved_time_or_random_value_is_no_progress(
+    cluster: ObservedCluster, fault: str, error_type: str
+) -> None:
+    payments = []
+
+    @cluster.app.task(max_retries=0, timeout=2 if fault == "timeout" else 60)
+    async def pay(ctx: Context) -> None:
+        payments.append((await ctx.now(), await ctx.uuid()))
+        await asyncio.sleep(3)
+
+    worker = await cluster.start_worker(grace=0)
+    job = await pay.submit()
+    await asyncio.sleep(1.5)
+    if fault == "kill":
+        cluster.kill_worker(worker)
+    elif fault == "deploy":
+        worker.stop()
+    await cluster.start_worker()
+    assert (await cluster.finished(job.id))["error_type"] == error_type
+    assert len(payments) == 1
+
+
 @simulation()
 async def test_an_explicit_requeue_repeats_a_job_without_retries(cluster: ObservedCluster) -> None:
     starts = declare(cluster.app, max_retries=0, on_shutdown="requeue")

@@ -15,8 +15,14 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
-from cluster.machine.durable.step_journal import COMPLETED, ENDING_MARK, LASTING_MARK
-from cluster.machine.durable.steps_kept_on_retry import has_begun
+from cluster.machine.durable.step_journal import (
+    COMPLETED,
+    ENDING_MARK,
+    LASTING_MARK,
+    RANDOM_MARK,
+    TIME_MARK,
+)
+from cluster.machine.durable.steps_kept_on_retry import has_begun, is_lasting
 from cluster.machine.effects import Effects, Finished, note_returning
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
@@ -180,6 +186,7 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     if (
         failure.outcome == "lost"
         and not failure.retry_at_ms
+        and not _has_only_values_without_retries(state, job)
         and clean_up_before(state, job, failure.error_type, failure.error_message)
     ):
         _requeue(state, job, state.now_ms, effects)
@@ -301,10 +308,23 @@ def made_progress(state: State, job: Job) -> bool:
     """Return whether the attempt saved a new step or checkpoint. A lost worker then does not count
     as a failure, because a job that runs for hours may lose many workers."""
     has_moved = state.tables.functions.was_advanced_by(job.id, job.attempt)
+    has_moved = has_moved and not _has_only_values_without_retries(state, job)
     # Saved arguments are no progress: the next attempt would repeat all of the work.
     if has_moved and (state.level < LEVEL_16 or has_begun(state, job.id)):
         return True  # this terminates, because the number of steps is limited
     return state.tables.checkpoints.was_advanced_by(job.id, job.attempt) and may_be_lost_again(job)
+
+
+def _has_only_values_without_retries(state: State, job: Job) -> bool:
+    """Return whether a job with `max_retries=0` has saved nothing but values such as `ctx.now()`.
+    A replay, even for clean-up, would repeat all of its work."""
+    row = state.tables.functions.find(job.id) if state.level >= LEVEL_18 else None
+    if row is None or row.waits or row.times_away or state.tables.callers.find(job.id) is not None:
+        return False
+    if retry_limit(state, job):
+        return False
+    saved = {(each.kind, each.event_number) for each in row.records if not is_lasting(each)}
+    return bool(saved) and saved <= {(COMPLETED, RANDOM_MARK), (COMPLETED, TIME_MARK)}
 
 
 def may_be_lost_again(job: Job) -> bool:
