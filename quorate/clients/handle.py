@@ -27,6 +27,7 @@ from .current_job import CURRENT, waiting_for_others
 from .durations import Duration, to_seconds
 from .resources.job_output_stream import Stream
 from .response_types import JobView, Why
+from .stranded_waits import awaiting, job_lacks_worker
 from .transport import Consistency
 from .wait_reports_for_deadlocks import detecting_deadlock
 
@@ -192,9 +193,13 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         return await self._wait_inside_job(timeout)
 
     async def _wait_inside_job(self, timeout: Duration | None) -> JobView:
+        transport = self.client.transport
         with waiting_for_others(), as_awaited_child(self.client.jobs.cancel_many, self.id):
             try:
-                async with detecting_deadlock(self.client.transport, timeout, job_id=self.id):
+                async with (
+                    awaiting(job_lacks_worker, transport, self.id),
+                    detecting_deadlock(transport, timeout, job_id=self.id),
+                ):
                     return await self._wait(timeout)
             except Conflict as error:
                 if error.code != TooManyWaiting.code:

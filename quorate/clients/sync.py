@@ -18,6 +18,7 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
@@ -31,6 +32,7 @@ from .connection.gevent_threads import CrossThreadFuture, gevent_monkey
 from .connection.loop_executor import LoopExecutor
 from .connection.sync_async_bridge import RUNNER, sleep
 from .connection.tls import TlsPath
+from .current_job import CURRENT
 from .durations import Duration
 from .handle import Handle
 from .response_types import JobView, Why
@@ -52,6 +54,7 @@ else:
 T = TypeVar("T")
 R = TypeVar("R")
 NOTICE_STOP_SECONDS = 0.1
+NOTICE_INTERRUPT_SECONDS = 1.0
 
 logger = logging.getLogger("quorate")
 _warned: set[str] = set()  # The warning is logged once per process.
@@ -175,6 +178,9 @@ def _result_of(future: concurrent.futures.Future[T]) -> T:
     """Waits for the loop's thread."""
     if isinstance(future, CrossThreadFuture) and gevent_monkey():
         future.wait_in_greenlet()
+    while CURRENT.get(None) is not None and not future.done():
+        with suppress(TimeoutError):  # A worker can interrupt a job's thread only between waits.
+            future.exception(NOTICE_INTERRUPT_SECONDS)
     return future.result()
 
 

@@ -79,6 +79,10 @@ class ShutdownRequested(msgspec.Struct, array_like=True, tag="leaving"):
     """The worker is shutting down: `ctx.shutdown_requested` becomes true."""
 
 
+class AskToLeave(msgspec.Struct, array_like=True, tag="ask_to_leave"):
+    """See `Context._ask_to_leave`."""
+
+
 class StoreResponse(msgspec.Struct, array_like=True, tag="told"):
     """The cluster's JSON response to the `StoreRequest` with this number. With `later_ms`, the
     error is a RetryLater with that delay."""
@@ -224,7 +228,7 @@ class Refused(msgspec.Struct, array_like=True, tag="refused"):
 
 
 Ended = Done | Failed | Halted | Restarted | Refused
-ToProcess = Initialize | Run | Stop | ShutdownRequested | StoreResponse | CheckWaits
+ToProcess = Initialize | Run | Stop | ShutdownRequested | AskToLeave | StoreResponse | CheckWaits
 ToWorker = (
     Ready
     | ProgressReport

@@ -237,10 +237,13 @@ class JobPort:
         run = self.running.get(context.key)
         return run is not None and run.definition.may_leave_early
 
-    def leave_early(self, context: Context) -> None:
-        """Hands back a durable function that is between steps, as the worker is shutting down."""
-        if (run := self.running.get(context.key)) is not None and run.stop_reason is None:
-            call_unowned(self._stop, run, RELEASED)
+    def leave_early(self, context: Context, *, interrupts: bool) -> None:
+        """Hands a job back, as the worker is shutting down; from any thread."""
+        self._on_loop(partial(self._hand_back, context.key, interrupts=interrupts))
+
+    def _hand_back(self, key: AttemptKey, *, interrupts: bool) -> None:
+        if (run := self.running.get(key)) is not None and run.stop_reason is None:
+            self._stop(run, RELEASED, interrupts=interrupts)
 
     def begin_again(self, context: Context, payload: Any) -> bool:
         """Asks the cluster to restart the job with this payload (`BeginAgain`). Until the cluster
@@ -298,4 +301,4 @@ class JobPort:
     def outlast_deadline(self, key: AttemptKey) -> None: ...
 
     @abstractmethod
-    def _stop(self, run: RunningAttempt, reason: str) -> None: ...
+    def _stop(self, run: RunningAttempt, reason: str, *, interrupts: bool = True) -> None: ...

@@ -43,6 +43,7 @@ COOPERATIVE_SECONDS = 2.0  # how long a job that was asked to stop has before it
 REINTERRUPT_SECONDS = 5.0  # between further interruptions
 HUNG_SECONDS = 30.0  # A job that still runs so long after its stop counts as hung.
 BLOCKED_SECONDS = 1.0
+ASK_TO_LEAVE_SECONDS = 1.0
 HAND_OVER_SECONDS = 2.0  # If the loop is blocked so long, unstarted jobs are handed back.
 
 
@@ -70,7 +71,7 @@ class Runner(AttemptTasks):
         self._alarm: LoopAlarm | None = None
         self._hand_over: Callable[[list[AttemptKey]], None] = lambda keys: None
         self._blocking_task_name = ""  # the name of the task that the alarm found blocking the loop
-        self.release_checkpointed_at = math.inf  # A shutdown sets it.
+        self.ask_to_leave_at = math.inf  # A shutdown sets it.
         self._is_releasing = False  # The worker is handing all of its jobs back.
         self.on_hung: Callable[[RunningAttempt], None] = self.abandon
         self.extend_deadline: Callable[[float], None] = lambda _: None  # receives new deadlines
@@ -263,7 +264,7 @@ class Runner(AttemptTasks):
             if run is not None:
                 self._stop(run, reason)
 
-    def _stop(self, run: RunningAttempt, reason: str) -> None:
+    def _stop(self, run: RunningAttempt, reason: str, *, interrupts: bool = True) -> None:
         run.may_finish = False
         if run.stop_reason is not None:
             # The first reason decides the result, unless no result is wanted any more.
@@ -272,7 +273,7 @@ class Runner(AttemptTasks):
             return
         self._mark_stopping(run, reason)
         is_listening = run.context().request_stop(STOP_REASONS[reason])
-        if not is_listening and not run.definition.executor.stops_cooperatively:
+        if interrupts and not is_listening and not run.definition.executor.stops_cooperatively:
             self._interrupt(run)
 
     def _interrupt(self, run: RunningAttempt) -> None:
@@ -319,8 +320,8 @@ class Runner(AttemptTasks):
                 self._interrupt_again(run, now)
         if now >= self._next_stop_at:
             self._stop_timed_out(now)
-        if now >= self.release_checkpointed_at:
-            self._release_checkpointed()
+        if now >= self.ask_to_leave_at:
+            self._ask_to_leave(now)
         if self._alarm is not None:
             self._alarm.postpone() if self.running_count else self._alarm.disarm()
         self._sweep_timer = (
@@ -349,11 +350,12 @@ class Runner(AttemptTasks):
             else:
                 self._next_stop_at = min(self._next_stop_at, run.stop_at)
 
-    def _release_checkpointed(self) -> None:
-        """Hands back the jobs that can resume from a checkpoint."""
+    def _ask_to_leave(self, now: float) -> None:
+        """Lets each job decide whether it leaves the stopping worker."""
+        self.ask_to_leave_at = now + ASK_TO_LEAVE_SECONDS
         for run in list(self.running.values()):
-            if run.stop_reason is None and run.has_checkpoint and run.definition.may_leave_early:
-                self._stop(run, RELEASED)
+            if run.stop_reason is None and run.created_context is not None:
+                run.created_context._ask_to_leave()
 
     def _warn_if_blocked(self, now: float) -> None:
         """Warns about a blocked loop, which delays heartbeats and can cost the worker its jobs."""

@@ -122,11 +122,6 @@ class RunningAttempt(msgspec.Struct, eq=False):
             context.function().expects_past = context._has_resume_point = True
         return context
 
-    @property
-    def has_checkpoint(self) -> bool:
-        context = self.created_context
-        return bool(self.checkpoint) or (context is not None and context._has_saved_checkpoint)
-
     def is_failed_step(self, error: BaseException) -> bool:
         """Returns whether this is the saved, final error of a step, which a retry would only
         replay."""

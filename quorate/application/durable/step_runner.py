@@ -300,9 +300,10 @@ class StepRunner:
     ) -> None:
         function, key = self._function, step.key
         self._cancelled_steps.add(key)
+        has_calls = threads.calls and not self._context.is_stopped  # Else the worker awaits them.
         if text is not None and key in function.unacknowledged:
             step.result = _completed_record(text, began)
-        elif (text is not None and not function.is_lost) or threads.left:
+        elif (text is not None and not function.is_lost) or threads.left or has_calls:
             self._threads.add(threads)
             function.keep_in_background(key, self._save_late(step, threads, tries, began, text))
 
@@ -319,6 +320,8 @@ class StepRunner:
         try:
             if running := threads.running:
                 await asyncio.wait(running)
+            if text is None:
+                await threads.wait_for_calls()
         finally:
             self._threads.discard(threads)
         if text is None:

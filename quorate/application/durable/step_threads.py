@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
 from typing import Any
 
@@ -16,6 +17,7 @@ from msgspec import Struct
 from ..library_settings import with_thread_settings
 
 REINTERRUPT_SECONDS = 5.0  # between two attempts to interrupt a thread
+POLL_SECONDS = 0.05
 
 ValueOrError = tuple[Any, BaseException | None]
 
@@ -60,12 +62,26 @@ class StepThreads(Struct, eq=False):
     # The step has returned after it saw the stop. No attempt follows, and only a result is undone.
     is_saved_for_undo: bool = False
     left: tuple[StepThread, ...] = ()
+    calls: set[Future[Any]] | None = None  # its unfinished `to_thread` and `run_in_executor` calls
     has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
     has_read_key: bool = False
+
+    def note_call(self, call: Future[Any]) -> None:
+        if self.calls is None:
+            self.calls = set()
+        self.calls.add(call)
+        call.add_done_callback(self.calls.discard)
 
     @property
     def running(self) -> list[asyncio.Future[ValueOrError]]:
         return [thread.ended for thread in self.left if not thread.ended.done()]
+
+    async def wait_for_calls(self) -> None:
+        """Waits for the calls in threads, which cannot be interrupted. Calls that begin later are
+        not awaited, because they may belong to a library's endless background task."""
+        for call in [*(self.calls or ())]:
+            while not call.done():  # noqa: ASYNC110 - cancelling a wrapped future would cancel the call
+                await asyncio.sleep(POLL_SECONDS)
 
     def interrupt(self) -> None:
         for thread in self.left:
@@ -76,6 +92,7 @@ class StepThreads(Struct, eq=False):
         while running := self.running:
             self.interrupt()
             await asyncio.wait(running, timeout=REINTERRUPT_SECONDS)
+        await self.wait_for_calls()
 
     def result(self) -> tuple[Any] | None:
         """Returns the value that the step's abandoned thread has returned, in a 1-tuple. Returns

@@ -11,6 +11,7 @@ import msgspec
 from ...wire import decoders
 from ..current_job import waiting_for_others
 from ..response_types import JobView
+from ..stranded_waits import awaiting, job_lacks_worker
 from .job_progress_stream import EventCursor, stream_events
 
 if TYPE_CHECKING:
@@ -62,16 +63,17 @@ class Stream(Generic[R]):
     async def __aiter__(self) -> AsyncIterator[Any]:
         if self._finished_job is None:
             with waiting_for_others():
-                async for kind, data in stream_events(
-                    self._transport, self._handle.id, self._cursor, self._query
-                ):
-                    if kind == "end":
-                        self._finished_job = decoders.decode(data, type=JobView, strict=False)
-                    elif kind == "gap":
-                        yield _read_gap(data)
-                    elif kind in ("piece", "restart"):
-                        for item in self._read(kind, data):
-                            yield item
+                async with awaiting(job_lacks_worker, self._transport, self._handle.id):
+                    async for kind, data in stream_events(
+                        self._transport, self._handle.id, self._cursor, self._query
+                    ):
+                        if kind == "end":
+                            self._finished_job = decoders.decode(data, type=JobView, strict=False)
+                        elif kind == "gap":
+                            yield _read_gap(data)
+                        elif kind in ("piece", "restart"):
+                            for item in self._read(kind, data):
+                                yield item
         if self._finished_job is not None:
             self._result = [await self._handle.result_in(self._finished_job)]
 

@@ -67,6 +67,29 @@ async def test_a_retry_waits_for_the_thread(cluster: ObservedCluster) -> None:
     assert ledger == APART
 
 
+@pytest.mark.parametrize("end", ["step timeout", "own timeout", "cancelled call"])
+@simulation()
+async def test_the_next_try_of_a_step_waits_for_the_thread(
+    cluster: ObservedCluster, end: str
+) -> None:
+    ledger: list[str] = []
+
+    async def step() -> None:
+        async with asyncio.timeout(1 if end == "own timeout" else None):
+            await asyncio.to_thread(write, ledger, "b" if ledger else "a", 20)
+
+    @cluster.app.task(max_retries=1)
+    async def work(ctx: Context) -> None:
+        if end == "cancelled call":
+            with suppress(TimeoutError):
+                await asyncio.wait_for(ctx.run("write", step), 1)
+        await ctx.with_options(timeout=1 if end == "step timeout" else 60).run("write", step)
+
+    await cluster.start_worker()
+    await (await work.submit()).result()
+    assert ledger == APART
+
+
 @pytest.mark.parametrize("case", ["ends by itself", "hangs"])
 @simulation()
 async def test_other_attempts_do_not_wait(

@@ -8,7 +8,7 @@ import sys
 import time
 from asyncio.subprocess import Process
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from quorate import Client, Context, Handle, SyncContext, ThreadStopped
 from quorate.testing import local_node
 
 MAILS = [*range(40)]
+KINDS = ("", "process_")
 
 
 async def deploy(cluster: ObservedCluster, job: Handle[Any], sent: list[Any]) -> tuple[int, int]:
@@ -96,6 +97,96 @@ async def test_a_job_with_a_checkpoint_leaves_after_five_seconds(
     leaves = case in ("may leave", "has no retry")
     assert await deploy(cluster, await newsletter.submit(), sent) == ((6, 2) if leaves else (40, 1))
     assert sent == MAILS
+
+
+@pytest.mark.parametrize("case", OPTIONS)
+@pytest.mark.parametrize("boundary", ["item", "cursor", "block"])
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@simulation()
+async def test_a_job_with_step_blocks_leaves_at_its_next_boundary(
+    cluster: ObservedCluster, kind: str, boundary: str, case: str
+) -> None:
+    sent: list[int] = []
+
+    def mails(ctx: Context) -> Iterator[int]:
+        if boundary == "block":
+            for mail in MAILS:
+                with ctx.step(f"send {mail}") as step:
+                    if not step.is_done:
+                        yield mail
+            return
+        with ctx.step("send") as step:
+            if boundary == "item":
+                yield from step.rest(MAILS)
+                return
+            for mail in MAILS[step.cursor or 0 :]:
+                yield mail
+                step.cursor = mail + 1
+
+    @cluster.app.task("plain", **OPTIONS[case])
+    def plain(ctx: Context) -> None:
+        for mail in mails(ctx):
+            sent.append(mail)
+            time.sleep(4.5)
+
+    @cluster.app.task("async", **OPTIONS[case])
+    async def coroutine(ctx: Context) -> None:
+        try:
+            for mail in mails(ctx):
+                await send(sent, mail, 4.5)
+        finally:
+            await asyncio.sleep(0.5)
+            closed.append(ctx.attempt)
+
+    closed: list[int] = []
+    leaves = case in ("may leave", "has no retry")
+    job = await cluster.app.submit(kind)
+    assert await deploy(cluster, job, sent) == ((2, 2) if leaves else (40, 1))
+    assert sent == MAILS
+    assert kind == "plain" or closed[0] == 1
+
+
+@pytest.mark.parametrize(
+    "case", ["earlier block", "earlier checkpoint", "nested", "parallel", "durable", "handler"]
+)
+@simulation()
+async def test_saved_progress_does_not_interrupt_other_work(
+    cluster: ObservedCluster, case: str
+) -> None:
+    sent: list[int] = []
+
+    async def send_all(ctx: Context) -> None:
+        with ctx.step("send"):
+            for mail in MAILS:
+                await send(sent, mail)
+                if case == "nested":
+                    await count(ctx, f"count {mail}", 2)
+
+    async def count(ctx: Context, name: str, items: int) -> None:
+        with ctx.step(name) as step:
+            for _ in step.rest(range(items)):
+                await asyncio.sleep(0.5)
+
+    @cluster.app.task()
+    async def newsletter(ctx: Context) -> None:
+        if case == "durable":
+            await ctx.run("import", ctx.checkpoint, 3)
+            for mail in MAILS:
+                await send(sent, mail)
+        elif case == "parallel":
+            await asyncio.gather(send_all(ctx), count(ctx, "count", 30))
+        elif case == "handler":
+            try:
+                raise ConnectionError
+            except ConnectionError:
+                with ctx.step("apologise") as step:
+                    for mail in step.rest(MAILS):
+                        await send(sent, mail)
+        else:
+            ctx.checkpoint(1) if case == "earlier checkpoint" else await count(ctx, "render", 1)
+            await send_all(ctx)
+
+    assert await deploy(cluster, await newsletter.submit(), sent) == (40, 1)
 
 
 @pytest.mark.parametrize("case", OPTIONS)
@@ -224,8 +315,32 @@ def checkpoints(ctx: Context) -> None:
     for mail in range(ctx.last_checkpoint or 0, 40):
         if ctx.cancelled:
             raise ThreadStopped
-        send("checkpoints", mail, 1 if ctx.attempt == 1 else 0)
+        send(ctx.name, mail, 1 if ctx.attempt == 1 else 0)
         ctx.checkpoint(mail + 1)
+
+app.task("process_checkpoints", kind="process")(checkpoints.function)
+
+def items(ctx: Context) -> None:
+    with ctx.step("send") as step:
+        for mail in step.rest(range(40)):
+            send(ctx.name, mail, 4.5 if ctx.attempt == 1 else 0)
+
+app.task("items")(items)
+app.task("process_items", kind="process")(items)
+
+@app.task()
+def child(mail: int, ctx: Context) -> None:
+    send("child", mail, 0)
+
+def parent(ctx: Context) -> None:
+    send(ctx.name, "begins", 0)
+    while not (ctx.shutdown_requested or ctx.attempt > 1):
+        time.sleep(0.1)
+    time.sleep(1)
+    child.submit_sync(len(ctx.name), key=f"{ctx.job_id}/child").result()
+
+app.task("parent")(parent)
+app.task("process_parent", kind="process")(parent)
 
 def steps(ctx: SyncContext) -> None:
     for mail in range(40):
@@ -301,16 +416,17 @@ async def default_worker(url: str, folder: Path) -> AsyncIterator[Process]:
 @pytest.mark.counts_work
 async def test_a_platform_kills_a_default_worker_30_seconds_after_sigterm(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(APP)
-    resuming = ("checkpoints", "steps", "process_steps")
+    resuming = [kind + task for kind in KINDS for task in ("checkpoints", "steps", "items")]
+    parents = [f"{kind}parent" for kind in KINDS]
     async with local_node() as url, Client(url) as client:
-        tasks = ("mails", *resuming, "endless", "once")
+        tasks = ("mails", *resuming, *parents, "endless", "once")
         jobs = {task: await client.submit(task) for task in tasks}
         async with default_worker(url, tmp_path) as worker:
             while not have_begun(tmp_path, tasks):  # noqa: ASYNC110 - a file has no event
                 await asyncio.sleep(0.05)
             worker.terminate()
             await asyncio.gather(asyncio.sleep(30), jobs["mails"].result())
-            assert [await jobs[task].status() for task in resuming] == ["pending"] * 3
+            assert {await jobs[task].status() for task in (*resuming, *parents)} == {"pending"}
             assert (worker.returncode, await jobs["endless"].status()) == (None, "running")
         async with default_worker(url, tmp_path):
             ends = {task: await job.wait() for task, job in jobs.items()}
@@ -319,6 +435,8 @@ async def test_a_platform_kills_a_default_worker_30_seconds_after_sigterm(tmp_pa
     assert {each.status for each in ends.values()} == {"completed"}
     expected = [f"mails:{mail}" for mail in range(12)]
     expected += [f"{task}:{mail}" for task in resuming for mail in MAILS]
+    expected += [f"{task}:begins" for task in parents] * 2
+    expected += [f"child:{len(task)}" for task in parents]
     assert effects(tmp_path) == Counter([*expected, "once:begins", *["endless:begins"] * 2])
 
 
