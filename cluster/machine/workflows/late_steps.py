@@ -19,10 +19,10 @@ def lift_workflow_deadlines(state: State, job_ids: Sequence[int]) -> None:
     tables = state.tables
     if state.level < LEVEL_18 or not job_ids or not tables.watched.has_any(job_ids):
         return
-    for job in map(tables.jobs.find, job_ids):
-        if not isinstance(job, Job) or job.extra is None or not job.extra.deadline_ms:
+    for job in tables.jobs.rows_of(job_ids):
+        if job.extra is None or not job.extra.deadline_ms or job.state != lifecycle.RUNNING:
             continue
-        for watcher in tables.watched.of(job.id) if job.state == lifecycle.RUNNING else ():
+        for watcher in tables.watched.of(job.id):
             if watcher.kind == WORKFLOWS and watcher.place >= 0:
                 plan = tables.workflows.by_id[watcher.id].plans[watcher.place]
                 if _may_outlast_timeout(plan):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from observed_nodes import ObservedCluster, simulation
 from shop_releases import Shop, open_shop
 
-from quorate import Context
+from quorate import Context, SyncContext
 from quorate.worker.runner import Runner
 
 pytestmark = pytest.mark.slow
@@ -84,3 +86,25 @@ async def test_a_worker_that_stops_at_the_deadline_loses_no_undo(
     job = await shop.job.job()
     assert shop.done == ["charge", "refund"]
     assert (job.status, job.error_type) == ("failed", "deadline")
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@simulation()
+async def test_a_plain_function_finishes_its_step_too(
+    cluster: ObservedCluster, protocol: str
+) -> None:
+    effects: list[str] = []
+
+    def charge() -> None:
+        effects.append("charge")
+        time.sleep(20)
+
+    @cluster.app.task()
+    def order(ctx: SyncContext) -> None:
+        ctx.with_options(undo=lambda _: effects.append("refund")).run("pay", charge)
+        ctx.run("ship", effects.append, "ship")
+
+    await cluster.start_worker(protocol=protocol)
+    job = await order.submit(total_timeout=4)
+    assert (await cluster.finished(job.id))["error_type"] == "deadline"
+    assert effects == ["charge", "refund"]
