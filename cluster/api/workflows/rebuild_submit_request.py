@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_text
 from cluster.api.jobs.job_options import render_callback, request_fields
+from cluster.api.jobs.own_retries import without_own_retries
 from cluster.api.jobs.submitting_job import notes_of_step, with_notes, with_parent_of
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
@@ -83,7 +84,8 @@ def _nonempty(**fields: Any) -> Fields:
 
 def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
     """Return the plans with one decrypted text as their payload, and without their creator,
-    parent and trace context, which belong to the first submission."""
+    parent and trace context, which belong to the first submission. So does the mark of its own
+    `max_retries`, which a node sets again when it gets the request."""
 
     def plain(text: bytes) -> bytes:
         return split_traceparent(decrypt(text))[0].replace(b"\n", b" ").replace(b"\r", b" ")
@@ -105,7 +107,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
             on_success=callback(plan.on_success),
             on_failure=callback(plan.on_failure),
         )
-        for plan in plans
+        for plan in map(without_own_retries, plans)
     ]
 
 
