@@ -118,11 +118,11 @@ class _Edge:
     async def add_common_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         """Adds the headers with the leader's address and this node's applied log index."""
         headers = response.headers
+        for name, value in request.get(COVERAGE_HEADERS, {}).items():
+            headers.setdefault(name, value)
         if INDEX_HEADER in headers:
             return  # A forwarded response already has the leader's headers.
         headers[INDEX_HEADER] = str(self._raft.applied_index)
-        for name, value in request.get(COVERAGE_HEADERS, {}).items():
-            headers.setdefault(name, value)
         headers["X-Content-Type-Options"] = "nosniff"  # Job outputs are untrusted content.
         leader = self._raft.leader_http
         if leader is not None:
