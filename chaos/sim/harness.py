@@ -12,9 +12,11 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 from aiohttp import web_app
 
+from cluster import epoch_opening
 from cluster.machine.apply import Strictness
 from quorate.testing.simulation import Stuck, patch_running_loop
 from quorate.testing.simulation.cluster import Cluster
@@ -101,7 +103,9 @@ def run_simulation(
     )
     gc.disable()  # Finalizers must not run in the middle of a simulation.
     try:
-        loop.run_until_complete(world.end_with(story))
+        # The secret of public ids is in the log, and so in the digest.
+        with patch.object(epoch_opening, "token_hex", lambda count: "5e" * count):
+            loop.run_until_complete(world.end_with(story))
     except Exception as error:
         world.fail(f"the loop failed: {error!r}")
     finally:
