@@ -72,6 +72,12 @@ class JobScope:
             context._refusing_scope = outer
 
 
+def save_external_checkpoint(context: Context, state: Any) -> None:
+    """Saves the progress of work that runs outside the worker. Unlike `Context.checkpoint`, it is
+    allowed in every job scope, because a scope's rollback does not undo such work."""
+    context._checkpoints().keep(state)
+
+
 def _refusal_of_steps(name: str) -> str:
     return (
         f"Steps cannot run in the job scope {name}. If it holds a transaction, a crash would roll "

@@ -19,6 +19,7 @@ import msgspec
 
 from ... import CheckpointTooLarge
 from ...application.context import Context
+from ...extend import save_external_checkpoint
 from ...wire import decoders
 from .external_run_tracking import Outcome
 
@@ -51,8 +52,7 @@ class Place(msgspec.Struct, omit_defaults=True):
     missed_at: float = 0.0  # Since when the job has waited for a worker that reaches its engine.
 
     def save(self, context: Context) -> None:
-        # A job scope may refuse `checkpoint`, but its transaction does not cover an engine's work.
-        context._checkpoints().keep(msgspec.json.decode(msgspec.json.encode(self)))
+        save_external_checkpoint(context, msgspec.json.decode(msgspec.json.encode(self)))
 
     after_rest: str = ""  # The position from its "@" on.
     first: str = ""  # The position of the first line after `after`, to detect log rotation.
@@ -217,8 +217,8 @@ class ProgramOutput:
                 self._checkpoint.own = value
             elif message_type == "used":
                 self._context.used(*value)
-            elif message_type == "public_id_read":
-                self._context._note_public_id_read()
+            elif message_type == "public_id_read" and self._context.find_public_id():
+                _ = self._context.public_id  # The context reports this read to the cluster.
 
     def _track_line(self, position: str, size: int) -> None:
         """Moves the resume position past the lines that a later attempt will not need."""
