@@ -154,7 +154,8 @@ async def test_a_restored_cell_gets_a_later_pause_before_it_starts(shop: Shop, c
     assert not restored.is_ready
     await shop.admin.in_cell(cell).limits.pause("customer", customer)
     await until(lambda: restored.is_ready)
-    assert (await shop.admin.jobs.get(job.id)).reason == "key_paused"
+    obstacles = (await shop.admin.jobs.why(job.id)).obstacles
+    assert any(customer in each.detail and "paused" in each.detail for each in obstacles), obstacles
 
 
 @pytest.mark.parametrize("cell", ["c2", "home"])

@@ -125,7 +125,7 @@ async def test_psycopg2_gives_up_on_a_silent_connection_too(
 async def test_sigterm_ends_a_relay_whose_connection_is_silent(any_shop: Any) -> None:
     program = (
         "import sys; from quorate.cli import main;"
-        "from quorate.outbox import relay_connection, relay;"
+        "from quorate.contrib.outbox import relay_connection, relay;"
         "relay_connection.SILENCE_SECONDS = 3600;"
         "relay.LAST_SECONDS = relay.CLOSE_SECONDS = 0.1;"
         "sys.exit(main())"

@@ -134,7 +134,7 @@ class Trial:
         path = self._folder / f"{task}-{how}-{then}".replace(" ", "-")
         line = f"echo $$ > {path}; {program}"
         payload = {"how": how, "line": line, "pid": str(path), "then": then}
-        job_id = await self._node.add(task, payload, max_retries=0, **options)
+        job_id = await self._node.add(task, payload, **{"max_retries": 0, **options})
         async with asyncio.timeout(60):
             while not path.exists() or not path.read_text():  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
@@ -283,9 +283,13 @@ async def test_a_job_completes_only_with_children_that_must_finish(
     runs = [trial.run(task, "plain", "time out", STUBBORN, timeout_seconds=3) for task in tasks]
     assert await asyncio.gather(*runs) == [("timeout", False)] * 3
 
-    jobs = dict([await trial.add(task, "plain", "return", STUBBORN) for task in tasks])
+    jobs = dict(
+        [await trial.add(task, "plain", "return", STUBBORN, max_retries=1) for task in tasks]
+    )
+    once, _ = await trial.add("thread", "silenced", "return", STUBBORN)
     worker.terminate()
     await ended(worker)
+    assert observed.job(once)["error_type"] == "worker_stopped"
     for job in map(observed.job, [*jobs, *batch]):
         assert (job["status"], job["failures"]) == ("pending", 0)
     assert not any(map(is_alive, jobs.values()))
