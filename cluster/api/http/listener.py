@@ -72,8 +72,11 @@ class ApiListener:
             self._waiting.pop().close()
         if self._handshakes:
             await asyncio.sleep(0)  # A task that has not started would not close its socket.
-            for handshake in self._handshakes:
-                handshake.cancel()
+            # Without TLS, a connection is ready at once, and may have delivered a request. After a
+            # cancellation, uvloop would close it without telling its protocol.
+            if self._tls is not None:
+                for handshake in self._handshakes:
+                    handshake.cancel()
             await asyncio.gather(*self._handshakes, return_exceptions=True)
 
     def _listen(self, family: int, address: tuple[Any, ...]) -> None:

@@ -154,6 +154,37 @@ def test_reads_of_callers_that_have_left_are_dropped_only_in_a_crowd(run: Run) -
 
 
 @on_both_loops
+@pytest.mark.parametrize("turns_before_close", range(6))
+def test_a_request_that_arrives_while_the_port_closes_can_be_answered(
+    run: Run, turns_before_close: int
+) -> None:
+    asking: list[asyncio.Transport] = []
+
+    class Recorder(asyncio.Protocol):
+        def connection_made(self, transport) -> None:
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            asking.append(self.transport)
+
+    async def scenario() -> None:
+        listener = ApiListener(Recorder, None)
+        port = await listener.open("127.0.0.1", 0)
+        with waiting_callers(f"http://127.0.0.1:{port}", 1) as (caller,):
+            caller.sendall(b"POST /")
+            caller.setblocking(False)
+            await turns(turns_before_close)
+            await listener.close()
+            await turns(5)
+            for transport in asking:
+                transport.write(b"answer")
+                transport.close()
+                assert await asyncio.get_running_loop().sock_recv(caller, 6) == b"answer"
+
+    run(scenario())
+
+
+@on_both_loops
 def test_failed_and_unfinished_handshakes_end_quietly(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
