@@ -57,9 +57,10 @@ def test_every_task_of_the_project_has_the_limits() -> None:
     )
     assert result.returncode == 0, result.stderr
     options = json.loads(result.stdout)
-    key_limit = {"key": "api", "rate": "5/s"}
-    assert options["native"]["limits"] == [key_limit]
-    assert options["__main__.send"]["limits"] == [{"concurrency": 2}, key_limit]
+    # A key limit applies to all tasks, so the manifest lists it once.
+    limits = [limit for each in options.values() for limit in each.get("limits", ())]
+    assert limits.count({"key": "api", "rate": "5/s"}) == 1
+    assert options["__main__.send"]["limits"] == [{"concurrency": 2}]
     # Jobs from schedules and from HTTP get the keys that need no Python.
     assert options["__main__.notify"]["keys"] == {"api": "mail"}
     assert options["__main__.notify"]["costs"] == {"api": 2}
