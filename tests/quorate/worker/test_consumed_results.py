@@ -55,8 +55,10 @@ async def test_only_a_consumed_result_must_survive_json(task: Any, protocol: Any
             assert await last.result() == {"7": 20}
             await app.chain(task, bill).submit()
             await parent.submit(task.name)
-            while len(stopped := await jobs_with_errors(task.name)) < len(followed) + 2:
+            stopped: list[JobView] = []
+            while len(stopped) < len(followed) + 2:
                 await asyncio.sleep(0.05)
+                stopped = await jobs_with_errors(task.name)
             assert {job.id for job in followed} < {job.id for job in stopped}
             for job in stopped:
                 assert (job.error_type, job.finished) == ("ReplayDiverged", False)
