@@ -4,6 +4,7 @@ A restored cell has an outdated directory: it may accept revoked keys, and hold 
 that have moved away since. It therefore stays *unconfirmed*, and neither serves nor starts jobs,
 until it has compared its directory with `home`. A restored `home` waits for all other cells.
 Then it stays unconfirmed until an operator has made its pauses and secrets agree with theirs.
+During that second wait, it forwards the requests that belong to other cells.
 
 A cell that another cluster has *replaced* does not serve either (see `cluster_registry`).
 """
@@ -86,6 +87,12 @@ SILENT_SECONDS = 2.0  # `home` contacts a cell that has not polled for this long
 FIRST_CONTACT_SECONDS = 2.0  # How long a cell that starts waits to hear whether it was replaced.
 
 
+def _not_ready(detail: str) -> ProblemError:
+    """Return a refusal that names no leader, because a worker would return to that address. The
+    index header keeps the leader's header out of the response."""
+    return ProblemError("not_ready", detail, headers={INDEX_HEADER: "0"})
+
+
 class CellRuntime:
     """Routes this node's requests and, on the leader, keeps the directory in sync.
 
@@ -158,21 +165,28 @@ class CellRuntime:
             await self._first_contact.wait()
         endpoint = endpoint_handler.endpoint
         if not is_about_cluster(endpoint) and (problem := self.unready()) is not None:
-            # A follower passes the request on, and its leader decides.
-            may_agree = self.differences_of(self.name) or not self._raft.is_leader
-            if not (may_agree and sets_pause_or_secret(endpoint)) or self.is_replaced:
+            if self.is_replaced:
                 raise problem
+            has_current_directory = bool(self.differences_of(self.name))
+            # A follower passes the request on, and its leader decides.
+            may_agree = has_current_directory or not self._raft.is_leader
+            if may_agree and sets_pause_or_secret(endpoint):
+                return await self._router.forward(request, endpoint_handler, principal)
+            # Callers prefer a node that answers, so a refusal would keep them from their own cell.
+            if has_current_directory:
+                response = await self._router.forward(request, endpoint_handler, principal)
+                if response is not None:
+                    return response
+            raise problem
         if endpoint.path == "/v1/cluster/members" and self.is_replaced:
             raise self.replaced_problem()  # Clients must discover their nodes elsewhere.
         return await self._router.forward(request, endpoint_handler, principal)
 
     def replaced_problem(self) -> ProblemError:
-        return ProblemError(
-            "not_ready",
+        return _not_ready(
             f"Another cluster has replaced this one as the cell {self.name}, so this one accepts "
             "and starts no jobs. Stop its nodes, and keep their data folders or a backup if you "
-            "need its last jobs.",
-            headers={INDEX_HEADER: "0"},  # Keeps this cluster's leader out of the response.
+            "need its last jobs."
         )
 
     def unready(self) -> ProblemError | None:
@@ -181,12 +195,11 @@ class CellRuntime:
         if self.is_replaced:
             return self.replaced_problem()
         if self.differences_of(self.name):
-            return ProblemError("not_ready", f"Nothing was applied. {self._differences_text()}")
-        return ProblemError(
-            "not_ready",
+            return _not_ready(f"Nothing was applied. {self._differences_text()}")
+        return _not_ready(
             f"The cell {self.name} is new, was restored or has failed over, and has not yet "
             "compared its directory with the other cells. Nothing was applied. Try again, or see "
-            "`quorate cells list`.",
+            "`quorate cells list`."
         )
 
     def _differences_text(self) -> str:

@@ -20,7 +20,7 @@ from cluster.machine import views
 from cluster.machine.access.secrets import Secrets, tasks_bound_to
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.queue_and_task_controls import ALL_QUEUES
+from cluster.machine.queue_and_task_controls import ALL_QUEUES, NOTIFICATION_LANE
 from cluster.machine.shards import shard_map
 from quorate.wire.shard_rules import SHARDED, sharded_paths
 
@@ -54,6 +54,7 @@ def own_settings(services: Services) -> Yielding[PausesAndSecrets]:
             names = found.paused_tasks if control.kind == "task" else found.paused_queues
             names.add(control.name)
         yield
+    found.paused_tasks.discard(NOTIFICATION_LANE[1])  # A restore pauses it, in one cell only.
     if (row := shard_map(state)) is None:
         return found
     for limit in [*state.tables.limits.rows()]:

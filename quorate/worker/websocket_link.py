@@ -178,7 +178,7 @@ class WebSocketLink:
         except aiohttp.WSServerHandshakeError as error:
             if is_auth_failure(error.status, error.headers):
                 raise KeyRefused(url) from error
-            self._take_leader_hint(error)
+            self._note_refusal(url, error)
             if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
                 self._finder.missed(route.leader)
             raise LinkLost(
@@ -207,11 +207,14 @@ class WebSocketLink:
         self._close_tasks.add(closing)
         closing.add_done_callback(self._close_tasks.discard)
 
-    def _take_leader_hint(self, error: aiohttp.WSServerHandshakeError) -> None:
-        """Takes the leader's address from a follower's refusal, if it has one."""
-        leader = error.headers.get(LEADER_HEADER, "") if error.headers else ""
-        if leader.startswith("http"):
-            self._finder.hint = leader.rstrip("/")
+    def _note_refusal(self, url: str, error: aiohttp.WSServerHandshakeError) -> None:
+        """Follows a refusal that names another node as the leader. After any other refusal, the
+        worker asks the other nodes first, because this node may belong to another cell."""
+        leader = error.headers.get(LEADER_HEADER, "").rstrip("/") if error.headers else ""
+        if leader.startswith("http") and leader != url:
+            self._finder.hint = leader
+        else:
+            self._finder.addresses.record_failure(url, time.monotonic(), is_silent=False)
 
     async def _register(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
         parts, identity = self._parts, self._parts.identity
