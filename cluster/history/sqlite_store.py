@@ -389,6 +389,10 @@ class HistoryDatabase:
         except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
             raise to_history_error(self._path, "read", error) from error
 
+    def step_sizes(self, job_ids: Sequence[int]) -> dict[int, int]:
+        with self.read_transaction():
+            return step_journals.sizes(self._db, job_ids)
+
     def stored_steps(
         self, job_id: int, copies: step_journals.JournalCopies
     ) -> step_journals.StoredSteps | None:

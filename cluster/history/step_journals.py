@@ -148,6 +148,12 @@ class StepJournalHistory:
             return buffered[2]
         return await self._readers.look_up(lambda store: store.step_journal(job_id, wanted))
 
+    async def having_steps(self, job_ids: Sequence[int]) -> set[int]:
+        """Returns those of these jobs that have a journal. Raises HistoryError."""
+        with self._lock:
+            buffered = self._buffer.keys() & job_ids
+        return buffered.union(await self._readers.search(lambda store: store.step_sizes(job_ids)))
+
     async def find_stored(self, job_id: int) -> StoredSteps | None:
         """Returns a job's whole step journal, for a peer. Raises HistoryError."""
         with self._lock:

@@ -78,8 +78,7 @@ class RepairPreview(Answer):
 
     `kept`, `old_key` and `new_key` count all work. If `work` has only examples, `omitted` counts
     the rest. `refused` counts the jobs that are not repaired. `needs_confirmation` means that
-    marked work may get a new key or may have been compensated, or that a run would wait or skip
-    steps. `digest` is for `confirm`.
+    there are `warnings`: work may be repeated, skipped or left waiting. `digest` is for `confirm`.
     """
 
     kept: int = 0

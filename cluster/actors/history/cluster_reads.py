@@ -136,6 +136,19 @@ async def read_history(services: Services, read: HistoryRead) -> Found:
     return found
 
 
+async def jobs_without_steps(services: Services, job_ids: Sequence[int]) -> set[int]:
+    """Return those of these finished jobs that have no journal in any history, with one query.
+    The result is empty if other members would have to be asked. Raises HistoryError."""
+    history = services.history
+    await services.raft.between_entries()
+    gaps = [*history.missing_ranges(services.raft.applied_index)]  # They may close during the read.
+    with_steps = await history.step_journals.having_steps(job_ids)
+    gaps += history.missing_ranges(services.raft.applied_index)
+    if gaps or _may_lack_dropped(history, HistoryRead("steps"), Found()):
+        return set()
+    return {*job_ids} - with_steps
+
+
 def _may_lack_dropped(history: History, read: HistoryRead, found: Found) -> bool:
     dropped_ms = max(history.pruner.dropped)
     if not (dropped_ms and any(history.retention_reached_ms())):

@@ -18,7 +18,7 @@ Life of a repair
    rules than the repair. `new_jobs` describes work that a new job repeats. `preview` collects the
    rows, and derives the warnings and a digest from them.
 3. Confirm. A dry run ends here. So does a request whose `confirm` does not accept the preview.
-   Without `confirm`, only a preview that needs no confirmation is accepted.
+   Without `confirm`, only a preview without warnings is accepted.
 4. Apply. The command carries the decisions. The reducer compares the checksums, and carries out
    each `Trim` without consulting a rule. If a checksum differs, the leader returns to step 1, and
    a confirmation holds only if the preview is still the same (`job_repairs`, `workflow_plans`).

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from cluster.actors.history.cluster_reads import jobs_without_steps
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.key_namespaces import namespace
@@ -30,7 +31,8 @@ from cluster.machine.workflows.unique_keys import holder
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
 from quorate.wire.repairs import NEW_KEY, RepairedWork
 
-JOBS_READ_MAX = 200  # The history is read for so many jobs per request.
+JOBS_READ_MAX = 10_000  # The history is read for so many jobs per request.
+PAGE_JOBS = 200
 READ_TIMEOUT_S = 2.0
 PAYLOAD_BYTES = 1  # that a listed job is cut to
 
@@ -70,16 +72,36 @@ def _with_public_id(
 
 
 class NewJobs:
-    """Passes rows to `add`. Work beyond JOBS_READ_MAX jobs is marked without being read."""
+    """Passes rows to `add`. Work beyond JOBS_READ_MAX jobs is marked without being read, and `warn`
+    gets the reason."""
 
-    def __init__(self, services: Services, add: Callable[[Iterable[RepairedWork]], None]) -> None:
+    def __init__(
+        self,
+        services: Services,
+        add: Callable[[Iterable[RepairedWork]], None],
+        warn: Callable[[str], None],
+    ) -> None:
         self._services = services
         self._add = add
+        self._warn = warn
         self._reads_left = JOBS_READ_MAX
+        self._stop_reason = f"at its limit of {JOBS_READ_MAX:,} jobs"
         self._slicer = TimeSlicer(services.clock)
 
     def add_unknown(self, row: RepairedWork) -> None:
         self._add([replace(row, marks=["key_unknown"])])
+
+    def _add_unread(self, row: RepairedWork) -> None:
+        self.add_unknown(row)
+        self._warn(
+            f"The preview has stopped reading {self._stop_reason}. It marks the remaining jobs "
+            "because it has not checked them."
+        )
+
+    def _give_up_reading(self) -> None:
+        """A member that does not answer must not hold up the repair."""
+        self._reads_left = 0
+        self._stop_reason = "after a failed read of the history"
 
     async def add_clone(self, view: JobView, copied: Sequence[Record] = ()) -> None:
         row = RepairedWork(view.spec.name, "job", status_of(view.state), NEW_KEY)
@@ -94,7 +116,7 @@ class NewJobs:
             self._add_plain(row, letter)
             return
         if not self._reads_left:
-            self.add_unknown(row)
+            self._add_unread(row)
             return
         try:
             view = await find_job(self._services, job_id)
@@ -140,21 +162,44 @@ class NewJobs:
     async def _add_items(
         self, row: RepairedWork, wanted: JobFilter, count: int, left_out: set[int]
     ) -> None:
-        views: list[JobView] = []
-        if limit := min(count, self._reads_left):
-            try:
-                # Items that a retry has replaced have the tag too, so `count` is no limit.
-                views, _ = await list_jobs_page(
-                    self._services, wanted, 0, self._reads_left, PAYLOAD_BYTES
-                )
-            except HistoryError:
-                self._reads_left -= limit
-        views = [view for view in views if view.id not in left_out]
-        views.sort(key=lambda view: view.state != lifecycle.COMPLETED)
-        for view in sorted(views[:count], key=lambda view: view.id):
-            await self._add_view(replace(row, status=status_of(view.state)), view)
+        if not count:
+            return
+        try:
+            views, is_cut = await self._list_items(wanted, count, left_out)
+            stepless = await jobs_without_steps(self._services, [view.id for view in views])
+        except HistoryError:
+            self._give_up_reading()
+            self._add_unread(replace(row, count=count))
+            return
+        for view in views:
+            is_stepless = view.id in stepless and view.state == lifecycle.COMPLETED
+            is_stepless &= view.id not in self._services.raft.state.tables.functions.by_job
+            item = replace(row, status=status_of(view.state))
+            await self._add_view(item, view, is_stepless=is_stepless)
         if count > len(views):
-            self.add_unknown(replace(row, count=count - len(views)))
+            add_rest = self._add_unread if is_cut else self.add_unknown
+            add_rest(replace(row, count=count - len(views)))
+
+    async def _list_items(
+        self, wanted: JobFilter, count: int, left_out: set[int]
+    ) -> tuple[list[JobView], bool]:
+        """Returns up to `count` items, and whether the limit has ended the search. Items that a
+        retry has replaced have the tag too, so completed items are preferred."""
+        completed, others = list[JobView](), list[JobView]()
+        before_id = 0
+        room = self._reads_left
+        while room and len(completed) < count:
+            await self._slicer.pause()
+            page, before_id = await list_jobs_page(
+                self._services, wanted, before_id, min(room, PAGE_JOBS), PAYLOAD_BYTES
+            )
+            for view in page:
+                if view.id not in left_out:
+                    (completed if view.state == lifecycle.COMPLETED else others).append(view)
+                    room -= 1
+            if not before_id:
+                break
+        return sorted([*completed, *others][:count], key=lambda view: view.id), not room
 
     async def _add_view(
         self,
@@ -163,22 +208,24 @@ class NewJobs:
         copied: Sequence[Record] = (),
         *,
         is_clone: bool = False,
+        is_stepless: bool = False,
     ) -> None:
+        """`is_stepless` means that the history is known to have no journal of this job."""
         await self._slicer.step()
         row = replace(row, job_id=str(view.id))
         if (not view.attempt and not copied) or self._is_plain_dead_letter(view.id):
             self._add_plain(row, view)
             return
         if not self._reads_left:
-            self.add_unknown(row)
+            self._add_unread(row)
             return
         self._reads_left -= 1
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                function = await find_step_journal(self._services, view)
+                function = None if is_stepless else await find_step_journal(self._services, view)
         except (ProblemError, HistoryError, TimeoutError):
-            self._reads_left = 0  # A member that does not answer must not hold up the repair.
-            self.add_unknown(row)
+            self._give_up_reading()
+            self._add_unread(row)
             return
         if function is not None:
             if _has_begun_again(function) and not is_clone:  # A clone has the latest payload.

@@ -46,10 +46,6 @@ WARNINGS = {
     "new item does not run, and the step fails if the list has grown",
 }
 KEY_USES = ("key_read", "key_unknown")  # These marks matter only together with a new key.
-NEED_CONFIRMATION = (
-    *KEY_USES, "key_may_change", "key_stays", "path_may_change", "maybe_compensated",
-    "list_may_change",
-)  # fmt: skip
 UNLESS_MARKED = (None, IF_UNMARKED)  # the values of `confirm` that accept no risk
 
 
@@ -75,7 +71,7 @@ class Preview:
 
     def __init__(self, work: Iterable[RepairedWork] = ()) -> None:
         self.refused = 0
-        self._waits: list[str] = []
+        self._other_warnings: list[str] = []
         self._actions = Counter[str]()
         self._risks = Counter[str]()
         self._examples: dict[str, list[RepairedWork]] = {}
@@ -107,12 +103,12 @@ class Preview:
                 if len(examples := self._examples.setdefault(risk, [])) < EXAMPLES_MAX:
                     examples.append(each)
 
-    def warn_of_wait(self, *texts: str) -> None:
-        """Adds warnings that work will wait, or skip steps. They need a confirmation."""
+    def warn(self, *texts: str) -> None:
+        """Adds warnings that belong to no row, as that work will wait or skip steps."""
         for text in filter(None, texts):
             self._hash.update(text.encode())
-            if text not in self._waits and len(self._waits) < EXAMPLES_MAX:
-                self._waits.append(text)
+            if text not in self._other_warnings and len(self._other_warnings) < EXAMPLES_MAX:
+                self._other_warnings.append(text)
 
     def offer(self, alternatives: Iterable[RepairAlternative]) -> None:
         for each in alternatives:
@@ -121,7 +117,7 @@ class Preview:
 
     def answer(self) -> RepairPreview:
         shown = [work for _, work in sorted([*self._risky, *self._others][:ROWS_MAX])]
-        is_marked = any(risk in self._risks for risk in NEED_CONFIRMATION)
+        warnings = [*self._warnings(), *self._other_warnings]
         return RepairPreview(
             kept=self._actions[KEPT],
             old_key=self._actions[OLD_KEY],
@@ -129,9 +125,9 @@ class Preview:
             refused=self.refused,
             work=shown,
             omitted=self._actions.total() - sum(each.count for each in shown),
-            warnings=[*self._warnings(), *self._waits],
+            warnings=warnings,
             alternatives=[*self._alternatives.values()],
-            needs_confirmation=is_marked or bool(self._waits),
+            needs_confirmation=bool(warnings),
             digest=self._hash.hexdigest(),
         )
 

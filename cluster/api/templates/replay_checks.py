@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError
-from cluster.api.repairs.dropped_queues import DroppedQueues
 from cluster.api.repairs.job_plans import Options, plan_job
 from cluster.api.repairs.preview import Preview
+from cluster.api.repairs.unserved_jobs import UnservedJobs
 from cluster.machine.jobs.commands import Remade
 from cluster.machine.jobs.dead_letters import RetryJobs
 from cluster.machine.shared_value_types import JobChanges, JobSpec
@@ -19,7 +19,7 @@ class ReplayChecks:
     def __init__(self, services: Services, confirm: str | None) -> None:
         self._services = services
         self._confirm = confirm
-        self._dropped_queues = DroppedQueues(services.raft.state)
+        self._unserved_jobs = UnservedJobs(services.raft.state)
         self._previewed: dict[int, list[RepairedWork]] = {}
         self.preview = Preview()
 
@@ -28,7 +28,7 @@ class ReplayChecks:
         self.preview.add(work)
 
     def require_served(self, spec: JobSpec) -> None:
-        if problem := self._dropped_queues.problem(spec.queue, spec.name):
+        if problem := self._unserved_jobs.problem(spec):
             raise ProblemError("not_retryable", problem)
 
     def require_confirmed(self, job: Remade) -> None:

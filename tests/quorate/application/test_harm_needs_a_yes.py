@@ -74,7 +74,10 @@ async def test_a_skipped_step_stops_a_deploy(site: Site, command: Command, flags
     assert exit_code == 1
     assert f"1 run of sales ({run.id}): they would continue with their own graph, and skip" in text
     line = f"apps deploy shop:app --release 2 {flags} --accept skipped:sales"
-    assert (await command(line, new))[0] == 0
+    exit_code, text = await command(line, new)
+    assert exit_code == 0
+    if flags == "--canary":
+        assert "`quorate apps promote shop 2 --accept skipped:sales`" in text
 
 
 async def test_a_run_may_skip_a_step_after_its_own_release_has_run_a_changed_one(
@@ -167,6 +170,43 @@ async def test_a_repair_into_a_dropped_queue_is_refused_with_its_remedy(
     assert (await command(f"{repair} {job.id} --to-queue large"))[0] == 0
     await asyncio.sleep(5)
     assert site.ran == [7]
+
+
+@pytest.mark.parametrize("repair", ["dlq replay", "jobs retry", "jobs clone"])
+async def test_a_repair_into_an_unknown_queue_is_refused(
+    site: Site, command: Command, repair: str
+) -> None:
+    old = resizing(site, "small")
+    await roll_out(site, "1", old)
+    job = await old.tasks["resize"].submit(7)
+    await asyncio.sleep(5)
+    line = f"{repair} {job.id} --to-queue lareg --yes"
+    exit_code, text = await command(line)
+    assert (exit_code, "queue lareg, which the current release does not use" in text) == (1, True)
+    assert not (await site.client.jobs.list(status="pending")).items
+    await site.start(old, release="1", queues=["lareg"])
+    assert (await command(line))[0] == 0
+
+
+@pytest.mark.parametrize("repair", ["dlq replay", "jobs retry", "jobs clone"])
+@pytest.mark.parametrize("keeps_name", [False, True])
+async def test_a_repair_of_a_renamed_task_needs_its_old_name(
+    site: Site, command: Command, repair: str, keeps_name: bool
+) -> None:
+    old = resizing(site, "small")
+    await roll_out(site, "1", old)
+    job = await old.tasks["resize"].submit(7)
+    await asyncio.sleep(5)
+    new = site.app()
+
+    @new.task("resize" if keeps_name else "scale", queue="small")
+    async def scale(width: int) -> None: ...
+
+    await roll_out(site, "2", new)
+    await site.stop(site.workers[-1])  # The pool is scaled to zero.
+    exit_code, text = await command(f"{repair} {job.id} --yes")
+    assert (exit_code, "lacks that task" in text) == ((0, False) if keeps_name else (1, True))
+    assert len((await site.client.jobs.list(status="pending")).items) == keeps_name
 
 
 async def test_a_templates_rollback_replays_no_job_into_a_dropped_queue(

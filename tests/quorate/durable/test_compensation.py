@@ -205,7 +205,7 @@ async def test_a_retry_after_an_undo_repeats_no_step_unless_it_is_told_to(
         assert done == ["book", "charge", "check", "undo"]
         with pytest.raises(QuorateError, match="--from book"):
             await app.client.jobs.retry(job.id)
-        await app.client.jobs.retry(job.id, **how)
+        await app.client.jobs.retry(job.id, confirm="yes", **how)
         await world.settle("1d")
         assert (await app.client.jobs.get(job.id)).status == "completed"
     assert done[4:] == again

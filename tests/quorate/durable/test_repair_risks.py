@@ -49,7 +49,7 @@ async def test_the_first_advice_keeps_a_charge_that_stands(shop: Shop, has_key: 
         await shop.retry()
     _, text = await command(shop, f"jobs retry {shop.job.id}")
     assert "may charge again: 'charge'" in text.partition("--from reserve\n")[2]
-    await command(shop, advice(text))
+    await command(shop, f"{advice(text)} --yes")
     assert (await shop.job.status(), shop.done.count("charge")) == ("completed", 1)
 
 
@@ -305,6 +305,59 @@ async def test_many_plain_dead_letters_are_not_marked(shop: Shop, line: str) -> 
     with patch.object(new_jobs, "JOBS_READ_MAX", 2):
         code, text = await command(shop, line.format(run_id), "n\n")
     assert code == 0 and "may have used a key" not in text
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+async def test_the_preview_reads_every_item_of_a_large_fan_out(shop: Shop, has_key: bool) -> None:
+    app = shop.app(check)
+    flow = app.workflow("load")
+
+    @flow.task(each=[*range(250)])
+    async def load(number: int, ctx: Context) -> None:
+        if has_key and not number:
+            await shop.step("charge")
+
+    run_id = await run_flow(shop, app, flow)
+    await asyncio.sleep(30)
+    code, text = await command(shop, f"workflows rerun {run_id} --all --if-unmarked")
+    assert (code, "may charge again: 'charge'" in text) == (int(has_key), has_key)
+    assert "may have used a key" not in text
+
+
+@pytest.mark.parametrize("limit", [2, 3])
+async def test_a_preview_says_that_it_has_stopped_reading(shop: Shop, limit: int) -> None:
+    app = shop.app(check)
+    flow = app.workflow("load")
+
+    @flow.task(each=[1, 2, 3])
+    async def load(number: int) -> None: ...
+
+    run_id = await run_flow(shop, app, flow)
+    with patch.object(new_jobs, "JOBS_READ_MAX", limit):
+        code, text = await command(shop, f"workflows rerun {run_id} --all --if-unmarked")
+    assert (code, "has stopped reading" in text) == ((1, True) if limit == 2 else (0, False))
+
+
+@pytest.mark.parametrize("mark", ["after_undo", "outlasts_undo", ""])
+async def test_a_retry_after_an_undo_asks_if_work_may_be_skipped(shop: Shop, mark: str) -> None:
+    async def order(ctx: Context) -> None:
+        if mark == "outlasts_undo":
+            await ctx.uuid("key")
+        await shop.step("charge", undo="refund")
+        if mark == "after_undo":
+            await shop.step("book")
+        await ctx.run("ship", fail_once, shop)
+
+    await shop.begin(order)
+    if mark:
+        with pytest.raises(Conflict, match="needs a confirmation") as refusal:
+            await shop.jobs.retry(shop.job.id, failed_steps="repeat")
+        assert refusal.value.preview is not None
+        assert any(mark in each.marks for each in refusal.value.preview.work)
+        assert await shop.job.status() == "failed"
+    line = f"jobs retry {shop.job.id} --failed-steps repeat {'--yes' if mark else '--if-unmarked'}"
+    assert (await command(shop, line))[0] == 0
+    assert await shop.job.status() == "completed"
 
 
 async def test_a_failed_item_of_an_undone_fan_out_is_marked(shop: Shop) -> None:

@@ -77,7 +77,7 @@ async def test_a_step_after_undone_work_keeps_its_key(is_call: bool) -> None:
         job = await checkout.submit()
         for _ in range(2):
             await world.run("10s")
-            await app.client.jobs.retry(job.id, failed_steps="repeat")
+            await app.client.jobs.retry(job.id, failed_steps="repeat", confirm="yes")
         await world.run("10s")
     (key,) = {key for _, key in keys}
     assert keys == [(0, key), (1, key), (1, key)]

@@ -28,9 +28,9 @@ from cluster.api.jobs.write_route_helpers import (
     submitted_ids,
 )
 from cluster.api.repairs.clone_checks import confirmed_clones
-from cluster.api.repairs.dropped_queues import DroppedQueues
 from cluster.api.repairs.new_jobs import NewJobs
 from cluster.api.repairs.preview import Preview
+from cluster.api.repairs.unserved_jobs import UnservedJobs
 from cluster.machine.jobs.lifecycle import BLOCKED_DUE_MS
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.views import JobFilter, JobView
@@ -80,10 +80,10 @@ async def clone_jobs(call: ApiRequest[ClonesRequest, Query]) -> ClonesAnswer:
     originals = [view for view in found if view.finished_ms >= since_ms]
     cursor = encode_cursor(before_id) if before_id else None
     described = Preview()
-    new_jobs = NewJobs(services, described.add)
-    dropped_queues = DroppedQueues(services.raft.state)
+    new_jobs = NewJobs(services, described.add, described.warn)
+    unserved_jobs = UnservedJobs(services.raft.state)
     for view in originals:
-        dropped_queues.require_served(view.spec.queue, view.spec.name)
+        unserved_jobs.require_served(view.spec)
         require_same_shard(services, view, None, view.keys, is_copy=True)
         await new_jobs.add_clone(view)
     preview = await confirmed_clones(services, described, request, key)
