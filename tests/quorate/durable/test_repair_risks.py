@@ -439,6 +439,8 @@ async def test_kept_items_keep_their_inputs_in_a_shorter_list(shop: Shop, has_st
         pass
 
     run_id = await run_flow(shop, app, flow)
+    code, text = await command(shop, f"workflows retry {run_id} --keep-items")
+    assert (code, "computed again" in text, sorted(billed)) == (1, True, ["ann", "cy"])
     await command(shop, f"workflows retry {run_id} --keep-items --yes")
     assert (await shop.site.client.workflows.get(run_id)).status == "completed"
     assert sorted(billed) == ["ann", "bob", "cy"]
