@@ -33,8 +33,11 @@ async def order(is_outside: bool) -> str:
 async def read_result(stage: Stage, is_outside: bool) -> None:
     await stage.command("access encrypt red")
     await stage.start_worker(queues=["default", "red.default"])
-    child_id = await (await order.submit(is_outside, queue="red.default")).result(30)
+    with outside_tenant():  # The simulated worker runs in this process.
+        parent = await order.submit(is_outside, queue="red.default")
+    child_id = await parent.result(30)
     effect("an operator reads", (await stage.client.jobs.get(child_id)).output)
     await asyncio.sleep(1)
     await stage.client.access.delete_tenant("red")
-    effect("after the tenant's deletion", (await stage.client.jobs.get(child_id)).output)
+    with stage.may_refuse("reading the child"):
+        effect("after the tenant's deletion", (await stage.client.jobs.get(child_id)).output)
