@@ -23,7 +23,9 @@ class Footprint:
         outlines = [*others, *(each.outline for each in versions)]
         self.tasks = {task for each in outlines for task in each.tasks}
         self.queues = {queue for each in outlines for queue in each.queues}
-        self.queues.update(queue for each in versions for queue in each.served)
+        served = {queue for each in versions for queue in each.served}
+        self.undeclared_queues = served - self.queues  # Only workers have named them.
+        self.queues |= served
 
     def has(self, queue: str, task: str) -> bool:
         is_known = task in self.tasks or task in BUILT_IN_TASKS

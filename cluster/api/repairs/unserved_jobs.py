@@ -79,13 +79,15 @@ class UnservedJobs:
             if not (footprint.has(queue, task) or footprint.has(old_queue, task)):
                 continue
             release = [*filter(None, map(tables.versions.find, current_versions(state, row.name)))]
-            if _fits(release, queue, task):
+            if _fits(release, footprint, queue, task):
                 return []
             found += release
         return found
 
 
-def _fits(release: list[Version], queue: str, task: str) -> bool:
+def _fits(release: list[Version], footprint: Footprint, queue: str, task: str) -> bool:
+    """A release cannot drop a queue that no version's code names."""
     queues = {name for each in release for name in (*each.outline.queues, *each.served)}
+    queues |= footprint.undeclared_queues - {ANY_QUEUE}
     has_task = task in BUILT_IN_TASKS or any(task in each.outline.tasks for each in release)
     return has_task and not queues.isdisjoint((queue, ANY_QUEUE))

@@ -209,6 +209,21 @@ async def test_a_repair_of_a_renamed_task_needs_its_old_name(
     assert len((await site.client.jobs.list(status="pending")).items) == keeps_name
 
 
+async def test_a_queue_that_only_workers_have_named_is_not_dropped(site: Site) -> None:
+    old = resizing(site, "small")
+    await roll_out(site, "1", old)
+    await site.start(old, release="1", queues=["gpu"])
+    job = await old.tasks["resize"].with_options(queue="gpu").submit(7)
+    await asyncio.sleep(5)
+    await site.stop(site.workers[-1])  # The pool is scaled to zero.
+    new = resizing(site, "large")
+    await roll_out(site, "2", new)
+    await site.client.jobs.retry(job.id)
+    await site.start(new, release="2", queues=["gpu"])
+    await asyncio.sleep(5)
+    assert site.ran == [7]
+
+
 async def test_a_templates_rollback_replays_no_job_into_a_dropped_queue(
     site: Site, command: Command
 ) -> None:
