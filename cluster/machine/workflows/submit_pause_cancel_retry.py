@@ -8,7 +8,7 @@ from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
-from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
+from cluster.machine.durable.cleanup_on_cancel import begin_clean_up, has_clean_up
 from cluster.machine.durable.repair_decisions import Decision, RetriedSteps, WorkflowDecision
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
@@ -27,6 +27,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
 from cluster.machine.schedules.ledger_updates import workflow_refusal
 from cluster.machine.state import State
+from cluster.machine.tables import Job
 from cluster.machine.workflows.advancing import (
     advance,
     create_item_jobs,
@@ -67,6 +68,7 @@ from cluster.machine.workflows.which_failures_are_handled import (
     has_begun_without,
     unhandled_failures,
 )
+from quorate.wire.durable import REPLAY_DIVERGED
 
 CANCELS_PER_YIELD = 500
 
@@ -139,7 +141,14 @@ def _must_finish(state: State, job_id: int, plan: StepPlan) -> bool:
     if plan.undo is None or state.level < LEVEL_18:
         return False
     job = state.tables.jobs.get(job_id)
-    return job is not None and job.attempt > 0
+    return job is not None and job.attempt > 0 and not _was_never_called(state, job)
+
+
+def _was_never_called(state: State, job: Job) -> bool:
+    """Return whether every attempt has stopped because the step could not read its input."""
+    if job.state == lifecycle.RUNNING or job.extra is None or has_clean_up(state, job.id):
+        return False
+    return {each.error_type for each in job.extra.attempts or ()} == {REPLAY_DIVERGED}
 
 
 def _jobs_of_steps(flow: Workflow) -> Iterator[tuple[int, StepPlan]]:

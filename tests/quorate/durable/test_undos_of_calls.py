@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from shop_releases import Shop, open_shop
 
-from quorate import Context, EndedJob, Retry, Scheduler
+from quorate import Context, EndedJob, Retry, RetryLater, Scheduler
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.errors import Conflict, TaskDefinitionError
 from quorate.testing import eager
 
@@ -213,14 +215,85 @@ async def test_cancelling_its_job_ends_a_begun_workflow_step(shop: Shop) -> None
     assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
 
 
-@pytest.mark.parametrize(("timeouts", "seconds"), [(0, 3), (1, 3), (1, BETWEEN_TRIES_S)])
-async def test_a_begun_step_outlasts_the_workflows_timeout_and_is_undone(
+@pytest.mark.parametrize(("timeouts", "seconds"), [(0, 3), (1, 12)])
+async def test_a_running_attempt_outlasts_the_workflows_timeout_and_is_undone(
     shop: Shop, timeouts: int, seconds: int
 ) -> None:
     run, charges = await start_workflow(shop, timeouts, seconds)
     await asyncio.sleep(25)
     assert (await shop.site.client.workflows.get(run.id)).status == "failed"
     assert shop.done == [*charges] != []
+
+
+@pytest.mark.parametrize("seconds", [3, BETWEEN_TRIES_S])
+async def test_no_retry_starts_after_the_workflows_timeout(shop: Shop, seconds: int) -> None:
+    run, _ = await start_workflow(shop, 1, seconds)
+    await asyncio.sleep(9)
+    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
+    assert shop.done == []
+
+
+async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> Any:
+    """Returns a run whose second step has an undo, and waits."""
+    app = shop.app(lambda: None)
+    flow = app.workflow("booking")
+
+    @flow.task()
+    async def hold() -> str:
+        return None if how == "stopped" else "seat"  # type: ignore[return-value]
+
+    @hold.undo
+    async def release(job: EndedJob) -> None:
+        shop.done.append("released")
+
+    @flow.task()
+    async def confirm(hold: str, ctx: Context) -> str:
+        if how == "postponed":
+            raise RetryLater(1)
+        if how == "receiving late":
+            await ctx.run("prepare", asyncio.sleep, 6)
+        await ctx.receive("approval", str, timeout="30d")
+        await ctx.run("book", asyncio.sleep, 6)
+        return hold
+
+    @confirm.undo
+    async def revoke(job: EndedJob) -> None:
+        shop.done.append("revoked")
+
+    await shop.site.start(app, release="1")
+    return await flow.submit(timeout=patience)
+
+
+@pytest.mark.parametrize("how", ["receiving", "receiving late", "postponed", "stopped"])
+@pytest.mark.parametrize("stay_seconds", [1, 60])
+async def test_the_workflows_timeout_ends_a_step_that_only_waits(
+    shop: Shop, how: str, stay_seconds: int
+) -> None:
+    with patch.object(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds)):
+        run = await start_waiting_workflow(shop, how, patience=4)
+        await asyncio.sleep(15)
+    view = await shop.site.client.workflows.get(run.id)
+    assert (view.status, shop.done) == ("failed", ["released"])
+
+
+async def test_a_step_whose_wait_has_ended_outlasts_the_workflows_timeout(shop: Shop) -> None:
+    with patch.object(Store, "suspend_timeouts", SuspendTimeouts(60)):
+        run = await start_waiting_workflow(shop, "receiving", patience=4)
+        await asyncio.sleep(2)
+        (job,) = (await shop.jobs.list(name="booking.confirm")).items
+        await shop.site.client.messages.send(job.job_id, "yes")
+        await asyncio.sleep(15)
+    view = await shop.site.client.workflows.get(run.id)
+    assert (view.status, shop.done) == ("failed", ["revoked", "released"])
+
+
+async def test_a_cancellation_ends_a_step_that_cannot_read_its_input(shop: Shop) -> None:
+    run = await start_waiting_workflow(shop, "stopped", patience=None)
+    await asyncio.sleep(3)
+    await run.cancel()
+    await asyncio.sleep(3)
+    view = await shop.site.client.workflows.get(run.id)
+    assert (view.status, shop.done) == ("cancelled", ["released"])
 
 
 async def test_only_the_begun_items_outlast_the_workflows_timeout(shop: Shop) -> None:
