@@ -181,6 +181,8 @@ class ProcessFunction(Executor):
                     (awaited.add if message.is_awaited else awaited.discard)(message.pid)
                 elif isinstance(message, wire.StoreRequest):
                     steps.ask(message)
+                elif isinstance(message, wire.DeadlinePostponed):
+                    context.step_store().postpone_deadline(message.is_postponed)
                 elif isinstance(message, wire.Suspended):
                     context.leave([])
                 else:

@@ -159,6 +159,12 @@ class StoreRequest(msgspec.Struct, array_like=True, tag="ask"):
     news: bool = False
 
 
+class DeadlinePostponed(msgspec.Struct, array_like=True, tag="deadline_postponed"):
+    """Says whether the durable function is running a step that has an undo."""
+
+    is_postponed: bool
+
+
 class Suspended(msgspec.Struct, array_like=True, tag="left"):
     """The durable function is suspended, and the cluster has recorded that."""
 
@@ -243,6 +249,7 @@ ToWorker = (
     | LeaveEarly
     | PublicIdRead
     | StoreRequest
+    | DeadlinePostponed
     | Suspended
     | Returned
     | ChildWait

@@ -214,7 +214,7 @@ class AssignmentAnswer(Answer):
     ] = UNSET
     overtime_seconds: Annotated[
         float | UnsetType,
-        Meta(description="Extends the timeout of a durable function that cleans up."),
+        Meta(description="Extends the timeout while a step that has an undo runs."),
     ] = UNSET
 
 

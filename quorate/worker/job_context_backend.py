@@ -176,7 +176,7 @@ class JobPort:
             return NullStepStorage()
         store = self.steps.store_of(context.key)
         store.cleans_up = self._executors[context.name].cleans_up
-        store.on_declared = self.outlast_deadline
+        store.on_postponed = self.postpone_deadline
         if isinstance(context, SyncContext):
             store.suspend_timeouts = IN_THREAD
         return store
@@ -298,7 +298,7 @@ class JobPort:
         """The running attempts, by key. Use it only on the event loop's thread."""
 
     @abstractmethod
-    def outlast_deadline(self, key: AttemptKey) -> None: ...
+    def postpone_deadline(self, key: AttemptKey, is_postponed: bool) -> None: ...
 
     @abstractmethod
     def _stop(self, run: RunningAttempt, reason: str, *, interrupts: bool = True) -> None: ...

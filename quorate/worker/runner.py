@@ -328,16 +328,20 @@ class Runner(AttemptTasks):
             self._loop.call_later(SWEEP_SECONDS, self._sweep) if self.running_count else None
         )
 
-    def outlast_deadline(self, key: AttemptKey) -> None:
-        """Gives a durable function its whole timeout. The cluster cancels the function at the job's
-        deadline, so that a running step that has an undo can finish."""
+    def postpone_deadline(self, key: AttemptKey, is_postponed: bool) -> None:
+        """While a step that has an undo runs, only the attempt's own timeout stops it. Afterwards,
+        the job's deadline applies again, even if it has passed."""
         run = self.running.get(key)
         if run is None or not (run.stop_at and run.definition.overtime_ms):
             return
+        if run.stop_reason is not None or run.is_deadline_postponed == is_postponed:
+            return
         definition = run.definition  # A job with a deadline has its own.
-        run.stop_at += definition.overtime_ms / 1000
-        definition.timeout_ms += definition.overtime_ms
-        definition.overtime_ms = 0
+        change_ms = definition.overtime_ms if is_postponed else -definition.overtime_ms
+        run.is_deadline_postponed = is_postponed
+        run.stop_at += change_ms / 1000
+        definition.timeout_ms += change_ms
+        self._next_stop_at = min(self._next_stop_at, run.stop_at)
         self.extend_deadline(run.stop_at)
 
     def _stop_timed_out(self, now: float) -> None:

@@ -86,6 +86,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
     created_context: Context | None = None  # None until the job first uses its `Context`.
     origin: str = ""  # the trace in which the job was submitted
     may_finish: bool = False  # It was asked to stop, but only its timeout interrupts it.
+    is_deadline_postponed: bool = False  # `stop_at` includes the overtime.
     saved_result: bytes | None = None  # An earlier attempt's result, which was refused then.
     resolved_payload: bytes | None = None  # kept if the job may still be refused
 

@@ -152,7 +152,7 @@ def _job_past_deadline(state: State, job: Job, due_ms: int, effects: Effects) ->
         elif job.state == lifecycle.RETRYING:
             make_due_now(state, job, effects)
     elif job.state == lifecycle.RUNNING and _acts_on_cancellation(state, job):
-        clean_up_after_deadline(state, job)  # The attempt keeps its own timeout.
+        clean_up_after_deadline(state, job)  # No further step begins.
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))
     elif job.state == lifecycle.RUNNING:
         # A running job without a timer counts as overdue, so a new leader finds it too.
@@ -161,8 +161,8 @@ def _job_past_deadline(state: State, job: Job, due_ms: int, effects: Effects) ->
 
 
 def _acts_on_cancellation(state: State, job: Job) -> bool:
-    """Return whether a running job is a durable function that can end by itself at its deadline.
-    It then finishes a step that has an undo, where an interruption would repeat the step."""
+    """Return whether a running job is a durable function that cleans up. Its worker stops it at the
+    deadline, but first lets a running step that has an undo finish."""
     functions = state.tables.functions
     is_declared = functions.declarations.is_declared(job.id, job.attempt)
     return state.level >= LEVEL_18 and is_declared and functions.cleans_up(job, state)

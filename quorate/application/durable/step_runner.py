@@ -53,6 +53,7 @@ class StepRunner:
         self._store = function.store
         self._threads: set[StepThreads] = set()  # of cancelled steps
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
+        self._running_with_undo: set[bytes] = set()  # They postpone the job's deadline.
         self._capacity_checked_at = -math.inf
         self._has_begun_clean_up = False  # A step has begun after the stop.
         self.random_values = 0  # Later steps may use them as idempotency keys.
@@ -75,6 +76,8 @@ class StepRunner:
                 await self._await_ownership_and_capacity(step)
             threads, text = StepThreads(key, self._context.is_stopped, step.has_undo), None
             self._has_begun_clean_up |= threads.began_after_stop
+            if step.has_undo:
+                self._postpone_deadline(key)
             token = STEP.set(threads)
             try:
                 try:
@@ -145,12 +148,25 @@ class StepRunner:
                     function.keep_in_background(use.name, self._save_key_use(use))
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
+            finally:
+                if step.has_undo:
+                    self.restore_deadline(key)
         if isinstance(self._store, NullStepStorage):  # A direct call has no job to stop.
             raise StepRefused(refused[0].problem)
         saving = self._save_refused(step, threads, tries, began, *refused)
         function.keep_in_background(key, saving)
         step.state = "held"
         return await function.stop_after_running_steps(refused[0].problem)
+
+    def _postpone_deadline(self, key: bytes) -> None:
+        self._running_with_undo.add(key)
+        self._store.postpone_deadline(True)
+
+    def restore_deadline(self, key: bytes) -> None:
+        """Call it as soon as a try's outcome is saved. A later attempt can do the rest."""
+        if key in self._running_with_undo:
+            self._running_with_undo.remove(key)
+            self._store.postpone_deadline(bool(self._running_with_undo))
 
     def _completion(
         self, step: OpenCall, threads: StepThreads, text: bytes, began: int, seconds: float

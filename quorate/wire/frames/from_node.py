@@ -17,8 +17,8 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     is true if the durable function has saved steps or waits. `logical` is set for the jobs of a
     scheduled run. `fit` is only sent to a worker whose manifest has a contract for the task.
     `has_locks` is true if the job holds locks, which the report of its end frees.
-    `overtime_ms` is added to `timeout_ms` once the attempt has declared a durable function that
-    cleans up, because the deadline then reaches it as a cancellation."""
+    `overtime_ms` is added to `timeout_ms` while a durable function that cleans up runs a step that
+    has an undo."""
 
     job_id: int
     attempt: int

@@ -1,4 +1,4 @@
-"""A `total_timeout` lets a running step that has an undo finish, as a cancellation does."""
+"""A `total_timeout` lets a running step that has an undo finish, and stops any other step."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_a_worker_that_stops_at_the_deadline_loses_no_undo(
     shop: Shop, max_retries: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Workers of 0.7.0 do so."""
-    monkeypatch.setattr(Runner, "outlast_deadline", lambda *_: None)
+    monkeypatch.setattr(Runner, "postpone_deadline", lambda *_: None)
     shop.options = {"max_retries": max_retries}
 
     async def order(ctx: Context) -> None:
@@ -108,3 +108,45 @@ async def test_a_plain_function_finishes_its_step_too(
     job = await order.submit(total_timeout=4)
     assert (await cluster.finished(job.id))["error_type"] == "deadline"
     assert effects == ["charge", "refund"]
+
+
+@pytest.mark.parametrize("follows_undo", [False, True])
+@simulation()
+async def test_a_step_without_an_undo_is_stopped_at_the_deadline(
+    cluster: ObservedCluster, follows_undo: bool
+) -> None:
+    effects: list[str | None] = []
+
+    @cluster.app.task()
+    def order(ctx: SyncContext) -> None:
+        def pack() -> None:
+            while not ctx.cancelled:
+                time.sleep(0.1)
+            effects.append(ctx.stop_reason)
+
+        if follows_undo:
+            ctx.with_options(undo=lambda _: effects.append("refund")).run("pay", str)
+        ctx.run("pack", pack)
+
+    await cluster.start_worker()
+    job = await order.submit(total_timeout=4)
+    assert (await cluster.finished(job.id))["error_type"] == "deadline"
+    assert effects[0] == "timeout"
+    assert effects.count("refund") == follows_undo
+
+
+async def test_a_parallel_step_is_stopped_once_the_step_with_an_undo_has_ended(shop: Shop) -> None:
+    async def order(ctx: Context) -> None:
+        async def pack() -> None:
+            try:
+                await asyncio.sleep(40)
+            finally:
+                shop.done.append(str(ctx.stop_reason))
+
+        undoable = ctx.with_options(undo=lambda _: shop.effect("refund"))
+        await asyncio.gather(undoable.run("pay", asyncio.sleep, 20), ctx.run("pack", pack))
+
+    await shop.begin(order, total_timeout=4)
+    await asyncio.sleep(30)
+    assert shop.done == ["timeout", "refund"]
+    assert (await shop.job.job()).error_type == "deadline"
