@@ -62,7 +62,6 @@ from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workflows.late_steps import restore_workflow_deadline
 from quorate.wire.durable import JOB_BYTES_MAX, RECORDS_MAX, STEPS_MAX, UNCLAIMED_EVENT
 
 # Prefix of a record number in `Function.event_positions`. The value is the attempt that gave the
@@ -253,8 +252,6 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
         if not code:
             table.by_job[job.id] = row  # The row remembers the number of this move.
     else:
-        if isinstance(move, Await | Call):
-            restore_workflow_deadline(state, job)
         code = _apply_control_move(state, job, row, move, effects)
     if not code:
         row.attempt, row.move_number = move.attempt, move.number

@@ -26,7 +26,6 @@ from cluster.machine.jobs.storage.running_jobs import CompletionSummary
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workflows.late_steps import lift_workflow_deadlines
 
 JOBS_PER_YIELD = 2_000  # jobs between yields
 LOCK_JOBS_PER_YIELD = 250  # jobs between yields while any job needs a lock, which is slower
@@ -59,7 +58,6 @@ def assign_jobs(state: State, command: AssignJobs, effects: Effects) -> Result:
     if worker is None or worker.draining:
         return Rejected.UNKNOWN_WORKER
     refused = start_attempts(state, ids, [command.worker_id] * len(ids), effects)
-    lift_workflow_deadlines(state, ids)
     return Settled(refused) if refused else NONE_REFUSED
 
 
@@ -79,7 +77,6 @@ def assign_many(state: State, command: AssignMany, effects: Effects) -> Result:
             list(compress(worker_ids, is_available)),
         )
     refused = start_attempts(state, ids, worker_ids, effects)
-    lift_workflow_deadlines(state, ids)
     return Settled(unassigned + refused) if unassigned or refused else NONE_REFUSED
 
 

@@ -47,7 +47,6 @@ from cluster.machine.time.replicated_timers import (
 )
 from cluster.machine.undo.log import PREFIX as UNDO
 from cluster.machine.workflows.event_delivery import expire_wait
-from cluster.machine.workflows.late_steps import lift_deadline_unless_waiting
 from cluster.machine.workflows.table import WAIT_TIMER_PREFIX
 
 EXPIRED_TEXT = "nobody started it before expires_at"
@@ -144,8 +143,6 @@ def _job_past_deadline(state: State, job: Job, due_ms: int, effects: Effects) ->
     if job.extra.deadline_timer is None:
         return  # listed twice: by its own timer and by one that it shared before
     job.extra.deadline_timer = None
-    if lift_deadline_unless_waiting(state, job):
-        return
     if job.state in EXPIRED:
         if not clean_up_after_deadline(state, job):
             fail_pending_job(state, job, "deadline", DEADLINE_TEXT, effects)

@@ -61,7 +61,6 @@ from cluster.machine.workflows.compensation import (
 )
 from cluster.machine.workflows.item_results import STEP_BYTES_MAX, read_block
 from cluster.machine.workflows.job_tags import with_workflow_tags
-from cluster.machine.workflows.late_steps import has_late_step
 from cluster.machine.workflows.step_contracts import note_writer, spec_of_step, writers_of_inputs
 from cluster.machine.workflows.step_ending import (
     REASON_CHARACTERS_MAX,
@@ -667,7 +666,7 @@ def _end_if_finished(state: State, flow: Workflow, effects: Effects) -> None:
     state_after = COMPLETED
     if flow.cancelled is not None:
         state_after = lifecycle.CANCELLED
-    elif failures(state, flow) or has_late_step(state, flow):
+    elif failures(state, flow):
         state_after = FAILED
     if state_after != COMPLETED and _advance_compensation(state, flow, effects):
         return

@@ -11,10 +11,8 @@ from cluster.machine.jobs.keys.key_table import ERASED
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.late_steps import has_late_step
 from cluster.machine.workflows.outline import version_of
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.machine.workflows.step_ending import TIMEOUT_REASON
 from cluster.machine.workflows.step_readiness import map_step_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import stored_key
@@ -254,7 +252,7 @@ def end_reason(state: State, flow: Workflow) -> str:
     if flow.state != RUNNING or flow.undoes:
         failed_steps = unhandled_failures(state, flow) or failed_steps
     if not failed_steps:
-        return TIMEOUT_REASON if has_late_step(state, flow) else ""
+        return ""
     step = flow.steps[failed_steps[0]]
     return f"step {flow.plans[failed_steps[0]].id} {lifecycle.STATUS[step.state]}: {step.reason}"
 

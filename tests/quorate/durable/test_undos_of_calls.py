@@ -139,9 +139,7 @@ async def test_a_caller_is_not_restored_once_its_call_is_to_be_undone(shop: Shop
     assert shop.done == [*charges] != []
 
 
-async def start_workflow(
-    shop: Shop, timeouts: int = 0, patience: int | None = None, **step: Any
-) -> tuple[Any, set[str]]:
+async def start_workflow(shop: Shop, timeouts: int = 0, **step: Any) -> tuple[Any, set[str]]:
     """Returns the run, and the keys of its charges. A charge takes five seconds."""
     charges: set[str] = set()
     app = shop.app(lambda: None)
@@ -169,7 +167,7 @@ async def start_workflow(
         shop.done.append("shipped")
 
     await shop.site.start(app, release="1")
-    return await flow.submit(timeout=patience), charges
+    return await flow.submit(), charges
 
 
 @pytest.mark.parametrize(
@@ -213,138 +211,6 @@ async def test_cancelling_its_job_ends_a_begun_workflow_step(shop: Shop) -> None
     await shop.jobs.cancel(job.job_id)
     await asyncio.sleep(1)
     assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
-
-
-@pytest.mark.parametrize(("timeouts", "seconds"), [(0, 3), (1, 12)])
-async def test_a_running_attempt_outlasts_the_workflows_timeout_and_is_undone(
-    shop: Shop, timeouts: int, seconds: int
-) -> None:
-    run, charges = await start_workflow(shop, timeouts, seconds)
-    await asyncio.sleep(25)
-    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
-    assert shop.done == [*charges] != []
-
-
-@pytest.mark.parametrize("seconds", [3, BETWEEN_TRIES_S])
-async def test_no_retry_starts_after_the_workflows_timeout(shop: Shop, seconds: int) -> None:
-    run, _ = await start_workflow(shop, 1, seconds)
-    await asyncio.sleep(9)
-    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
-    assert shop.done == []
-
-
-async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> Any:
-    """Returns a run whose second step has an undo, and waits."""
-    app = shop.app(lambda: None)
-    flow = app.workflow("booking")
-
-    @flow.task()
-    async def hold() -> str:
-        return None if how == "stopped" else "seat"  # type: ignore[return-value]
-
-    @hold.undo
-    async def release(job: EndedJob) -> None:
-        shop.done.append("released")
-
-    @flow.task()
-    async def confirm(hold: str, ctx: Context) -> str:
-        if how == "postponed":
-            raise RetryLater(1)
-        if how == "receiving late":
-            await ctx.run("prepare", asyncio.sleep, 6)
-        await ctx.receive("approval", str, timeout="30d")
-        await ctx.run("book", asyncio.sleep, 6)
-        return hold
-
-    @confirm.undo
-    async def revoke(job: EndedJob) -> None:
-        shop.done.append("revoked")
-
-    await shop.site.start(app, release="1")
-    return await flow.submit(timeout=patience)
-
-
-@pytest.mark.parametrize("how", ["receiving", "receiving late", "postponed", "stopped"])
-@pytest.mark.parametrize("stay_seconds", [1, 60])
-async def test_the_workflows_timeout_ends_a_step_that_only_waits(
-    shop: Shop, how: str, stay_seconds: int
-) -> None:
-    with patch.object(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds)):
-        run = await start_waiting_workflow(shop, how, patience=4)
-        await asyncio.sleep(15)
-    view = await shop.site.client.workflows.get(run.id)
-    assert (view.status, shop.done) == ("failed", ["released"])
-
-
-async def test_a_step_whose_wait_has_ended_outlasts_the_workflows_timeout(shop: Shop) -> None:
-    with patch.object(Store, "suspend_timeouts", SuspendTimeouts(60)):
-        run = await start_waiting_workflow(shop, "receiving", patience=4)
-        await asyncio.sleep(2)
-        (job,) = (await shop.jobs.list(name="booking.confirm")).items
-        await shop.site.client.messages.send(job.job_id, "yes")
-        await asyncio.sleep(15)
-    view = await shop.site.client.workflows.get(run.id)
-    assert (view.status, shop.done) == ("failed", ["revoked", "released"])
-
-
-async def test_a_cancellation_ends_a_step_that_cannot_read_its_input(shop: Shop) -> None:
-    run = await start_waiting_workflow(shop, "stopped", patience=None)
-    await asyncio.sleep(3)
-    await run.cancel()
-    await asyncio.sleep(3)
-    view = await shop.site.client.workflows.get(run.id)
-    assert (view.status, shop.done) == ("cancelled", ["released"])
-
-
-async def test_only_the_begun_items_outlast_the_workflows_timeout(shop: Shop) -> None:
-    run, charges = await start_workflow(shop, patience=3, each=range(40), concurrency=12)
-    await asyncio.sleep(25)
-    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
-    assert 0 < len(charges) <= 12
-    assert sorted(shop.done) == sorted(charges)
-
-
-async def test_a_step_that_has_not_begun_fails_at_the_workflows_timeout(shop: Shop) -> None:
-    await shop.site.client.queues.pause("payments")
-    run, charges = await start_workflow(shop, patience=3, queue="payments")
-    await asyncio.sleep(5)
-    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
-    assert not charges
-
-
-@pytest.mark.parametrize(("total_timeout", "status"), [(4, "failed"), (8, "completed")])
-async def test_a_begun_step_keeps_its_own_total_timeout(
-    shop: Shop, total_timeout: int, status: str
-) -> None:
-    run, _ = await start_workflow(shop, patience=2, total_timeout=total_timeout)
-    await asyncio.sleep(20)
-    assert (await shop.site.client.workflows.get(run.id)).steps[0].status == status
-
-
-async def test_a_late_last_step_fails_its_workflow_until_a_retry_is_in_time(shop: Shop) -> None:
-    app, seconds = shop.app(lambda: None), [5, 1]
-    flow = app.workflow("checkout")
-
-    @flow.task()
-    async def pay() -> None:
-        shop.done.append("charge")
-        await asyncio.sleep(seconds.pop(0))
-
-    @pay.undo
-    async def refund(job: EndedJob) -> None:
-        shop.done.append("refund")
-
-    await shop.site.start(app, release="1")
-    run, workflows = await flow.submit(timeout=3), shop.site.client.workflows
-    await asyncio.sleep(10)
-    view = await workflows.get(run.id)
-    assert (view.status, shop.done) == ("failed", ["charge", "refund"])
-    assert "longer than its timeout" in str(view.reason)
-
-    await workflows.retry(run.id, confirm="yes")
-    await asyncio.sleep(10)
-    assert (await workflows.get(run.id)).status == "completed"
-    assert shop.done == ["charge", "refund", "charge"]
 
 
 async def test_eager_undoes_a_call_during_which_its_caller_is_cancelled() -> None:
@@ -396,3 +262,55 @@ async def test_a_clone_undoes_only_its_own_charge(shop: Shop, step: str, clones:
     await asyncio.sleep(5)
     assert len(shop.done) == 1
     assert (shop.done == [first_charge]) == (step == "pack")
+
+
+async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> Any:
+    """Returns a run whose second step has an undo, and waits."""
+    app = shop.app(lambda: None)
+    flow = app.workflow("booking")
+
+    @flow.task()
+    async def hold() -> str:
+        return None if how == "stopped" else "seat"  # type: ignore[return-value]
+
+    @hold.undo
+    async def release(job: EndedJob) -> None:
+        shop.done.append("released")
+
+    @flow.task()
+    async def confirm(hold: str, ctx: Context) -> str:
+        if how == "postponed":
+            raise RetryLater(1)
+        if how == "receiving late":
+            await ctx.run("prepare", asyncio.sleep, 6)
+        await ctx.receive("approval", str, timeout="30d")
+        await ctx.run("book", asyncio.sleep, 6)
+        return hold
+
+    @confirm.undo
+    async def revoke(job: EndedJob) -> None:
+        shop.done.append("revoked")
+
+    await shop.site.start(app, release="1")
+    return await flow.submit(timeout=patience)
+
+
+@pytest.mark.parametrize("how", ["receiving", "receiving late", "postponed", "stopped"])
+@pytest.mark.parametrize("stay_seconds", [1, 60])
+async def test_the_workflows_timeout_ends_a_step_that_only_waits(
+    shop: Shop, how: str, stay_seconds: int
+) -> None:
+    with patch.object(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds)):
+        run = await start_waiting_workflow(shop, how, patience=4)
+        await asyncio.sleep(15)
+    view = await shop.site.client.workflows.get(run.id)
+    assert (view.status, shop.done) == ("failed", ["released"])
+
+
+async def test_a_cancellation_ends_a_step_that_cannot_read_its_input(shop: Shop) -> None:
+    run = await start_waiting_workflow(shop, "stopped", patience=None)
+    await asyncio.sleep(3)
+    await run.cancel()
+    await asyncio.sleep(3)
+    view = await shop.site.client.workflows.get(run.id)
+    assert (view.status, shop.done) == ("cancelled", ["released"])

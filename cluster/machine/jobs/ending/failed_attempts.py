@@ -42,7 +42,6 @@ from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import EXPIRE
-from cluster.machine.workflows.late_steps import restore_workflow_deadline
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED
 from quorate.wire.frames import ONCE_LABEL
@@ -161,7 +160,6 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
         return
     record_retry_limit(state, job, tasks_without_retries(state, job.worker_id))
     state.release_worker(job)
-    restore_workflow_deadline(state, job)
     if extra.stop_by_ms:
         _cancel_stopping_job(state, job, failure.error_message, failure.log, effects)
         return
@@ -520,7 +518,6 @@ def _end_without_failure(
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
     state.tables.job_keys.freed.append(LimitSubject("queue", job.spec_row.spec.queue))
     state.release_worker(job)
-    restore_workflow_deadline(state, job)
     if is_stopping(job):
         _cancel_stopping_job(state, job, "", "", effects)
         return
