@@ -35,7 +35,7 @@ from tests.machine_driver import reloaded, tell
 
 EARLIER_BYTES = [
     (name, told)
-    for level in (4, 8)
+    for level in (4, 8, 17)
     for name, told in json.loads((GOLDEN / f"commands-{level}.json").read_text()).items()
 ]
 
@@ -196,6 +196,8 @@ def is_kept(told: object, now: object) -> bool:
     """Returns whether every old value is still at its position. New fields may be appended."""
     if isinstance(told, list) and isinstance(now, list):
         return len(told) <= len(now) and all(map(is_kept, told, now))
+    if isinstance(told, dict) and isinstance(now, dict):
+        return told.keys() == now.keys() and all(is_kept(told[key], now[key]) for key in told)
     return told == now
 
 
