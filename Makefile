@@ -83,7 +83,7 @@ lab: setup  ## the scheduler lab: a cluster at http://localhost:8000 and two wor
 
 setup: $(STAMP)  ## create .venv with everything the other targets need
 
-$(STAMP): pyproject.toml requirements.lock
+$(STAMP): pyproject.toml requirements.lock package.json package-lock.json hatch_build.py
 	$(if $(PYTHON),,$(error Quorate needs Python 3.11 or newer with venv (Debian: apt install python3-venv). To name one: make PYTHON=/path/to/python3 $(MAKECMDGOALS)))
 	@$(BIN)/python $(IS_RIGHT) && $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
 	@echo "installing into $(VENV), which takes a minute ..."

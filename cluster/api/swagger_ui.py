@@ -1,7 +1,7 @@
 """/docs and /openapi.json: serves the OpenAPI document and Swagger UI.
 
-Swagger UI is vendored (see static/SOURCE) and stored compressed. The page loads nothing from other
-hosts and has no inline scripts, and its Content-Security-Policy enforces both.
+Swagger UI comes from npm (see hatch_build.py) and is stored compressed. The page loads nothing from
+other hosts and has no inline scripts, and its Content-Security-Policy enforces both.
 """
 
 from __future__ import annotations

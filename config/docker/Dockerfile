@@ -11,7 +11,7 @@
 
 FROM python:3.13-slim
 
-COPY pyproject.toml README.md LICENSE /src/
+COPY pyproject.toml README.md LICENSE hatch_build.py package.json package-lock.json /src/
 COPY quorate /src/quorate
 COPY cluster /src/cluster
 ARG STORE_PACKAGES=s3fs

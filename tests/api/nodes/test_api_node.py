@@ -2,7 +2,6 @@
 
 import asyncio
 import gzip
-import hashlib
 import re
 
 import pytest
@@ -377,19 +376,17 @@ async def test_the_page_loads_nothing_from_elsewhere(api):
 
 
 @pytest.mark.parametrize("name", ["swagger-ui-bundle.js", "swagger-ui.css"])
-async def test_vendored_files_match_their_checksums(api, name):
-    sums = dict(line.split("  ")[::-1] for line in (STATIC / "SHA256SUMS").read_text().splitlines())
+async def test_swagger_ui_is_served_compressed_or_plain(api, name):
     async with api.client.get(f"/docs/{name}") as packed:
         assert packed.headers["Content-Encoding"] == "gzip"
         body = await packed.read()
     plain = await api("GET", f"/docs/{name}", Accept_Encoding="identity")
     assert "Content-Encoding" not in plain.headers
     assert plain.raw == body == gzip.decompress((STATIC / f"{name}.gz").read_bytes())
-    assert hashlib.sha256(body).hexdigest() == sums[name]
     assert plain.headers["Content-Type"] == FILES[name]
 
 
-@pytest.mark.parametrize("name", ["LICENSE", "..%2Fapp.py", "nothing.js"])
+@pytest.mark.parametrize("name", ["swagger-ui.css.gz", "..%2Fapp.py", "nothing.js"])
 async def test_nothing_else_is_served(api, name):
     answer = await api("GET", f"/docs/{name}")
     assert (answer.status, answer.code) == (404, "not_found")
