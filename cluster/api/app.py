@@ -171,7 +171,7 @@ class _Edge:
                 problem = explain_read_only_fields(
                     problem, await request.read(), endpoint.body, endpoint.answer
                 )
-            response = problem.response(request)
+            response = _error_response(request, endpoint, problem)
             if response.status in REFUSAL_STATUSES:
                 self.refusals.record(request, response.status)
             return response
@@ -203,6 +203,15 @@ class _Edge:
     async def same_origin(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         self._origins.check(request)
         return await handler(request)
+
+
+def _error_response(
+    request: web.Request, endpoint: Endpoint | None, problem: ProblemError
+) -> web.StreamResponse:
+    is_browser = "text/html" in request.headers.get("Accept", "")
+    if is_browser and endpoint is not None and endpoint.error_page is not None:
+        return endpoint.error_page(problem)
+    return problem.response(request)
 
 
 def _require_uncompressed(request: web.Request) -> None:

@@ -214,6 +214,8 @@ class Endpoint:
     problems: tuple[str, ...] = ()  # codes worth documenting
     compressed: bool = False  # The handler accepts a Content-Encoding, and decompresses the body.
     on_refusal: Callable[[web.Request, ProblemError], None] | None = None  # Called on each error.
+    # Renders an error for a browser, if people open this route.
+    error_page: Callable[[ProblemError], web.Response] | None = None
 
     @property
     def keeps_body(self) -> bool:

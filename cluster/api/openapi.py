@@ -22,7 +22,8 @@ TAGS_FIRST = (
     *("workers", "cluster", "stats", "health", "access", "alerts"),
 )
 TAGS_LAST = ("documentation", "dashboard", "lab")
-REPLACED_BY_PATCH = frozenset(("CallbackRequest",))  # A PATCH replaces these objects as a whole.
+# A PATCH replaces these objects as a whole.
+REPLACED_BY_PATCH = frozenset(("CallbackRequest", "EscalationRequest"))
 HEADER_REF = "#/components/headers/{name}"
 PATH_PARAMETER = re.compile(r"{(\w+)}")
 PATH_ID = re.compile(r"{(\w+)_id}")

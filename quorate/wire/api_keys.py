@@ -59,7 +59,9 @@ class LoginRequest(Request):
 
 class AccessView(Answer):
     """The state of access control. If `enabled` is false, anybody may do anything. `sign_on`
-    lists the single sign-on providers. The other fields describe this request's key."""
+    lists the single sign-on providers. The other fields describe this request's key.
+    `is_session` says that it comes from a single sign-on. With `?routes=true`, `routes` lists
+    what the key may call, such as `POST /v1/jobs/{job_id}/cancel`, except the open routes."""
 
     enabled: bool
     key_id: str | None = None
@@ -70,6 +72,8 @@ class AccessView(Answer):
     payloads: bool = True
     expires_at: Time | None = None
     sign_on: tuple[str, ...] = ()
+    is_session: bool = False
+    routes: tuple[str, ...] = ()
 
 
 class KeyView(Answer):

@@ -87,6 +87,15 @@ class LimitChange(Request):
     burst: Burst | UnsetType | None = UNSET
 
 
+class KeyLimitChange(LimitChange, kw_only=True):
+    """Changes the limits of a key or value. Omitted fields stay the same, and null removes one."""
+
+    weight: Weight | UnsetType | None = UNSET
+    breaker: BreakerCount | Unlimited | UnsetType | None = UNSET
+    probe_seconds: ProbeSeconds | UnsetType | None = UNSET
+    adaptive: Adaptive | UnsetType = UNSET
+
+
 class LimitRequest(Request):
     """Replaces all limits of a key or value. An omitted field means no limit."""
 

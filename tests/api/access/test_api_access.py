@@ -41,6 +41,8 @@ async def made(api: Api, admin: dict[str, str], role: str, **wanted: Any) -> dic
 
 async def test_no_key_is_required_until_access_control_is_enabled(api: Api) -> None:
     assert await api.get("/v1/access") == {
+        "is_session": False,
+        "routes": [],
         "enabled": False, "key_id": None, "name": None, "role": None,
         "tenant": None, "queues": [], "payloads": True, "expires_at": None,
         "sign_on": [],

@@ -378,3 +378,23 @@ async def test_a_first_session_adopts_no_existing_queue(
     assert (await api("POST", "/v1/access/login", body)).code == "conflict"
     await api("PUT", "/v1/tenants/acme", {}, **closed)
     assert (await api("POST", "/v1/access/login", body)).json["tenant"] == "acme"
+
+
+async def test_signing_out_revokes_only_the_key_of_a_session(
+    api: Api, closed: dict[str, str], issuer: Issuer
+) -> None:
+    made = await api("POST", "/v1/access/login", {"token": issuer.token(groups=["ops"])})
+    session = {"Authorization": f"Bearer {made.json['key']}"}
+    assert (await api.get("/v1/access", **session))["is_session"]
+    for key, status in ((session, 401), (closed, 200)):
+        assert (await api("POST", "/v1/access/logout", **key)).status == 204
+        assert (await api("GET", "/v1/queues", **key)).status == status
+
+
+async def test_a_cancelled_sign_on_shows_a_browser_the_way_back(api: Api) -> None:
+    path = "/v1/access/return?error=access_denied&error_description=<b>no</b>"
+    page = await api("GET", path, Accept="text/html")
+    assert (page.status, page.headers["Content-Type"]) == (400, "text/html; charset=utf-8")
+    assert b'<a href="/">' in page.raw
+    assert b"&lt;b&gt;no" in page.raw
+    assert (await api("GET", path)).code == "bad_request"

@@ -448,3 +448,17 @@ async def test_a_deleted_schedule_can_be_recreated_from_the_audit_trail(tenants:
     viewer = await tenants.key("red", role="operator")
     seen = await tenants.api.get("/v1/audit", **viewer)
     assert seen["items"][2]["definition"]["payload"] is None
+
+
+async def test_a_key_learns_its_routes_without_a_leader(tenants: Tenants) -> None:
+    api = tenants.api
+    tenants.keys["viewer"] = await tenants.key("red", role="viewer")
+    api.node.follow(None, None)
+    path = "/v1/access?routes=true&consistency=stale"
+    viewer = (await tenants.get("viewer", path))["routes"]
+    admin = (await tenants.get("red", path))["routes"]
+    assert "GET /v1/jobs" in viewer
+    assert "POST /v1/dlq/replay" in {*admin} - {*viewer}
+    assert "PUT /v1/limits/{key}" not in admin
+    assert "PUT /v1/limits/{key}" in (await tenants.get("cluster", path))["routes"]
+    assert (await api.get(path))["routes"] == []
