@@ -88,6 +88,8 @@ $(STAMP): pyproject.toml requirements.lock package.json package-lock.json hatch_
 	@$(BIN)/python $(IS_RIGHT) && $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
 	@echo "installing into $(VENV), which takes a minute ..."
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
+	@# The distribution's former name owns the same files, so it must go first.
+	@$(BIN)/python -m pip uninstall --quiet --quiet --yes quorate
 	@$(INSTALL) --editable . --group dev
 	@touch $@
 

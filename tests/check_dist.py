@@ -19,7 +19,7 @@ import aiohttp, quorate
 from quorate.testing import local_node
 
 assert quorate.__file__.startswith(sys.prefix), quorate.__file__
-assert quorate.__version__ == importlib.metadata.version("quorate")
+assert quorate.__version__ == importlib.metadata.version("quorate-scheduler")
 
 async def main():
     async with local_node() as url, aiohttp.ClientSession(raise_for_status=True) as session:

@@ -33,7 +33,7 @@ from .tar_format import CHUNK_BYTES
 from .writable_check import require_folder
 
 NO_LOG = float("inf")
-INSTALL_HINT = "pip install 'quorate[stores]'"
+INSTALL_HINT = "pip install 'quorate-scheduler[stores]'"
 WRITER = secrets.token_hex(4)  # One per process, so that a retry overwrites its own partial upload.
 
 

@@ -33,7 +33,7 @@ REPLAY_S = 2.0  # A longer replay of the log is worth an interim snapshot.
 @cache
 def release() -> str:
     """Return the installed version, or `dev` in a checkout that is not installed."""
-    return package_version("quorate", "dev")
+    return package_version("quorate-scheduler", "dev")
 
 
 def merge_protocol() -> str:

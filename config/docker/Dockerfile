@@ -3,6 +3,8 @@
 #     docker build -f config/docker/Dockerfile -t quorate .
 #     docker run quorate node --help
 #
+# The build needs PyPI, and the npm registry for the libraries of the dashboard.
+#
 # The image can back up to S3. For another object store, name its fsspec backend:
 #
 #     docker build -f config/docker/Dockerfile --build-arg STORE_PACKAGES="s3fs gcsfs" -t quorate .
@@ -16,7 +18,7 @@ COPY quorate /src/quorate
 COPY cluster /src/cluster
 ARG STORE_PACKAGES=s3fs
 RUN pip install --no-cache-dir "/src[secrets,oidc,stores]" $STORE_PACKAGES \
- && rm -r /src \
+ && rm -rf /src /root/.npm \
  && useradd --create-home --uid 10001 quorate \
  && install -d -o quorate /data /backups
 

@@ -7,7 +7,7 @@ import re
 from functools import cache
 from typing import Any, ClassVar
 
-NEEDS = "reading YAML needs an extra package: pip install 'quorate[yaml]'"
+NEEDS = "reading YAML needs an extra package: pip install 'quorate-scheduler[yaml]'"
 
 _SCALAR_RESOLVERS = (
     ("null", r"~|null|Null|NULL|", ["~", "n", "N", ""]),

@@ -50,7 +50,9 @@ STORED_BYTES_MAX = 1 << 30  # The limit for one output, and for all references o
 STORED = "$stored"
 MARK = b'"$stored"'  # in every payload that has a reference
 LOCAL = ("file", "local")
-EXTRA = "run pip install 'quorate[stores]' and install the fsspec package for this URL scheme"
+EXTRA = (
+    "run pip install 'quorate-scheduler[stores]' and install the fsspec package for this URL scheme"
+)
 
 _REFERENCE = re.compile(
     rb'(?P<wrapper>\{\s*"\$stored"\s*:\s*)?'

@@ -52,6 +52,6 @@ def _cipher(key: str) -> AESGCM:
     except ImportError:
         raise EncryptionUnavailable(
             "the large values of an encrypted tenant are encrypted, which needs the package "
-            "cryptography: run pip install 'quorate[secrets]'"
+            "cryptography: run pip install 'quorate-scheduler[secrets]'"
         ) from None
     return AESGCM(bytes.fromhex(key))

@@ -44,8 +44,8 @@ def require_url_scheme(address: str) -> None:
     except (ImportError, ValueError) as error:
         raise QuorateError(
             f"the backup cannot be uploaded to {strip_credentials(address)} ({error}): run pip "
-            "install 'quorate[stores]' and install the fsspec package for this URL scheme, or use "
-            "a signed https address"
+            "install 'quorate-scheduler[stores]' and install the fsspec package for this URL "
+            "scheme, or use a signed https address"
         ) from error
 
 

@@ -59,10 +59,14 @@ def eventually(check: Callable[[], object]) -> None:
             return
 
 
-def build_wheels(folder: Path, *requirements: str) -> None:
-    """The namespaces reach no package index, so their pip installs from this folder."""
+def build_wheels(folder: Path, *requirements: str, npm_cache: Path | None = None) -> None:
+    """The namespaces reach no package index, so their pip installs from this folder. A build in a
+    namespace takes the browser libraries from `npm_cache`."""
     pip = [sys.executable, "-m", "pip", "--python", SYSTEM_PYTHON]
-    run(*pip, "wheel", "--quiet", "--wheel-dir", folder, *requirements, env=INSTALLER_ENVIRONMENT)
+    environment = dict(INSTALLER_ENVIRONMENT)
+    if npm_cache:
+        environment["NPM_CONFIG_CACHE"] = str(npm_cache)
+    run(*pip, "wheel", "--quiet", "--wheel-dir", folder, *requirements, env=environment)
 
 
 @contextmanager

@@ -88,7 +88,7 @@ class Operator:
 
     def encrypt(self) -> None:
         page = self.tls
-        self.first.shell("pip install 'quorate[tls]'")
+        self.first.shell("pip install 'quorate-scheduler[tls]'")
         make_ca, make_certificate = page["quorate tls ca"].splitlines()
         self.first.shell(make_ca)
         for host in self.hosts:
@@ -234,7 +234,7 @@ def restore(operator: Operator) -> None:
 def wheel_of(checkout: Path, folder: Path) -> Path:
     """Returns the release's wheel, and puts its dependencies where the hosts' pip finds them."""
     build_wheels(folder / "wheels", f"{checkout}[tls]")
-    (wheel,) = (folder / "wheels").glob("quorate-*.whl")
+    (wheel,) = (folder / "wheels").glob("quorate*.whl")
     (folder / checkout.name).mkdir(exist_ok=True)
     return wheel.rename(folder / checkout.name / wheel.name)
 
@@ -313,8 +313,11 @@ def install(host: Host, page: Page, wheel: Path) -> None:
     """Restarts the host's node with another release, and with the same settings."""
     shutil.copy(wheel, host.root / "var/tmp")
     host.shell("systemctl stop quorate-node")
-    command = f"/opt/quorate/bin/pip install --force-reinstall --no-deps {wheel.name}"
-    host.shell(f"(umask 022; cd /var/tmp; {command})")
+    if wheel.name.startswith("quorate_scheduler-"):
+        commands = page["pip uninstall"]
+    else:
+        commands = f"pip uninstall --yes quorate-scheduler\npip install ./{wheel.name}\n"
+    host.shell(f"(umask 022; cd /var/tmp; PATH=/opt/quorate/bin:$PATH\n{commands})")
     host.shell("systemctl start quorate-node")
     wait = page["/readyz"].replace("NODE", f"{host.name}.quorate.internal")
     eventually(lambda: '"ok"' in host.shell(wait))

@@ -352,7 +352,9 @@ class PageRun:
 
 def needs_optional_package(error: BaseException | None) -> bool:
     while error is not None:
-        if isinstance(error, quorate.QuorateError) and "pip install 'quorate[" in str(error):
+        if isinstance(error, quorate.QuorateError) and "pip install 'quorate-scheduler[" in str(
+            error
+        ):
             return True
         if isinstance(error, ModuleNotFoundError):
             return not (error.name or "quorate").startswith("quorate")

@@ -133,6 +133,7 @@ def _cipher(key: bytes) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     except ImportError:
         raise CannotEncrypt(
-            "the leader lacks the package cryptography: install quorate[secrets] on every node"
+            "the leader lacks the package cryptography: install quorate-scheduler[secrets] on "
+            "every node"
         ) from None
     return AESGCM(key)

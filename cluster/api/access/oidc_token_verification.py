@@ -259,6 +259,6 @@ def _library() -> tuple[Any, Any]:
     except ImportError:
         raise ProblemError(
             "import_unavailable",
-            "the leader lacks the package joserfc: install quorate[oidc] on every node",
+            "the leader lacks the package joserfc: install quorate-scheduler[oidc] on every node",
         ) from None
     return jwt, errors

@@ -97,7 +97,7 @@ async def output_limit(call: ApiRequest[None, Query]) -> OutputLimitAnswer:
         raise ProblemError(
             "conflict",
             "the job's tenant is encrypted, and this worker cannot encrypt large outputs: upgrade "
-            "the worker, and install quorate[secrets] there",
+            "the worker, and install quorate-scheduler[secrets] there",
         )
     mark = file_prefixes_of(call.services).own
     threshold, bytes_max = outputs.offload_threshold(job_id), outputs.bytes_max_of(job_id)

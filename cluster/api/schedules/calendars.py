@@ -339,8 +339,8 @@ def _library() -> Any:
     except ImportError:
         raise ProblemError(
             "import_unavailable",
-            "the leader lacks the package holidays: install quorate[calendars] on every node, or "
-            "create the calendar from dates",
+            "the leader lacks the package holidays: install quorate-scheduler[calendars] on every "
+            "node, or create the calendar from dates",
         ) from None
     return holidays
 

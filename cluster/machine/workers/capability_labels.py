@@ -50,8 +50,8 @@ EXPLANATIONS = {
 } | {
     LACKS_ENCRYPTED: (
         "it needs an encrypted value from the external store, which none of its workers can "
-        "decrypt: upgrade a Python worker and install quorate[secrets] there, or start a worker "
-        f'that registers with "{ENCRYPTED}" in `speaks`'
+        "decrypt: upgrade a Python worker and install quorate-scheduler[secrets] there, or start "
+        f'a worker that registers with "{ENCRYPTED}" in `speaks`'
     )
 }
 

@@ -184,7 +184,7 @@ def _certificates_module() -> Any:
         from . import certificates
     except ImportError as error:
         raise QuorateError(
-            f"{error}: certificates need an extra package: pip install 'quorate[tls]'"
+            f"{error}: certificates need an extra package: pip install 'quorate-scheduler[tls]'"
         ) from error
     return certificates
 

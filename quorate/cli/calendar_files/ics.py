@@ -20,7 +20,7 @@ from .csv_holidays import days_between
 if TYPE_CHECKING:
     from icalendar import Component
 
-INSTALL = "pip install 'quorate[calendars]'"
+INSTALL = "pip install 'quorate-scheduler[calendars]'"
 YEARS_AHEAD = 3  # for events that repeat without an end, including the current year
 FIRST, LAST = date(1970, 1, 1), date(2200, 1, 1)  # The range that a stored calendar can hold.
 TIMES = ("DTSTART", "DTEND", "DURATION", "RRULE", "EXDATE", "RDATE", "RECURRENCE-ID")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 NEEDS = (
-    "reading YAML needs an extra package: pip install 'quorate[yaml]', or use JSON "
+    "reading YAML needs an extra package: pip install 'quorate-scheduler[yaml]', or use JSON "
     "(kubectl get ... -o json)"
 )
 _YAML_TAG = "tag:yaml.org,2002:"

@@ -39,7 +39,9 @@ def run(args: argparse.Namespace) -> int:
     try:
         import mcp.server.stdio  # noqa: F401
     except ImportError:
-        raise UsageError("the MCP library is not installed: pip install 'quorate[mcp]'") from None
+        raise UsageError(
+            "the MCP library is not installed: pip install 'quorate-scheduler[mcp]'"
+        ) from None
     with_client(args, lambda client: serve(client, writes=args.write, lists_all=args.all))
     return 0
 

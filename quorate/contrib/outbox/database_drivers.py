@@ -114,7 +114,7 @@ def _driver(extra: str, *names: str) -> str:
     found = next((name for name in names if find_spec(name) is not None), None)
     if found is None:
         raise QuorateError(
-            f"this database needs {' or '.join(names)}: pip install 'quorate[{extra}]'"
+            f"this database needs {' or '.join(names)}: pip install 'quorate-scheduler[{extra}]'"
         )
     return found
 

@@ -68,7 +68,7 @@ def _parquet(store: SqlConnection, path: str) -> str:
 
 def _require_fsspec() -> None:
     if find_spec("fsspec") is None:
-        raise QuorateError("Remote files need fsspec: pip install 'quorate[stores]'")
+        raise QuorateError("Remote files need fsspec: pip install 'quorate-scheduler[stores]'")
 
 
 def _open_store(address: str) -> tuple[Any, str]:

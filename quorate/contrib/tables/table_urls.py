@@ -74,7 +74,9 @@ def open_store(
     if scheme not in ("sqlite", "postgresql", "postgres"):
         raise ValueError(f"{mask_urls(address)!r} is not a supported database. Write {EXAMPLES}.")
     if scheme != "sqlite" and find_spec("psycopg") is None:
-        raise QuorateError("PostgreSQL needs psycopg 3: pip install 'quorate[postgresql]'")
+        raise QuorateError(
+            "PostgreSQL needs psycopg 3: pip install 'quorate-scheduler[postgresql]'"
+        )
     connection = database_at(address, creates=creates).connect()
     return SQLiteConnection(connection) if scheme == "sqlite" else PostgreSQLConnection(connection)
 
@@ -88,12 +90,14 @@ def _path(address: str) -> str:
 
 def import_duckdb() -> Any:
     if find_spec("duckdb") is None:
-        raise QuorateError("DuckDB, CSV and Parquet need duckdb: pip install 'quorate[tables]'")
+        raise QuorateError(
+            "DuckDB, CSV and Parquet need duckdb: pip install 'quorate-scheduler[tables]'"
+        )
     module = import_module("duckdb")
     if not hasattr(module.DuckDBPyConnection, "query_appender"):
         raise QuorateError(
             f"Table loads need duckdb 2.0 or later, not {module.__version__}: "
-            "pip install --upgrade 'quorate[tables]'"
+            "pip install 'quorate-scheduler[tables]'"
         )
     return module
 

@@ -182,7 +182,7 @@ async def test_an_unknown_url_scheme_is_refused_before_a_backup_is_taken(
     command = ["cluster", "backup", "nosuch://bucket/b.tar", "--nodes", api.url]
     assert await asyncio.to_thread(quorate, command) == 1
     line = capsys.readouterr().err
-    assert "nosuch://bucket/b.tar" in line and "quorate[stores]" in line
+    assert "nosuch://bucket/b.tar" in line and "quorate-scheduler[stores]" in line
 
 
 @pytest.mark.real

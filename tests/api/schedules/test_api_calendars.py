@@ -219,7 +219,7 @@ async def test_without_the_package_the_answer_says_what_to_install(
     monkeypatch.setitem(sys.modules, "holidays", None)
     answer = await take(api, country="DE")
     assert (answer.status, answer.code) == (501, "import_unavailable")
-    assert "quorate[calendars]" in answer.json["detail"]
+    assert "quorate-scheduler[calendars]" in answer.json["detail"]
 
 
 async def test_the_log_holds_dates_and_no_rule(api: Api, node: ScriptedNode) -> None:

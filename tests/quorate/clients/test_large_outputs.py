@@ -496,10 +496,10 @@ def test_an_invalid_store_address_is_refused_at_once(address: str, told: str) ->
 
 def test_a_missing_library_gives_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "fsspec", None)
-    with pytest.raises(ValueError, match=r"pip install 'quorate\[stores\]'"):
+    with pytest.raises(ValueError, match=r"pip install 'quorate-scheduler\[stores\]'"):
         Worker(large_outputs="s3://bucket/outputs")
     reference = {"$stored": f"s3://bucket/outputs/{NAME}", "bytes": 3}
-    with pytest.raises(QuorateError, match=r"pip install 'quorate\[stores\]'"):
+    with pytest.raises(QuorateError, match=r"pip install 'quorate-scheduler\[stores\]'"):
         LargeOutputStore("s3://bucket/outputs").fill(json.dumps(reference).encode())
 
 

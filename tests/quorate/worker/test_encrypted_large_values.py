@@ -90,7 +90,7 @@ async def test_files_stay_readable_for_the_last_release_until_the_level_rises(
 
 
 async def waits_for_a_worker_that_decrypts(site: Site, job_id: str) -> bool:
-    return "quorate[secrets]" in str(await site.app.client.jobs.why(job_id))
+    return "quorate-scheduler[secrets]" in str(await site.app.client.jobs.why(job_id))
 
 
 async def test_a_job_with_an_encrypted_payload_waits_for_a_capable_worker(site: Site) -> None:
@@ -135,7 +135,7 @@ async def test_without_cryptography_nothing_is_written(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
-    with pytest.raises(QuorateError, match=r"pip install 'quorate\[secrets\]'"):
+    with pytest.raises(QuorateError, match=r"pip install 'quorate-scheduler\[secrets\]'"):
         await site.app.client.submit("same", {"text": LARGE})
     assert site.is_plain() == []
 

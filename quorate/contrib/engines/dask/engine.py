@@ -30,7 +30,7 @@ def require_dask() -> None:
     try:
         import distributed  # noqa: F401
     except ImportError:
-        message = "Dask jobs need the package `distributed`: pip install 'quorate[dask]'"
+        message = "Dask jobs need the package `distributed`: pip install 'quorate-scheduler[dask]'"
         raise QuorateError(message) from None
 
 

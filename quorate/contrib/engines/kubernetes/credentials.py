@@ -196,7 +196,9 @@ def _read(path: Path) -> Any:
     try:
         import yaml
     except ImportError:
-        raise QuorateError(f"Reading {path} needs PyYAML: pip install 'quorate[yaml]'") from None
+        raise QuorateError(
+            f"Reading {path} needs PyYAML: pip install 'quorate-scheduler[yaml]'"
+        ) from None
     try:
         return yaml.safe_load(text)
     except yaml.YAMLError:  # Its message would quote a line, which may hold a key.
