@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -23,6 +24,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import Attempt
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from cluster.settings.otlp_headers import collector_headers
 from cluster.startup.consensus_settings import release
 from quorate.wire import decoders
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
@@ -67,6 +69,7 @@ class TraceExporter(Actor):
         super().__init__()
         self._raft = raft
         self._url = f"{settings.traces_to.rstrip('/')}/v1/traces"
+        self._headers = collector_headers(os.environ)
         self._sample_threshold = round(settings.traces_part * ALL)
         self._node = settings.name
         self._outgoing = Outgoing()
@@ -123,9 +126,13 @@ class TraceExporter(Actor):
         body = encode_otlp_request(batch, seed, self._node, release())
         try:
             response = await self._outgoing.send(
-                "POST", self._url, data=body, headers={"Content-Type": "application/json"},
+                "POST",
+                self._url,
+                data=body,
+                headers={**self._headers, "content-type": "application/json"},
                 seconds=REQUEST_TIMEOUT_S,
-            )  # fmt: skip
+                follows=not self._headers,  # A redirect could take an API key to another host.
+            )
         except (NotAllowed, NotAnswered) as error:
             return self._back_off(str(error))
         if response.status in (429, 502, 503, 504):

@@ -15,7 +15,8 @@ from aiohttp.test_utils import TestServer
 
 from cluster.actors import trace_exporter
 from cluster.machine.commands import CancelJobs
-from cluster.settings import Settings
+from cluster.settings import Settings, SettingsError
+from cluster.settings.otlp_headers import collector_headers
 from quorate import Client, Context, Scheduler, Worker
 from quorate.testing import local_node
 from quorate.wire.outgoing import Answer
@@ -173,3 +174,40 @@ async def test_permanently_refused_traces_are_dropped_with_a_log_message(
         "traces cannot be exported, so they are dropped: the collector responded with status 400"
     ]
     await rig.resign()
+
+
+async def test_the_collector_gets_the_headers_and_a_redirect_does_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20YQ==, team = a%2Cb,")
+    requests: list[web.Request] = []
+
+    async def redirect(request: web.Request) -> web.Response:
+        requests.append(request)
+        return web.Response(status=307, headers={"Location": "/elsewhere"})
+
+    app = web.Application()
+    app.router.add_post("/{path:.*}", redirect)
+    async with (
+        TestServer(app) as server,
+        local_node(tmp_path, traces_to=str(server.make_url("/"))) as url,
+        Client(url) as client,
+    ):
+        await client.jobs.cancel((await client.submit("resize")).id)
+        await asyncio.sleep(3 * trace_exporter.SEND_S)
+    (request,) = requests
+    assert request.headers["Authorization"] == "Basic YQ=="
+    assert request.headers["team"] == "a,b"
+    assert request.content_type == "application/json"
+
+
+def test_the_headers_for_traces_replace_the_general_headers() -> None:
+    environ = {"OTEL_EXPORTER_OTLP_HEADERS": "a=1", "OTEL_EXPORTER_OTLP_TRACES_HEADERS": "b=2"}
+    assert collector_headers(environ) == {"b": "2"}
+
+
+@pytest.mark.parametrize("text", ["s3cret", "key: s3cret==", "key=s3cret%0Ab", "=s3cret"])
+def test_invalid_headers_are_refused_without_their_values(text: str) -> None:
+    with pytest.raises(SettingsError, match="OTEL_EXPORTER_OTLP_HEADERS is invalid") as refusal:
+        Settings.load(["--traces-to=http://127.0.0.1:1"], {"OTEL_EXPORTER_OTLP_HEADERS": text})
+    assert "s3cret" not in str(refusal.value)
