@@ -82,6 +82,7 @@ def test_the_image_is_built_from_all_files_that_pyproject_names() -> None:
     text = (CONFIG / "docker/Dockerfile").read_text()
     copied = " ".join(re.findall(r"^COPY (.*) /src/", text, re.MULTILINE)).split()
     assert {project["readme"], *project["license-files"], *wheel["packages"]} <= {*copied}
+    assert {"hatch_build.py", "package.json", "package-lock.json"} <= {*copied}
 
 
 def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
@@ -95,6 +96,12 @@ def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
     assert readable == {Path("/etc/quorate"), Path("/etc/quorate/tls")}
     assert f"chgrp -R {values['User']} /etc/quorate && chmod -R g+rX" in unit
     assert not re.findall(r"%[^%]", unit), "older releases of systemd do not know all of these"
+
+
+def test_tasks_of_the_systemd_worker_can_run_programs_from_their_home() -> None:
+    unit = (CONFIG / "systemd" / "quorate-worker.service").read_text()
+    (home,) = re.findall(r"^Environment=HOME=(.*)$", unit, re.MULTILINE)
+    assert f"ExecPaths={home}" in unit.splitlines()
 
 
 def test_the_systemd_worker_can_read_the_key_that_its_instructions_install() -> None:
