@@ -33,26 +33,28 @@ jobs:
           python-version: "3.11"
       - if: github.ref_type == 'tag'
         run: .ci/release tag "$GITHUB_REF_NAME"
+      - run: .ci/release readme "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_SHA"
       - run: make dist
+      - run: git restore README.md
       - run: .ci/release image "ghcr.io/${GITHUB_REPOSITORY,,}" # Registries need lower case.
       - run: .ci/release chart "ghcr.io/${GITHUB_REPOSITORY,,}"
       - run: make docs
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages
           path: dist
           if-no-files-found: error
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: image
           path: build/release/image.tar
           if-no-files-found: error
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: chart
           path: build/release/quorate-*.tgz
           if-no-files-found: error
-      - uses: actions/upload-pages-artifact@v4
+      - uses: actions/upload-pages-artifact@v5
         with:
           path: build/site
           retention-days: 30 # The approval of a release can take longer than the default of a day.
@@ -67,7 +69,7 @@ jobs:
     permissions:
       id-token: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           name: packages
           path: dist
@@ -80,7 +82,7 @@ jobs:
     permissions:
       packages: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           pattern: "{image,chart}"
           merge-multiple: true
@@ -102,7 +104,7 @@ jobs:
       id-token: write
       pages: write
     steps:
-      - uses: actions/deploy-pages@v4
+      - uses: actions/deploy-pages@v5
 
   github-release:
     needs: [pypi, registry, manual]
@@ -111,7 +113,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v7
         with:
           pattern: "{packages,chart}"
           merge-multiple: true
@@ -119,5 +121,5 @@ jobs:
           GH_TOKEN: ${{ github.token }}
         run: |
           changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md
-          gh release create "$GITHUB_REF_NAME" ./quorate-* --repo "$GITHUB_REPOSITORY" --verify-tag \
+          gh release create "$GITHUB_REF_NAME" ./quorate* --repo "$GITHUB_REPOSITORY" --verify-tag \
             --title "Quorate ${GITHUB_REF_NAME#v}" --notes "See the [changelog]($changelog)."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -54,3 +55,19 @@ def test_a_tag_must_match_every_version(tmp_path: Path, file: str, old: str, new
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == (1 if file else 0), done.stderr
     assert file in done.stderr
+
+
+@pytest.mark.real
+def test_the_readme_for_pypi_has_only_full_links(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    readme = tmp_path / "README.md"
+    outside = "[Raft](https://raft.example/paper)"
+    readme.write_text((ROOT / "README.md").read_text(encoding="utf-8") + outside, encoding="utf-8")
+    repository = "https://git.example/acme/quorate"
+    subprocess.run([tmp_path / ".ci/release", "readme", repository, "abc"], check=True)
+    links = re.findall(r"\]\(([^)]+)\)", readme.read_text(encoding="utf-8"))
+    assert [link for link in links if not link.startswith(("https://", "#"))] == []
+    assert f"{repository}/blob/abc/docs/use/queues.md#limits" in links
+    assert f"{repository}/raw/abc/docs/img/dashboard-now.webp" in links
+    assert "https://raft.example/paper" in links
