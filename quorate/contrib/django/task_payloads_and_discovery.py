@@ -32,7 +32,7 @@ SKIPPED_FOLDERS = frozenset({"migrations", "tests", "testing", "node_modules"})
 # A module with tasks must import Django's `task` or Quorate's `Scheduler`.
 TASK_IMPORTS = re.compile(
     rb"^from\s+(?:django[._]tasks[\w.]*\s+import\s+(?:\([^)]*|[^\n(]*)\btask\b"
-    rb"|quorate-scheduler[\w.]*\s+import\s+(?:\([^)]*|[^\n(]*)\bScheduler\b)",
+    rb"|quorate[\w.]*\s+import\s+(?:\([^)]*|[^\n(]*)\bScheduler\b)",
     re.MULTILINE,
 )
 

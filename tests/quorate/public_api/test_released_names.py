@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[3]
 NEEDS_A_PROJECT = "quorate.django"  # Its names can be loaded only after Django is configured.
 RELEASED = Path(__file__).with_name("released_names.txt")
 MODULES = sorted({line.split()[0] for line in RELEASED.read_text().splitlines()})
-IMPORT = re.compile(r"(?m)^\s*from (quorate-scheduler[\w.]*) import (\([^)]*\)|[\w, ]+)")
+IMPORT = re.compile(r"(?m)^\s*from (quorate[\w.]*) import (\([^)]*\)|[\w, ]+)")
 OPTIONAL_PACKAGES = {
     "quorate.integrations.opentelemetry": "opentelemetry",
     "quorate.integrations.sentry": "sentry_sdk",
