@@ -43,7 +43,7 @@ class Run:
 
     def memory(self) -> int:
         nodes = [Path(f"/proc/{node.pid}") for node in self.cluster.nodes if node.is_running]
-        return max([rss_bytes(node) + fork_bytes(node) for node in nodes], default=0)
+        return max([rss_bytes(int(node.name)) + fork_bytes(node) for node in nodes], default=0)
 
     async def watch_memory(self) -> None:
         while True:

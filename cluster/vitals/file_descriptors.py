@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from pathlib import Path
+
+import psutil
 
 try:
     import resource
@@ -67,8 +68,8 @@ def require_spare(open_descriptor: int) -> None:
 
 
 def count() -> int:
-    """Count the open descriptors, in linear time. Return 0 if /proc is unavailable."""
+    """Count the open descriptors, in linear time. Return 0 if they cannot be read."""
     try:
-        return sum(1 for _ in Path("/proc/self/fd").iterdir())
-    except OSError:
+        return int(psutil.Process().num_fds())
+    except (psutil.Error, OSError):
         return 0

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 CGROUPS = Path("/sys/fs/cgroup")
 PROC = Path("/proc/self")
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -91,10 +93,12 @@ def used_bytes(bound: MemoryLimit) -> int:
     return rss_bytes()
 
 
-def rss_bytes(proc: Path = PROC) -> int:
-    """Return the resident memory of this process, or 0 if /proc is unavailable."""
-    fields = _read_text(proc / "statm").split()
-    return int(fields[1]) * PAGE_BYTES if len(fields) > 1 else 0
+def rss_bytes(pid: int | None = None) -> int:
+    """Return the resident memory of a process, by default this one, or 0 if it cannot be read."""
+    try:
+        return int(psutil.Process(pid).memory_info().rss)
+    except (psutil.Error, OSError):
+        return 0
 
 
 def fork_bytes(proc: Path = PROC) -> int:

@@ -6,22 +6,23 @@ worker.
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from ..application.context import CURRENT
+
+if TYPE_CHECKING:
+    import psutil
 
 KIB = 1024
 # Less CPU time is not reported, because the report would cost more than the job.
 REPORTED_NS_MIN = 100_000
 SHORT_NS = 50_000
 USAGE_SECONDS = 10.0  # between two reports of a worker's usage
-THREADS_MAX = 2_000  # Beyond this many threads, a measurement looks for no further processes.
 
 
 class ProcessMeter:
@@ -44,42 +45,51 @@ class UsageMeter:
     """Measures the CPU and memory use of this process and of all its descendants."""
 
     def __init__(self) -> None:
-        self._last_read_s, (self._cpu_s, _) = time.monotonic(), _tree_usage()
+        self._last: tuple[float, float] | None = None  # the time and CPU seconds of a reading
         self._due_s = 0.0
 
     def read(self) -> tuple[float, int | None] | None:
         """Returns the mean number of busy cores since the last reading, and the resident bytes if
-        they are known. Returns None if the next report is not due yet."""
+        they are known. Returns None for the first reading, and if no report is due yet."""
         now_s = time.monotonic()
         if now_s < self._due_s:
             return None
         cpu_s, memory_bytes = _tree_usage()
+        last = self._last
+        self._last = now_s, cpu_s
+        if last is None:
+            return None
+        self._due_s = now_s + USAGE_SECONDS
+        last_s, last_cpu_s = last
         # The total drops when a descendant is orphaned.
-        cores = max(cpu_s - self._cpu_s, 0) / max(now_s - self._last_read_s, 0.01)
-        self._last_read_s, self._cpu_s, self._due_s = now_s, cpu_s, now_s + USAGE_SECONDS
+        cores = max(cpu_s - last_cpu_s, 0) / max(now_s - last_s, 0.01)
         return round(cores, 3), memory_bytes
 
 
 def _tree_usage() -> tuple[float, int | None]:
-    """Returns the CPU seconds and resident bytes of this process and its descendants. Without
-    /proc, the memory is unknown, and a child's CPU time counts only when the child has ended."""
-    ticks = pages = threads = 0
-    pending_pids = [str(os.getpid())]
-    while pending_pids:
-        folder = Path("/proc", pending_pids.pop())
-        with suppress(OSError, ValueError, IndexError):  # The process may just have ended.
-            fields = (folder / "stat").read_bytes().rpartition(b")")[2].split()
-            ticks += sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
-            resident, shared = map(int, (folder / "statm").read_bytes().split()[1:3])
-            pages += resident - shared if pages else resident  # Libraries count once.
-            for thread in (folder / "task").iterdir():
-                if (threads := threads + 1) > THREADS_MAX:
-                    break
-                with suppress(OSError):
-                    pending_pids += (thread / "children").read_text().split()
-    if not pages:
-        return _cpu_us() / 1e6, None
-    return ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE")
+    """Returns the CPU seconds and resident bytes of this process and its descendants. If the
+    processes cannot be read, the memory is unknown, and only children that have ended count."""
+    cpu_s = _cpu_us() / 1e6
+    memory_bytes = None
+    # Even the import fails if the process has no file descriptor left.
+    with suppress(OSError, ImportError):
+        import psutil
+
+        with suppress(psutil.Error):
+            worker = psutil.Process()
+            memory_bytes = worker.memory_info().rss
+            for process in worker.children(recursive=True):
+                with suppress(psutil.Error):  # The process may just have ended.
+                    times = process.cpu_times()
+                    cpu_s += times.user + times.system + times.children_user + times.children_system
+                    memory_bytes += unshared_bytes(process)
+    return cpu_s, memory_bytes
+
+
+def unshared_bytes(process: psutil.Process) -> int:
+    """Returns a process's resident memory without its libraries. macOS does not tell them apart."""
+    memory = process.memory_info()
+    return int(memory.rss - getattr(memory, "shared", 0))
 
 
 def _cpu_us() -> int:

@@ -2,38 +2,53 @@
 
 from __future__ import annotations
 
-import os
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 SKIPPED_FOLDERS = frozenset({"node_modules", "__pycache__", "site-packages", "venv"})
-FILES_MAX = 20_000
+POLL_MS = 1_000
 
 
 class SourceWatcher:
     """Watches the Python files under a folder, except hidden folders and installed packages."""
 
     def __init__(self, root: Path) -> None:
-        self._root = root
-        self._mtimes = self._scan()
+        self._root = root.resolve()
+        try:
+            self._changes = self._watch()
+        except OSError:  # A folder is not readable, or the system allows no further watches.
+            self._changes = self._watch(
+                force_polling=True, poll_delay_ms=POLL_MS, ignore_permission_denied=True
+            )
 
     def changed(self) -> str | None:
         """Returns the path of a file that was added, changed or removed since the last call, or
         None."""
-        previous, self._mtimes = self._mtimes, self._scan()
-        if previous == self._mtimes:
-            return None
-        differences = previous.items() ^ self._mtimes.items()
-        return os.path.relpath(min(differences)[0], self._root)
+        paths: list[Path] = []
+        for change, name in next(self._changes):
+            path = Path(name)
+            if change.name == "added" and path.is_dir():  # Its files may have no events.
+                paths += path.rglob("*.py")
+            elif path.suffix == ".py":
+                paths.append(path)
+        relative = (path.relative_to(self._root) for path in paths)
+        return min((str(path) for path in relative if not _is_skipped(path)), default=None)
 
-    def _scan(self) -> dict[str, int]:
-        mtimes: dict[str, int] = {}
-        for folder, names, files in os.walk(self._root):
-            names[:] = [n for n in names if n not in SKIPPED_FOLDERS and not n.startswith(".")]
-            for name in files:
-                if name.endswith(".py") and len(mtimes) < FILES_MAX:
-                    path = os.path.join(folder, name)  # noqa: PTH118 - thousands, twice a second
-                    try:
-                        mtimes[path] = os.stat(path).st_mtime_ns  # noqa: PTH116
-                    except OSError:  # Deleted during the scan.
-                        continue
-        return mtimes
+    def _watch(self, **options: Any) -> Iterator[set[tuple[Any, str]]]:
+        from watchfiles import watch
+
+        changes = watch(
+            self._root,
+            watch_filter=None,
+            debounce=200,
+            rust_timeout=1,
+            yield_on_timeout=True,
+            **options,
+        )
+        next(changes)  # The generator starts to watch only now.
+        return changes
+
+
+def _is_skipped(path: Path) -> bool:
+    return any(name in SKIPPED_FOLDERS or name.startswith(".") for name in path.parent.parts)

@@ -14,7 +14,7 @@ from quorate.worker import watchdog
 pytestmark = pytest.mark.real
 
 
-LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib")
+LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib", "watchfiles")
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
@@ -90,6 +90,11 @@ async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Pa
 def loaded_by(program: str, *flags: str) -> set[str]:
     argv = [sys.executable, *flags, "-c", f"import sys\n{program}\nprint(*sys.modules)"]
     return set(subprocess.run(argv, capture_output=True, text=True, check=True).stdout.split())
+
+
+def test_a_worker_starts_without_psutil() -> None:
+    program = "import quorate.cli.processes.worker, quorate.worker\nquorate.worker.UsageMeter()"
+    assert "psutil" not in loaded_by(program)
 
 
 def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:

@@ -35,6 +35,7 @@ PACKAGES = (
     "isal",
     "msgspec",
     "prometheus-client",
+    "psutil",
     "pysyncobj",
     "tzdata",
     "uvloop",

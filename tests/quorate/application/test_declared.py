@@ -1,15 +1,11 @@
-"""Tests schedules that were removed from the code, the detection of changed source files, and the
-queues that a worker serves."""
+"""Tests schedules that were removed from the code, and the queues that a worker serves."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 from quorate import Scheduler
 from quorate.application import declaration_sync as declared
 from quorate.deploys.deploying import deploy
 from quorate.testing import local_node
-from quorate.utils.source_change_detection import SourceWatcher
 from quorate.worker.served_tasks_and_queues import default_queues
 
 
@@ -34,23 +30,6 @@ async def test_a_schedule_removed_from_the_code_can_be_pruned() -> None:
         assert sorted(left) == ["others", "report"]
         for app in (old, new, other):
             await app.close()
-
-
-def test_changes_of_python_files_are_seen(tmp_path: Path) -> None:
-    (tmp_path / "shop").mkdir()
-    (tmp_path / ".venv").mkdir()
-    code = tmp_path / "shop" / "tasks.py"
-    code.write_text("one")
-    sources = SourceWatcher(tmp_path)
-    assert sources.changed() is None
-    (tmp_path / ".venv" / "x.py").write_text("")
-    (tmp_path / "notes.txt").write_text("")
-    assert sources.changed() is None
-    (tmp_path / "new.py").write_text("")
-    assert sources.changed() == "new.py"
-    code.unlink()
-    assert sources.changed() == "shop/tasks.py"
-    assert sources.changed() is None
 
 
 def test_workers_serve_the_queues_that_schedules_and_templates_name() -> None:

@@ -30,9 +30,6 @@ sys.stdin.read()
 @pytest.mark.extended
 @pytest.mark.real
 @pytest.mark.slow
-@pytest.mark.skipif(
-    not any(Path("/proc/self/task").glob("*/children")), reason="/proc does not list children"
-)
 @in_own_process  # The children and the garbage of other tests may go away between two readings.
 def test_a_running_grandchild_counts() -> None:
     cpu_s, memory = cpu_and_memory_metering._tree_usage()
@@ -42,6 +39,16 @@ def test_a_running_grandchild_counts() -> None:
         busy_s, full = cpu_and_memory_metering._tree_usage()
     assert memory and full and full - memory > 80_000_000
     assert cpu_and_memory_metering._tree_usage()[0] >= busy_s > cpu_s + 0.15
+
+
+async def test_cores_are_measured_from_the_first_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+    readings = iter([(500.0, 7), (503.0, 9)])
+    monkeypatch.setattr(cpu_and_memory_metering, "_tree_usage", lambda: next(readings))
+    meter = cpu_and_memory_metering.UsageMeter()
+    assert meter.read() is None
+    await asyncio.sleep(2)
+    assert meter.read() == (pytest.approx(1.5, abs=0.01), 9)
+    assert meter.read() is None
 
 
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
