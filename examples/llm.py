@@ -23,7 +23,7 @@ PROVIDER = os.environ.get("LLM_PROVIDER", "http://127.0.0.1:8090")
 MODEL = "small"
 TOKENS_MAX = 40  # of one answer
 
-app = Scheduler(name="writer", http_outages=True)  # The status 429 counts as an overload.
+app = Scheduler(name="writer")
 
 # The provider allows 6,000 tokens a minute. Leave room for the jobs that are still running.
 app.limit("model", MODEL, rate="5000/m", burst=800)

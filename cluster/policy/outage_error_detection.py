@@ -28,4 +28,6 @@ _OUTAGE = re.compile("|".join(_WORDS), re.IGNORECASE)
 
 
 def is_outage_error(error_type: str) -> bool:
+    if error_type == "ResultTimeout":  # The SDK's wait for another job has ended.
+        return False
     return _OUTAGE.search(error_type.replace("_", "")) is not None

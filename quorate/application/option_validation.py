@@ -62,16 +62,26 @@ def check_task(name: str, options: Mapping[str, Any]) -> None:
         raise TaskDefinitionError(f"task {name} cannot be declared: {error}") from None
 
 
+def error_classes(given: Any) -> tuple[Any, ...]:
+    """Returns one class, or several, as a tuple. `check_error_classes` validates it."""
+    is_several = isinstance(given, Iterable) and not isinstance(given, type | str)
+    return tuple(given) if is_several else (given,)
+
+
+def check_error_classes(name: str, option: str, classes: Iterable[Any]) -> None:
+    for each in classes:
+        if not (isinstance(each, type) and issubclass(each, BaseException)):
+            raise TaskDefinitionError(
+                f"task {name}: {option} takes classes of exceptions, not {each!r}"
+            )
+
+
 def check_function(
     function: Callable[..., Any], name: str, non_retryable: Iterable[Any], *, is_batch: bool
 ) -> None:
     """Validates a task's function as far as forward references allow. Raises
     TaskDefinitionError."""
-    for each in non_retryable:
-        if not (isinstance(each, type) and issubclass(each, BaseException)):
-            raise TaskDefinitionError(
-                f"task {name}: non_retryable takes classes of exceptions, not {each!r}"
-            )
+    check_error_classes(name, "non_retryable", non_retryable)
     parameters = parameters_of(function, name)
     if is_batch and len(parameters) != 1:
         raise TaskDefinitionError(f"the batch task {name} has the wrong parameters: {BATCH_RULE}")

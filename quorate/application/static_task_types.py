@@ -163,6 +163,7 @@ if TYPE_CHECKING:
         children_must_finish: bool | None
         save_defaults: bool | None
         http_outages: bool | None
+        outages: type[BaseException] | Iterable[type[BaseException]]
         concurrency: int | None
         adaptive: bool
         rate: str | None

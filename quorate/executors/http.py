@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from ..application.attempts.outages import ClassifiedError
 from ..application.context import GetContext
 from ..clients.payloads import PayloadWithSecrets
 from ..clients.texts import escape_surrogates
@@ -51,8 +52,10 @@ _FRAMING_HEADERS = ("content-length", "transfer-encoding")
 _ENCODINGS = frozenset(["gzip", "deflate", "identity"])
 
 
-class HttpFailed(Exception):
+class HttpFailed(ClassifiedError):
     """The request failed, but a retry may succeed. The server may have sent Retry-After."""
+
+    keeps_backoff = True
 
     def __init__(self, text: str, retry_after_seconds: float | None = None) -> None:
         super().__init__(text)

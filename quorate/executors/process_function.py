@@ -46,6 +46,7 @@ class RemoteError(ReportedRemoteError):
         self.traceback_text = failed.traceback
         self.postpones = failed.postpones
         self.is_outage = failed.is_outage
+        self.keeps_backoff = failed.keeps_backoff
         if failed.retry_after_ms is not None:
             self.retry_after_seconds = failed.retry_after_ms / 1000
 

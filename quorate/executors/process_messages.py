@@ -215,6 +215,7 @@ class Failed(msgspec.Struct, array_like=True, tag="failed"):
     retry_after_ms: int | None
     postpones: bool = False
     is_outage: bool = False
+    keeps_backoff: bool = False
 
 
 class Halted(msgspec.Struct, array_like=True, tag="halted"):

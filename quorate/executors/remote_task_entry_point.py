@@ -102,6 +102,8 @@ class InProcessWorker:
             retry: bool | float = outcome.retryable
             if retry and outcome.retry_after_ms is not None:
                 retry = outcome.retry_after_ms / 1000
+            if outcome.is_outage or outcome.keeps_backoff:
+                self._job.say("outage", [outcome.is_outage, outcome.keeps_backoff])
             self._fail(
                 outcome.error_type, outcome.message, retry=retry, postpones=outcome.postpones
             )

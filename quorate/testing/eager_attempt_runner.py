@@ -135,6 +135,8 @@ class FailedAttempt(NamedTuple):
     retry_after_ms: int | None = None
     postpones: bool = False
     is_outage: bool = False
+    shares_call: bool = False
+    keeps_backoff: bool = False
 
 
 EagerOutcome = CompletedAttempt | FailedAttempt | None  # None: the attempt was stopped

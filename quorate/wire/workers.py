@@ -355,6 +355,10 @@ class FailRequest(EndRequest):
             "counts as one failure of the worker."
         ),
     ] = False
+    keeps_backoff: Annotated[
+        bool,
+        Meta(description="The job waits for the longer of its backoff and `retry_after_seconds`."),
+    ] = False
 
 
 class CheckpointRequest(Request):

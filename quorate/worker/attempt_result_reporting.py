@@ -18,11 +18,11 @@ from ..application.attempts.exception_reports import (
     exception_message,
     is_retry_later,
     log_failure,
+    requested_delay,
     retry_after_ms,
     traceback_for_log,
     type_name,
 )
-from ..application.attempts.http_outages import is_http_outage
 from ..application.durable.unawaited_calls import cause_of
 from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
@@ -169,14 +169,16 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         message = exception_message(error) or error_type
         self._log(run, error_type, message, error, is_final=not retryable)
+        delay = requested_delay(error)
         self._reports.add_failure(
             run.key,
             error_type,
             message,
             retryable,
             run.log_text(),
-            retry_after_ms(error),
-            is_outage=is_http_outage(error) and run.context()._counts_http_outages,
+            delay.after_ms,
+            keeps_backoff=delay.keeps_backoff,
+            is_outage=run.context()._is_outage(error),
             shares_call=run.created_context is not None and run.created_context._shares_call,
         )
 

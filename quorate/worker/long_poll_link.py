@@ -409,6 +409,9 @@ class PollLink:
             except NotFound:
                 pass
             except QuorateError as error:
+                if isinstance(report, FailRequest) and report.keeps_backoff:
+                    report = replace(report, keeps_backoff=False)  # Nodes of 0.7.0 refuse it.
+                    continue
                 logger.error(
                     "the cluster refused the result that this worker reported for job %s: %s",
                     result.key[0],
@@ -498,4 +501,5 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
         postpones=failure.postpones,
         is_outage=failure.is_outage,
         shares_call=failure.shares_call,
+        keeps_backoff=failure.keeps_backoff,
     )

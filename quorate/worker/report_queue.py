@@ -150,10 +150,12 @@ class ReportQueue:
         postpones: bool = False,
         is_outage: bool = False,
         shares_call: bool = False,
+        keeps_backoff: bool = False,
     ) -> None:
         """Queues a failure. `retry_after_ms` is the requested retry delay. With `postpones`, the
         job is deferred and no failure is counted. With `is_outage`, circuit breakers count it.
-        With `shares_call`, another job of its batch stands for the failed call."""
+        With `shares_call`, another job of its batch stands for the failed call. With
+        `keeps_backoff`, the job waits for its backoff if that is longer than the delay."""
         log = None if log is None else escape_surrogates(self.mask(log))
         item: Item = (
             *key,
@@ -164,6 +166,8 @@ class ReportQueue:
         )
         if postpones:
             item = (*item, retry_after_ms, True)
+        elif keeps_backoff:
+            item = (*item, retry_after_ms, False, is_outage, shares_call, True)
         elif shares_call:
             item = (*item, retry_after_ms, False, is_outage, True)
         elif is_outage:

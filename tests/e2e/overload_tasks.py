@@ -9,7 +9,7 @@ from quorate import Scheduler
 app = Scheduler(name="shop")
 
 
-@app.task(http_outages=True)
+@app.task()
 async def call(url: str) -> None:
     async with aiohttp.request("GET", url) as response:
         response.raise_for_status()

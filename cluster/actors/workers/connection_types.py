@@ -23,6 +23,13 @@ class AttemptError(Struct, array_like=True, frozen=True, gc=False):
     postpones: bool = False  # The task asks to run later. This does not count as a failure.
     is_outage: bool = False  # Circuit breakers count the failure, whatever its type.
     shares_call: bool = False  # Another job of its batch stands for the call that has failed.
+    keeps_backoff: bool = False  # `retry_after_ms` is a minimum, as a `Retry-After` header is.
+
+    def delay_ms(self, backoff_ms: int) -> int:
+        """Return the delay before the retry, given the delay of the job's retry policy."""
+        if self.retry_after_ms is None:
+            return backoff_ms
+        return max(self.retry_after_ms, backoff_ms if self.keeps_backoff else 0)
 
 
 class WorkerSink(Protocol):

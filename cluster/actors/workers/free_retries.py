@@ -24,23 +24,24 @@ def free_retry_times(
 ) -> tuple[int, ...]:
     """Return `FailByOutage.free_retries_ms` for these failures. A free retry has the delay of an
     ordinary one, also if the job has used up its retries."""
-    requested_delays_ms = {error.job_id: error.retry_after_ms for error in errors}
+    errors_by_job = {error.job_id: error for error in errors}
     times = []
     for failure in failures:
         job = state.tables.jobs.get(failure.job_id)
         if job is None or not retry_limit(state, job):
             times.append(0)
             continue
-        at_ms = failure.retry_at_ms or now_ms + _delay_ms(job, requested_delays_ms[job.id], rng)
+        at_ms = failure.retry_at_ms or now_ms + _delay_ms(job, errors_by_job[job.id], rng)
         deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
         is_late = 0 < deadline_ms <= at_ms or failure.error_message == DEADLINE_TEXT
         times.append(0 if is_late else at_ms)
     return tuple(times)
 
 
-def _delay_ms(job: Job, requested_ms: int | None, rng: random.Random) -> int:
-    if requested_ms is not None:
-        return requested_ms
+def _delay_ms(job: Job, error: AttemptError, rng: random.Random) -> int:
     retry = job.spec_row.spec.retry
     failures = job.failures + 1
-    return retry_delay_ms(retry.strategy, failures, retry.base_ms, retry.max_ms, retry.jitter, rng)
+    backoff_ms = retry_delay_ms(
+        retry.strategy, failures, retry.base_ms, retry.max_ms, retry.jitter, rng
+    )
+    return error.delay_ms(backoff_ms)

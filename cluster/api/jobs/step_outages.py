@@ -29,22 +29,28 @@ from quorate.wire.durable_values import RetryState
 FREE_TRY_PAUSE_MIN_MS = 3_000
 
 
-class _StepError(Struct):
-    """The fields that a `RetryState` and a `SavedError` have in common."""
+class StepError(Struct):
+    """What the leader reads from a `RetryState` or a `SavedError`."""
 
     type: str = ""
     message: str = ""
     is_outage: bool = False
+    keeps_backoff: bool = False
 
 
-def _outage_error(move: wire.Move) -> _StepError | None:
-    """Returns the error of a failed try, if it is retryable and indicates an outage."""
-    if move.kind not in ("tried", "failed") or not move.known or move.value is UNSET:
-        return None
+def step_error(move: wire.Move) -> StepError:
+    """Returns the error of a failed try. It is empty if the worker has sent another value."""
     try:
-        error = decoders.decode(move.value, type=_StepError)
+        return decoders.decode(b"{}" if move.value is UNSET else move.value, type=StepError)
     except (DecodeError, UnicodeError):
+        return StepError()
+
+
+def _outage_error(move: wire.Move) -> StepError | None:
+    """Returns the error of a failed try, if it is retryable and indicates an outage."""
+    if move.kind not in ("tried", "failed") or not move.known:
         return None
+    error = step_error(move)
     return error if error.is_outage or is_outage_error(error.type) else None
 
 

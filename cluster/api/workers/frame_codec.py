@@ -147,6 +147,7 @@ def to_attempt_error(item: FailedItem) -> AttemptError:
         item.postpones,
         item.is_outage,
         item.shares_call,
+        item.keeps_backoff,
     )
 
 

@@ -332,6 +332,7 @@ async def fail(call: ApiRequest[FailRequest, Query]) -> None:
         request.postpones,
         request.is_outage,
         request.shares_call,
+        request.keeps_backoff,
     )
     await _reclaim(services, worker_id, job_id, attempt)
     propose_final_measurement(services, worker_id, job_id, attempt, request)

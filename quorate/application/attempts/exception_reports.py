@@ -15,12 +15,14 @@ from itertools import islice
 from math import isnan
 from pathlib import Path
 from types import TracebackType
+from typing import NamedTuple
 
 from ...clients.durations import retry_delay_seconds
 from ...clients.texts import escape_surrogates
 from ...clients.texts.secret_masking import SecretMask, mask_urls
 from ...errors import NonRetryable, PayloadInvalid, RetryLater
 from ..context import LOG_BYTES_MAX
+from .outages import ClassifiedError, header_delay_seconds
 
 TRACEBACK_FRAMES = 6
 MESSAGE_CHARS_MAX = 2000  # of the exception message that is sent to the cluster
@@ -43,14 +45,13 @@ MESSAGE_SUFFIX = "_quorate_message_suffix"
 NO_MASK = SecretMask()
 
 
-class ReportedRemoteError(Exception):
+class ReportedRemoteError(ClassifiedError):
     """Stands in for an exception that another process raised and has already logged. Code must
     check the class, because a user's exception may have attributes with the same names."""
 
     error_type = ""
     traceback_text = ""
     postpones = False
-    is_outage = False
 
 
 class UndoPostponed(RetryLater):
@@ -122,7 +123,28 @@ def retry_after_ms(error: BaseException) -> int | None:
         return None
     if isnan(seconds):
         return None
+    return _bounded_ms(seconds)
+
+
+def _bounded_ms(seconds: float) -> int:
     return round(min(max(seconds, 0), RETRY_AFTER_SECONDS_MAX) * 1000)
+
+
+class RetryDelay(NamedTuple):
+    """The delay that an error asks for. It replaces the backoff, unless it has `keeps_backoff`:
+    then the longer of the two applies."""
+
+    after_ms: int | None = None
+    keeps_backoff: bool = False
+
+
+def requested_delay(error: BaseException) -> RetryDelay:
+    """Returns the exception's own `retry_after_seconds`, or else its response's `Retry-After`."""
+    if (after_ms := retry_after_ms(error)) is not None:
+        return RetryDelay(after_ms, isinstance(error, ClassifiedError) and error.keeps_backoff)
+    if seconds := header_delay_seconds(error):
+        return RetryDelay(_bounded_ms(seconds), keeps_backoff=True)
+    return RetryDelay()
 
 
 def short_traceback(error: BaseException) -> str:

@@ -16,10 +16,9 @@ from ...wire.durable_values import RepeatState, RetryState
 from ..attempts.exception_reports import (
     exception_message,
     is_retry_later,
-    retry_after_ms,
+    requested_delay,
     type_name,
 )
-from ..attempts.http_outages import is_http_outage
 from . import saved_errors
 from . import step_names as names
 from .step_store_interface import DurableRequest
@@ -88,8 +87,8 @@ class StepRetries(msgspec.Struct):
         if max_retries is None:
             max_retries = self._context.max_retries
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
-        is_outage = is_http_outage(error) and self._context._counts_http_outages
-        after_ms = retry_after_ms(error)
+        is_outage = is_counted and self._context._is_outage(error)
+        after_ms, keeps_backoff = requested_delay(error)
         pause = None if after_ms is None else after_ms / 1000
         if is_final or (is_counted and self._count > max_retries):
             step = names.format_key(self._key)
@@ -105,9 +104,13 @@ class StepRetries(msgspec.Struct):
             + message
         )
         state = RetryState(self._count, kind, message, is_outage or msgspec.UNSET)
+        has_own_backoff = self._options.is_undo and self._options.max_retries is not None
+        if has_own_backoff and (pause is None or keeps_backoff):
+            backoff = min(2.0 ** min(self._count - 1, UNDO_RETRIES), UNDO_DELAY_SECONDS_MAX)
+            pause = max(backoff, pause or 0.0)
+        elif keeps_backoff:
+            state.keeps_backoff = True
         encoded = Raw(msgspec.json.encode(state))
-        if pause is None and self._options.is_undo and self._options.max_retries is not None:
-            pause = min(2.0 ** min(self._count - 1, UNDO_RETRIES), UNDO_DELAY_SECONDS_MAX)
         return DurableRequest(
             "tried", self._key, encoded, began, self.seconds, known=self._count, pause=pause
         )

@@ -31,7 +31,8 @@ JOB_OPTIONS &= {*inspect.signature(Scheduler.task).parameters} - {*SET_BY_DJANGO
 LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_seconds")
 # These are not sent with a submission.
 FOR_WORKERS = frozenset(
-    {"kind", "non_retryable", "on_shutdown", "children_must_finish", "http_outages", *LIMIT_OPTIONS}
+    {"kind", "non_retryable", "on_shutdown", "children_must_finish"}
+    | {"http_outages", "outages", *LIMIT_OPTIONS}
 )
 
 

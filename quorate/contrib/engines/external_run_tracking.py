@@ -54,6 +54,8 @@ class Outcome(msgspec.Struct, omit_defaults=True):
     error_type: str = ""
     retry: bool | float = True
     postpones: bool = False  # The program asked to be deferred.
+    is_outage: bool = False
+    keeps_backoff: bool = False  # The delay in `retry` is a minimum.
 
 
 def job_identity_hash(job_number: int, created_at: datetime | None) -> str:

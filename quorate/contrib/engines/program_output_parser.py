@@ -203,7 +203,7 @@ class ProgramOutput:
 
     def _handle(self, report: Mapping[str, Any], *, is_hidden: bool) -> None:
         for message_type, value in report.items():
-            if message_type in ("result", "failure"):
+            if message_type in ("result", "failure", "outage"):
                 self._reported[message_type] = value
                 self._checkpoint.has_result |= message_type == "result"
             elif message_type == "closed":
@@ -286,8 +286,14 @@ class ProgramOutput:
         if "failure" in self._reported and not reason:
             error_type, message, failure_retry, postpones = self._reported["failure"]
             text = message or error_type or "The program reported a failure."
+            is_outage, keeps_backoff = self._reported.get("outage", (False, False))
             return Outcome(
-                error=text, error_type=error_type, retry=failure_retry, postpones=postpones
+                error=text,
+                error_type=error_type,
+                retry=failure_retry,
+                postpones=postpones,
+                is_outage=is_outage,
+                keeps_backoff=keeps_backoff,
             )
         text = reason or f"The program ended with exit code {exit_code}"
         if log_error and not reason:
@@ -343,6 +349,7 @@ FORMS: Mapping[str, Any] = {  # The types of messages. Others may be any JSON va
     "progress": tuple[float | None, str | None],
     "used": tuple[str, Annotated[int, msgspec.Meta(ge=0)]],
     "failure": ProgramFailure,
+    "outage": tuple[bool, bool],  # `is_outage` and `keeps_backoff` of the failure
 }
 _LINE = re.compile(r"([0-9a-f-]{3,40})([+.])(.*)", re.DOTALL)
 

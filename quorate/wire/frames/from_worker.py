@@ -141,6 +141,7 @@ class FailedItem(Struct, array_like=True, gc=False):
     postpones: bool = False
     is_outage: bool = False
     shares_call: bool = False
+    keeps_backoff: bool = False
 
 
 class Failed(Struct, array_like=True, tag="failed"):

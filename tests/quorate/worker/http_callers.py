@@ -10,7 +10,7 @@ import requests
 
 from quorate import Batch, Scheduler
 
-app = Scheduler(name="shop", http_outages=True)
+app = Scheduler(name="shop")
 
 
 @app.task()

@@ -32,7 +32,7 @@ async def statuses(handles: Sequence[Handle[Any]]) -> list[str]:
 
 async def overload(seed: int, *, is_durable: bool = False, **limit: Any) -> Outcome:
     """Runs a backlog against the service, on four workers."""
-    app = Scheduler(name="shop", http_outages=True)
+    app = Scheduler(name="shop")
     service = OverloadedService(CAPACITY, seed)
 
     @app.task(name="call")
@@ -75,7 +75,7 @@ async def test_durable_functions_survive_the_overload_too(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [4, 5, SLOTS])
 async def test_long_jobs_that_keep_the_service_full_let_no_waiting_job_fail(limit: int) -> None:
-    app = Scheduler(name="shop", http_outages=True)
+    app = Scheduler(name="shop")
     running = set[int]()
 
     @app.task(name="call", timeout="2h")
@@ -126,7 +126,7 @@ async def current(cluster: ObservedCluster, task: str = "call") -> int | None:
 async def test_a_new_leader_keeps_the_lowered_limit(cluster: ObservedCluster) -> None:
     service = OverloadedService(4)
 
-    @cluster.app.task(name="call", http_outages=True)
+    @cluster.app.task(name="call")
     async def call(number: int) -> None:
         await service.call(number)
 
@@ -147,7 +147,7 @@ async def test_a_new_leader_keeps_the_lowered_limit(cluster: ObservedCluster) ->
 async def test_the_limit_returns_to_the_declared_number(cluster: ObservedCluster) -> None:
     service = OverloadedService(2)
 
-    @cluster.app.task(name="call", http_outages=True)
+    @cluster.app.task(name="call")
     async def call(number: int) -> None:
         await service.call(number)
 
@@ -216,8 +216,10 @@ async def test_the_probes_of_a_broken_worker_do_not_lower_the_limit(seed: int) -
 @pytest.mark.parametrize(
     ("options", "error", "is_lowered"),
     [
-        ({"http_outages": True}, too_many_requests, True),
-        ({}, too_many_requests, False),
+        ({}, too_many_requests, True),
+        ({"http_outages": False}, too_many_requests, False),
+        ({"outages": LookupError}, KeyError, True),
+        ({"outages": [KeyError], "http_outages": False}, KeyError, True),
         ({}, ConnectionError, True),
         ({"non_retryable": [ConnectionError]}, ConnectionError, False),
         ({}, ValueError, False),
@@ -346,7 +348,7 @@ async def test_each_value_of_a_key_adapts_by_itself(cluster: ObservedCluster) ->
     services = {"weak": OverloadedService(2), "strong": OverloadedService(8)}
     client = cluster.app.client
 
-    @cluster.app.task(name="call", http_outages=True)
+    @cluster.app.task(name="call")
     async def call(host: str, number: int) -> None:
         await services[host].call(number)
 

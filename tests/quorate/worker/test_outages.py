@@ -1,4 +1,4 @@
-"""With `http_outages`, a circuit breaker opens when an HTTP client raises for an outage."""
+"""A circuit breaker opens when an HTTP client raises for an outage."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from quorate import Client, Scheduler, Worker
-from quorate.application.attempts.http_outages import is_http_outage
 from quorate.errors import JobFailed
 from quorate.testing import eager, local_node
 
@@ -76,7 +75,7 @@ def unavailable() -> HTTPError:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
-@pytest.mark.parametrize("case", ["breaker", "no breaker", "not retryable", "no option"])
+@pytest.mark.parametrize("case", ["breaker", "no breaker", "not retryable", "turned off"])
 async def test_jobs_outlast_an_outage_only_behind_a_breaker(protocol: Any, case: str) -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")
@@ -85,7 +84,7 @@ async def test_jobs_outlast_an_outage_only_behind_a_breaker(protocol: Any, case:
         @app.task(
             max_retries=1,
             non_retryable=[HTTPError] if case == "not retryable" else [],
-            http_outages=None if case == "no option" else True,
+            http_outages=False if case == "turned off" else None,
         )
         async def charge(order: int) -> None:
             if is_down:
@@ -111,35 +110,3 @@ async def test_the_test_kit_reports_the_error() -> None:
 
     with eager(app), pytest.raises(JobFailed, match="503"):
         await (await charge.submit()).result()
-
-
-def test_an_error_without_a_response_is_no_outage() -> None:
-    class Declined(Exception):
-        code = status = status_code = 503
-
-    assert not is_http_outage(Declined())
-    assert not is_http_outage(pytest.importorskip("requests").HTTPError("503"))
-
-
-@pytest.mark.real
-@pytest.mark.parametrize("raise_on_status", [True, False])
-async def test_the_retries_of_requests_hide_an_outage_by_default(
-    service: Service, raise_on_status: bool
-) -> None:
-    requests = pytest.importorskip("requests")
-    retry = requests.adapters.Retry(1, status_forcelist=[503], raise_on_status=raise_on_status)
-    service.status = 503
-    with requests.Session() as session, pytest.raises(requests.RequestException) as caught:
-        session.mount("http://", requests.adapters.HTTPAdapter(max_retries=retry))
-        (await asyncio.to_thread(session.get, service.url)).raise_for_status()
-    assert is_http_outage(caught.value) == (not raise_on_status)
-
-
-def test_a_group_hides_an_outage_until_it_is_unwrapped() -> None:
-    wrapped = ExceptionGroup("", [HTTPError("", 503, "", Message(), None)])
-    with pytest.raises(HTTPError) as caught:
-        try:
-            raise wrapped
-        except* HTTPError as group:
-            raise group.exceptions[0]  # noqa: B904  (as in the manual)
-    assert (is_http_outage(wrapped), is_http_outage(caught.value)) == (False, True)
