@@ -31,6 +31,25 @@ PreviousUndoId = Annotated[
     Annotated[str, Meta(pattern="^[0-9]{1,16}$")] | None,
     Meta(description="The previous response's `undo`, to continue the same operation."),
 ]
+Excluded = Annotated[
+    list[JobId], Meta(max_length=IDS_MAX, description="The ids of jobs that are spared.")
+]
+CountToken = Annotated[
+    Annotated[str, Meta(pattern="^[0-9]{1,18}-[0-9]{1,18}-[0-9]{1,18}$")] | None,
+    Meta(
+        description="`counted.token` of a dry run. Jobs that have arrived or failed since are "
+        "spared. If more jobs match than were counted, the request is refused."
+    ),
+]
+
+
+class Counted(Answer):
+    """The jobs that a dry run has found, also beyond the 10,000 of one request. `irreversible`
+    counts those whose cancellation cannot be undone, because it starts a clean-up."""
+
+    token: str = ""
+    jobs: int = 0
+    irreversible: int = 0
 
 
 class BatchRequest(Request):
@@ -87,6 +106,8 @@ class BulkCancelRequest(BulkRequest):
     durable functions that are already cancelled."""
 
     clean_up: CleanUp = True
+    exclude: Excluded = []
+    counted: CountToken = None
 
 
 class BulkRetryRequest(BulkRequest):
@@ -176,6 +197,7 @@ class BulkAnswer(Answer):
     more: bool = False
     undo: str | None = None
     preview: RepairPreview | UnsetType = UNSET
+    counted: Counted | UnsetType = UNSET
 
 
 class ClonesFilter(Request):

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
-from msgspec import UNSET, Meta, Raw, UnsetType
+from msgspec import UNSET, Meta, Raw, UnsetType, field
 
-from .base import Answer, Cursor, Request, Time
-from .bulk_operations import IDS_MAX, ItemResult, PreviousUndoId
+from .base import Answer, Cursor, JsonValue, Request, Time
+from .bulk_operations import IDS_MAX, Counted, CountToken, Excluded, ItemResult, PreviousUndoId
 from .cross_field_rules import (
     FieldRule,
     FieldRules,
@@ -71,13 +71,52 @@ FurtherOn = Annotated[
 ]
 
 
+Pointer = Annotated[
+    str,
+    Meta(
+        max_length=1_000,
+        pattern="^(/([^/~]|~[01])*){1,32}$",
+        description="A JSON pointer into the payload, such as `/items/0/currency`.",
+    ),
+]
+
+
+class PatchOperation(Request):
+    """An operation of a JSON Patch (RFC 6902). `add` and `replace` take `value`, which may be null.
+    `move` takes `from`, and is refused if it would overwrite a field."""
+
+    op: Literal["add", "replace", "remove", "move"]
+    path: Pointer
+    value: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
+    from_: Pointer | None = field(name="from", default=None)
+
+    def __post_init__(self) -> None:
+        if (self.value is not UNSET) != (self.op in ("add", "replace")):
+            raise ValueError("`add` and `replace` need `value`, and other operations have none")
+        if (self.from_ is not None) != (self.op == "move"):
+            raise ValueError("`move` needs `from`, and other operations have none")
+        if self.from_ is not None and self.path.startswith(f"{self.from_}/"):
+            raise ValueError("a value cannot be moved into itself")
+
+
+class EditedPayload(Answer):
+    """The payload of one job before and after an edit."""
+
+    id: str
+    before: JsonValue = None
+    after: JsonValue = None
+
+
 class ReplayRequest(JobChangesRequest):
     """Replays the dead letters selected by `ids`, `filter` or `all`, optionally changed. `payload`
-    replaces each job's payload. `payload_merge` is a JSON merge patch (RFC 7396) for it."""
+    replaces each job's payload. `payload_merge` is a JSON merge patch (RFC 7396) for it, and
+    `payload_patch` a list of changes by path. An edit that does not fit every job is refused."""
 
     RULES = FieldRules(
         *CHOSEN,
         not_both("payload_merge", "payload", "give payload or payload_merge, not both"),
+        not_both("payload_patch", "payload"),
+        not_both("payload_patch", "payload_merge"),
     )
 
     ids: Annotated[list[JobId], Meta(max_length=IDS_MAX)] | None = None
@@ -91,6 +130,9 @@ class ReplayRequest(JobChangesRequest):
     from_step: FromStep = None
     dry_run: DryRun = False
     confirm: Confirm = None
+    payload_patch: Annotated[list[PatchOperation], Meta(min_length=1, max_length=200)] | None = None
+    exclude: Excluded = []
+    counted: CountToken = None
 
 
 class PurgeRequest(Request):
@@ -103,6 +145,9 @@ class PurgeRequest(Request):
     filter: DeadFilterRequest | None = None
     undo: PreviousUndoId = None
     cursor: FurtherOn = None
+    dry_run: bool = False
+    exclude: Excluded = []
+    counted: CountToken = None
 
 
 class DeadAnswer(Answer):
@@ -113,7 +158,10 @@ class DeadAnswer(Answer):
     `repeating` counts the durable functions whose completed steps run again, with their old
     idempotency keys, because their payload has changed. `unrecorded_keys` counts those that repeat
     a call whose keys the cluster has not recorded, and so may repeat its effects. `new_keys`
-    counts the functions whose steps all get new keys instead, and so may charge again."""
+    counts the functions whose steps all get new keys instead, and so may charge again.
+
+    A dry run has `counted`. The dry run of an edit has up to five `examples`, if the caller may see
+    payloads."""
 
     count: int = 0
     more: bool = False
@@ -124,6 +172,8 @@ class DeadAnswer(Answer):
     unrecorded_keys: int = 0
     new_keys: int = 0
     preview: RepairPreview | UnsetType = UNSET
+    counted: Counted | UnsetType = UNSET
+    examples: list[EditedPayload] | UnsetType = UNSET
 
 
 class FailureGroup(Answer):

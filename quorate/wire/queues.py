@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
-from .bulk_operations import PreviousUndoId
+from .bulk_operations import Counted, CountToken, Excluded, PreviousUndoId
 from .limits import LimitChange
 from .parsing.job_fields import Label
 from .parsing.size_limits import COUNT_MAX
@@ -49,13 +49,16 @@ class QueueView(Answer):
 
 
 class PurgedQueue(Answer):
-    """The result of a purge. If `more` is true, pending jobs remain: send the request again."""
+    """The result of a purge. If `more` is true, pending jobs remain: send the request again.
+    `refused` counts the jobs that were not cancelled, for example because they had started."""
 
     COMPONENT: ClassVar[str] = "PurgedAnswer"
 
     cancelled: int
     more: bool = False
     undo: str | None = None
+    refused: int = 0
+    counted: Counted | UnsetType = UNSET
 
 
 class PurgeQueueRequest(Request):
@@ -63,6 +66,9 @@ class PurgeQueueRequest(Request):
     spare_delayed: Annotated[
         bool, Meta(description="Spares the jobs that were delayed, even if they are due by now.")
     ] = False
+    dry_run: bool = False
+    exclude: Excluded = []
+    counted: CountToken = None
 
 
 class QueuePauseRequest(Request):

@@ -17,7 +17,7 @@ class UndoableView(Answer):
     """A bulk operation that can be reverted. It affected `jobs` jobs, of which `undone` are
     restored. There was no room to save `lost` jobs. `left` jobs will not be restored, and running
     the undo again gives the reasons. `schedule_id` names a deleted schedule until it is
-    restored."""
+    restored. `covered` describes the selection, such as `status:pending queue:mail`."""
 
     id: str
     at: Time | None = None
@@ -28,6 +28,7 @@ class UndoableView(Answer):
     lost: int = 0
     left: int = 0
     schedule_id: str | None = None
+    covered: str = ""
 
 
 class TakeBackRequest(Request):

@@ -13,6 +13,7 @@ from aiohttp import web
 
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.api.access.principals import PRINCIPAL
+from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import decode_any_numbers
 from quorate.wire.template_parameters import VALUE
 
@@ -83,6 +84,17 @@ def _holds_user_data(name: str, value: Any) -> bool:
     if isinstance(value, dict):
         return VALUE in value
     return isinstance(value, list) or (name == "command" and isinstance(value, str))
+
+
+def require_readable_payloads(pointer: str) -> None:
+    """Raises ProblemError if the caller would overwrite payloads that it may not read."""
+    if not PRINCIPAL.get().sees_payloads:
+        raise ProblemError(
+            "forbidden",
+            "this key may not read payloads, so it may not replace or edit them; nothing was "
+            "changed: use a key that was created with `--payloads`",
+            pointer=pointer,
+        )
 
 
 def may_see_choices() -> bool:

@@ -88,7 +88,7 @@ def _view(log: UndoLog, entry: UndoEntry) -> UndoableView:
     )
     return UndoableView(
         str(entry.id), time_field(entry.at_ms), entry.action, entry.by, entry.jobs, entry.undone,
-        entry.lost, entry.left, next(names, None),
+        entry.lost, entry.left, next(names, None), entry.covered,
     )  # fmt: skip
 
 

@@ -40,7 +40,7 @@ from cluster.machine.schedules.commands import (
 from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
 from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
 from cluster.machine.task_declarations import Declaration
-from cluster.machine.undo.commands import Undo
+from cluster.machine.undo.commands import BeginUndo, Undo
 from cluster.machine.workers.attempt_cost import Use
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import RemoveWorker
@@ -99,6 +99,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     "success_ms failures last_failure",
     RetryFunctions: "job_ids run_at_ms changes keeps release undo_id failed_steps",
     ChangeJob: "job_id changes run_at_ms keys drops_keys expected_version notes",
+    BeginUndo: "action by tenant",
     Undo: "undo_id page completed",
     RetryWorkflow: "workflow_id failed_only",
     RerunSteps: "workflow_ids steps downstream only_failed max_parallel",

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.schedule_timing_types import Count, Id
 from cluster.machine.durable.repair_decisions import Decision
 
+COVERED_CHARACTERS_MAX = 300
+
 
 class BeginUndo(Struct, array_like=True, frozen=True, gc=False, tag=181):
     """Open an undo entry for the commands that will name its id. The entry counts against the
-    storage share of `tenant`."""
+    storage share of `tenant`. `covered` describes the selected jobs to people."""
 
     action: Label
     by: Label = ""
     tenant: Label = ""
+    covered: Annotated[str, Meta(max_length=COVERED_CHARACTERS_MAX)] = ""
 
 
 class Undo(Struct, array_like=True, frozen=True, gc=False, tag=182):

@@ -76,7 +76,9 @@ EXPIRED = lifecycle.transitions("expire")
 def begin_undo(state: State, command: BeginUndo, effects: Effects) -> Result:
     undo_id = state.next_job_id
     state.next_job_id += 1  # Undo entries take their ids from the sequence of job ids.
-    entry = UndoEntry(undo_id, state.now_ms, command.action, command.by, command.tenant)
+    entry = UndoEntry(
+        undo_id, state.now_ms, command.action, command.by, command.tenant, covered=command.covered
+    )
     state.tables[UndoLog].open(state, entry)
     state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + RETENTION_MS)
     return CreatedId(undo_id)

@@ -70,6 +70,7 @@ class UndoEntry(Struct, array_like=True, frozen=True, gc=False):
     lost: int = 0
     pages: int = 0
     left: int = 0
+    covered: str = ""
 
 
 class UndoPage(Struct, array_like=True, frozen=True, gc=False):

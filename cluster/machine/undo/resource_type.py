@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_16, LEVEL_18
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.undo.commands import BeginUndo, Undo
@@ -27,7 +27,7 @@ def _audit_view(state: State, command: Undo) -> tuple[str, Any]:
 RESOURCE_TYPE = ResourceType(
     name="undo",
     level=LEVEL_10,
-    later={LEVEL_16: ("Undo.decisions",)},
+    later={LEVEL_16: ("Undo.decisions",), LEVEL_18: ("BeginUndo.covered", "UndoEntry.covered")},
     counts_as="undo",
     tables=(UndoLog,),
     commands=(BeginUndo,),

@@ -251,7 +251,7 @@ async def test_a_dry_run_lists_only_jobs_that_the_action_applies_to(api):
 @pytest.mark.parametrize("verb", ["replay", "purge"])
 async def test_a_page_of_conflicting_jobs_does_not_block_the_next(api, monkeypatch, verb):
     """The two newest dead letters cannot be replayed, because other jobs hold their keys."""
-    monkeypatch.setattr("cluster.api.jobs.dead_letters.dead_letter_routes.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.api.jobs.many.bulk_cancel_retry_status.IDS_MAX", 2)
     keys = [{}, *({"unique_key": key, "unique_ttl_seconds": 0} for key in "ab")]
     dead = [await api.bury(**key) for key in keys]
     for key in keys[1:]:

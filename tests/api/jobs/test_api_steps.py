@@ -202,3 +202,18 @@ async def test_a_cancelled_function_shows_what_it_waited_for(api: Api, cleans_up
     (wait,) = (await api.get(f"{path}/steps"))["cancelled_waits"]
     assert (wait["name"], wait["event"], wait["status"]) == (SECRET, "paid", "cancelled")
     assert wait["seconds"] >= 3
+
+
+@pytest.mark.parametrize("cleans_up", [False, True])
+async def test_a_dry_run_counts_what_an_undo_cannot_restore(api: Api, cleans_up: bool) -> None:
+    steps = await started(api)
+    await steps.say(
+        steps.move("begin", value={"clean_up": cleans_up, "release": "1"}),
+        steps.move("wait", name="w", events=["paid"], wait=1),
+    )
+    body = {"ids": [steps.job_id, await api.submit(queue="other")]}
+    counted = (await api("POST", "/v1/jobs/cancel", {**body, "dry_run": True})).json["counted"]
+    await api("POST", "/v1/jobs/cancel", body)
+    (entry,) = (await api.get("/v1/undo"))["items"]
+    assert (counted["jobs"], counted["irreversible"]) == (2, int(cleans_up))
+    assert entry["jobs"] == counted["jobs"] - counted["irreversible"]

@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
+from cluster.api.access.payload_redaction import require_readable_payloads
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_filter
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
@@ -29,17 +30,21 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.jobs.many.bulk_cancel_retry_status import (
     BulkSelection,
+    limited_selection,
     per_job_results,
     repair_results,
     repairable_by_ids,
     visible_by_ids,
 )
+from cluster.api.jobs.many.replay_payload_patch import edit_examples, require_fit
+from cluster.api.jobs.many.selection_bounds import Bounds
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.repairs.job_plans import Options
 from cluster.api.repairs.job_repairs import JobRepairs
 from cluster.api.repairs.preview import confirm_of
 from cluster.api.undo.begin_undoable_operation import UndoHandle, open_undo
 from cluster.machine import views
+from cluster.machine.command_results import Rejected
 from cluster.machine.commands import PurgeDead
 from cluster.machine.durable.steps_kept_on_retry import calls_without_seeds
 from cluster.machine.jobs import lifecycle
@@ -125,22 +130,29 @@ async def get_dead(call: ApiRequest[None, Query]) -> wire.JobView:
 
 
 async def _select_dead_letters(
-    services: Services, request: ReplayRequest | PurgeRequest
+    services: Services, request: ReplayRequest | PurgeRequest, bounds: Bounds
 ) -> BulkSelection:
     if request.ids is not None and isinstance(request, ReplayRequest):
-        return await repairable_by_ids(services, request.ids)
+        return (await repairable_by_ids(services, request.ids)).without(bounds.excluded)
     if request.ids is not None:
-        return visible_by_ids(services, request.ids)
+        return visible_by_ids(services, request.ids).without(bounds.excluded)
     job_ids: list[int] = []
-    dead_filter, before_id = (
-        request.filter or DeadFilterRequest(),
-        decode_cursor(request.cursor or ""),
-    )
+    dead_filter = request.filter or DeadFilterRequest()
+    before_id = decode_cursor(request.cursor or "") or bounds.below_id
     async for failure in failures.matching_failures(services, dead_filter, before_id):
-        if len(job_ids) == IDS_MAX:
-            return BulkSelection(job_ids, [str(i) for i in job_ids], more=True)
+        if failure.id in bounds.excluded or bounds.is_too_late(failure.finished_ms):
+            continue
         job_ids.append(failure.id)
-    return BulkSelection(job_ids, [str(i) for i in job_ids])
+        if len(job_ids) > IDS_MAX and not bounds.counts_all:
+            break
+    bounds.require_within_count(len(job_ids))
+    return limited_selection(job_ids)
+
+
+def _covered(
+    request: ReplayRequest | PurgeRequest, selection: BulkSelection, bounds: Bounds
+) -> str:
+    return selection.describe(DeadFilterRequest() if request.all else request.filter, bounds)
 
 
 def _bulk_answer(
@@ -158,16 +170,22 @@ def _bulk_answer(
     "Run dead letters again, optionally changed",
     need=OPERATE_QUEUE,
     needs_idempotency=lambda body: not body.dry_run,
-    problems=("unconfirmed", "confirmation_required", "spans_shards"),
+    problems=("conflict", "unconfirmed", "confirmation_required", "spans_shards"),
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     services, request = call.services, call.body
-    selection = await _select_dead_letters(services, request)
+    bounds = Bounds.of(services, request)
+    if request.payload_patch:
+        require_readable_payloads("/payload_patch")
+        bounds = bounds._replace(counts_all=bounds.counts_all or not request.cursor)
+    selection = await _select_dead_letters(services, request, bounds)
+    if request.payload_patch:
+        await require_fit(services, selection.later_ids, request.payload_patch)
     job_ids = selection.valid_ids()
     options = Options(
         retry_command(services, job_ids, request),
-        merge=request.payload_merge,
+        merge=request.payload_patch or request.payload_merge,
         from_step=request.from_step,
         failed_steps=request.failed_steps,
         keep_steps=request.keep_steps,
@@ -183,13 +201,21 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     undo = None
     if not request.dry_run:
         async with reserve_job_quota(services, len(job_ids)):
-            undo = await open_undo(services, "replay dead letters", len(job_ids), request.undo)
+            covered = _covered(request, selection, bounds)
+            undo = await open_undo(
+                services, "replay dead letters", len(job_ids), request.undo, covered
+            )
             await repairs.apply(undo.id)
     status = "failed" if request.dry_run else "pending"
     answer = _bulk_answer(
         selection, await repair_results(services, selection, repairs, status), undo
     )
     replayed = {each.job_id for each in repairs.accepted()}
+    if request.dry_run:
+        answer = replace(answer, counted=bounds.counted(len(job_ids) + len(selection.later_ids)))
+        if options.merge and PRINCIPAL.get().sees_payloads:
+            examples = edit_examples(services, sorted(replayed), options.merge)
+            answer = replace(answer, examples=examples)
     return replace(
         answer,
         repeating=len(repeating & replayed),
@@ -210,14 +236,23 @@ def _with_results(services: Services, job_ids: list[int]) -> set[int]:
     "/v1/dlq/purge",
     "Purge dead letters; they stay in the job history",
     need=OPERATE_QUEUE,
-    needs_idempotency=True,
+    needs_idempotency=lambda body: not body.dry_run,
+    problems=("conflict",),
     forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def purge(call: ApiRequest[PurgeRequest, Query]) -> DeadAnswer:
     services = call.services
-    selection = await _select_dead_letters(services, call.body)
+    bounds = Bounds.of(services, call.body)
+    selection = await _select_dead_letters(services, call.body, bounds)
     job_ids = selection.valid_ids()
-    undo = await open_undo(services, "purge dead letters", len(job_ids), call.body.undo)
+    if call.body.dry_run:
+        dead = services.raft.state.tables.dead
+        codes = [0 if job_id in dead else int(Rejected.NOT_DEAD) for job_id in job_ids]
+        items = await per_job_results(services, selection, codes, "failed")
+        counted = bounds.counted(codes.count(0) + len(selection.later_ids))
+        return replace(_bulk_answer(selection, items, None), counted=counted)
+    covered = _covered(call.body, selection, bounds)
+    undo = await open_undo(services, "purge dead letters", len(job_ids), call.body.undo, covered)
     codes = await propose_in_parts(services, lambda part: PurgeDead(part, undo.id), job_ids)
     return _bulk_answer(
         selection, await per_job_results(services, selection, codes, "failed"), undo

@@ -1,11 +1,11 @@
 """Replays dead letters whose changes differ from job to job, because a JSON merge patch (RFC 7396)
-applies to each payload, or because limit keys follow from the new payload."""
+or a JSON Patch applies to each payload, or because limit keys follow from the new payload."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import chain, islice
 
 import msgspec
@@ -19,7 +19,9 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import output_json
 from cluster.api.jobs.keys_of_changed_payloads import with_key_changes
+from cluster.api.jobs.many.json_patch import patched_payload
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.api.jobs.step_journal_queries import has_diverged
@@ -28,6 +30,7 @@ from cluster.machine import views
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.commands import JobChanges, RetryJobs
 from cluster.machine.jobs import lifecycle
+from quorate.wire.dead_letters import EditedPayload, PatchOperation
 from quorate.wire.parsing.encoded_attributes import (
     NO_PAYLOAD,
     argument_mark_of,
@@ -36,10 +39,18 @@ from quorate.wire.parsing.encoded_attributes import (
 from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 
 Fields = Mapping[str, Raw]
+PayloadEdit = Fields | list[PatchOperation]
+EXAMPLES_MAX = 5
 GROWTH_BYTES_MAX = 64 << 20  # the most that one request may add to all payloads together
 PART_BYTES_MAX = 2 << 20  # of the merged payloads that are proposed together
 
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+def edited_payload(job_id: int, payload: bytes, edit: PayloadEdit) -> bytes:
+    if isinstance(edit, list):
+        return patched_payload(job_id, payload, edit)
+    return merged_payload(job_id, payload, edit)
 
 
 def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
@@ -90,7 +101,7 @@ async def changes_any_keys(services: Services, command: RetryJobs) -> bool:
 
 
 async def replay_merged(
-    services: Services, command: RetryJobs, job_ids: list[int], changes: Fields
+    services: Services, command: RetryJobs, job_ids: list[int], changes: PayloadEdit
 ) -> list[int]:
     """Replays dead letters with `changes` merged into each payload, and returns one result code per
     job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
@@ -124,7 +135,7 @@ async def replay_merged(
 
 
 def changes_of(
-    services: Services, job_id: int, common: JobChanges, patch: Fields
+    services: Services, job_id: int, common: JobChanges, patch: PayloadEdit
 ) -> tuple[JobChanges, int]:
     """Returns a dead letter's changes, and by how many bytes the patch grows its payload."""
     view = views.job(services.raft.state, job_id)
@@ -132,13 +143,39 @@ def changes_of(
         return replace(common, payload=None), 0  # The state machine rejects this job.
     if not patch:
         return with_key_changes(services, common, view, view.keys), 0
-    text = merged_payload(job_id, decrypt_payload(services, view.payload), patch)
+    text = edited_payload(job_id, decrypt_payload(services, view.payload), patch)
     changes = with_key_changes(services, replace(common, payload=text), view, view.keys)
     return changes, len(text) - len(view.payload)
 
 
+async def require_fit(services: Services, job_ids: Sequence[int], edit: PayloadEdit) -> None:
+    """Checks an edit for the jobs that later requests will replay. Raises ProblemError."""
+    slicer = TimeSlicer(services.clock)
+    for job_id in job_ids:
+        await slicer.step()
+        changes, _ = changes_of(services, job_id, JobChanges(), edit)
+        check_payload(changes.payload or b"", services.settings)
+
+
+def edit_examples(services: Services, job_ids: list[int], edit: PayloadEdit) -> list[EditedPayload]:
+    """Applies an edit to a few jobs that are spread evenly from the first to the last."""
+    last = len(job_ids) - 1
+    positions = {last * number // (EXAMPLES_MAX - 1) for number in range(EXAMPLES_MAX)}
+    examples = []
+    for position in sorted(positions) if job_ids else ():
+        if (view := views.job(services.raft.state, job_ids[position])) is not None:
+            before = decrypt_payload(services, view.payload)
+            after = edited_payload(view.id, before, edit)
+            examples.append(EditedPayload(str(view.id), output_json(before), output_json(after)))
+    return examples
+
+
 async def check_and_group(
-    services: Services, job_ids: list[int], common: JobChanges, changes: Fields, slicer: TimeSlicer
+    services: Services,
+    job_ids: list[int],
+    common: JobChanges,
+    changes: PayloadEdit,
+    slicer: TimeSlicer,
 ) -> deque[int]:
     """Checks every merged payload without keeping it. In the returned ids, jobs with equal payloads
     are adjacent, so that they can share a command."""
@@ -155,13 +192,18 @@ async def check_and_group(
                 f"the change is copied into each payload, which would add over "
                 f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
             )
-            raise ProblemError("payload_too_large", message, pointer="/payload_merge")
+            pointer = "/payload_patch" if isinstance(changes, list) else "/payload_merge"
+            raise ProblemError("payload_too_large", message, pointer=pointer)
         by_hash.setdefault(hash(own), []).append(job_id)
     return deque(chain.from_iterable(by_hash.values()))
 
 
 async def _next_part(
-    services: Services, job_ids: deque[int], common: JobChanges, changes: Fields, slicer: TimeSlicer
+    services: Services,
+    job_ids: deque[int],
+    common: JobChanges,
+    changes: PayloadEdit,
+    slicer: TimeSlicer,
 ) -> dict[JobChanges, list[int]]:
     """Takes the next jobs, and returns them by their changes. A part is small, so that it fits
     into memory and no log entry blocks the nodes."""

@@ -1,0 +1,81 @@
+"""Tests that a bulk action covers exactly the jobs that were counted and not excluded."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.actors.workers.connection_types import AttemptError
+from cluster.api.jobs.dead_letters import dead_letter_routes
+from cluster.api.jobs.many import bulk_cancel_retry_status
+
+ACTIONS = [
+    ("/v1/jobs/cancel", {"filter": {"queue": "default"}}, "queue:default"),
+    ("/v1/queues/default/purge", {}, "status:pending queue:default"),
+    ("/v1/dlq/replay", {"filter": {"name": "t", "error": "no good"}}, "name:t error:…"),
+    ("/v1/dlq/purge", {"all": True}, "all"),
+]
+
+
+async def count(api, path, body):
+    return (await api("POST", path, {**body, "dry_run": True})).json["counted"]
+
+
+@pytest.mark.parametrize(("path", "selection", "covered"), ACTIONS)
+async def test_excluded_and_later_jobs_are_spared(api, monkeypatch, path, selection, covered):
+    for module in (dead_letter_routes, bulk_cancel_retry_status):
+        monkeypatch.setattr(module, "IDS_MAX", 2)
+    make, listing = (
+        (api.bury, "/v1/dlq") if "dlq" in path else (api.submit, "/v1/jobs?status=pending")
+    )
+    ids = [await make() for _ in range(6)]
+    body = {**selection, "exclude": [ids[2]]}
+    counted = await count(api, path, body)
+    assert (counted["jobs"], counted["irreversible"]) == (5, 0)
+    later = await make()
+    body["counted"] = counted["token"]
+    for more in (True, True, False):
+        answer = (await api("POST", path, body)).json
+        assert answer["more"] is more
+        body["undo"] = answer["undo"]
+    assert [job["id"] for job in (await api.get(listing))["items"]] == [later, ids[2]]
+    (entry,) = (await api.get("/v1/undo"))["items"]
+    assert (entry["jobs"], entry["covered"]) == (5, f"{covered}, except 1")
+
+
+async def test_more_matches_than_were_counted_change_nothing(api):
+    old = await api.bury()
+    await api.submit()
+    path = "/v1/queues/default/purge"
+    counted = await count(api, path, {})
+    await api("POST", f"/v1/jobs/{old}/retry")
+    assert (await api("POST", path, {"counted": counted["token"]})).code == "conflict"
+    assert (await api.get("/v1/jobs/count"))["pending"] == 2
+
+
+async def test_an_old_job_that_fails_after_the_count_is_spared(api):
+    old = await api.bury()
+    await api.bury()
+    await api("POST", f"/v1/jobs/{old}/retry", {"delay_seconds": 0})
+    counted = await count(api, "/v1/dlq/purge", {"all": True})
+    api.node.wall.advance(1_000)
+    worker = await api.worker()
+    (job,) = await worker.take()
+    await api.node.registry.fail(worker.id, [AttemptError(job.job_id, job.attempt, "E", "again")])
+    answer = await api("POST", "/v1/dlq/purge", {"all": True, "counted": counted["token"]})
+    assert answer.json["count"] == 1
+    assert old in [job["id"] for job in (await api.get("/v1/dlq"))["items"]]
+
+
+async def test_a_counted_cancellation_by_ids_gets_its_first_answer_again(api):
+    body = {"ids": [await api.submit()]}
+    body["counted"] = (await count(api, "/v1/jobs/cancel", body))["token"]
+    first = await api("POST", "/v1/jobs/cancel", body, Idempotency_Key="k")
+    again = await api("POST", "/v1/jobs/cancel", body, Idempotency_Key="k")
+    assert again.json == first.json
+    assert (await api.get("/v1/undo"))["items"][0]["covered"] == f"job {body['ids'][0]}"
+
+
+async def test_an_exclusion_that_cannot_be_read_is_refused(api):
+    await api.submit()
+    answer = await api("POST", "/v1/queues/default/purge", {"exclude": ["x"]})
+    assert (answer.status, answer.pointer) == (422, "/exclude/0")

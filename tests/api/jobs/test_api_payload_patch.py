@@ -1,0 +1,134 @@
+"""Tests that an edit of a group of jobs changes only what it names, in each job's own payload."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.dead_letters import dead_letter_routes
+from cluster.api.jobs.many import bulk_cancel_retry_status
+from cluster.api.jobs.many.json_patch import patched_payload
+from quorate.wire.dead_letters import PatchOperation
+from quorate.wire.parsing.encoded_attributes import SINGLE_ARGUMENT, with_traceparent
+
+REPLAY = "/v1/dlq/replay"
+FIX = [
+    {"op": "replace", "path": "/items/0/currency", "value": "EUR"},
+    {"op": "move", "from": "/amont", "path": "/amount"},
+    {"op": "add", "path": "/note", "value": None},
+]
+
+
+def order(number, currency="EURO"):
+    return {"id": 1234567890123456789 + number, "items": [{"qty": number, "currency": currency}]}
+
+
+def broken(number):
+    return {**order(number), "amont": number}
+
+
+def fixed(number):
+    return {**order(number, "EUR"), "amount": number, "note": None}
+
+
+def patched(payload: bytes, *operations) -> bytes:
+    patch = msgspec.json.decode(msgspec.json.encode(operations), type=list[PatchOperation])
+    return patched_payload(7, payload, patch)
+
+
+async def test_each_job_keeps_its_own_data(api):
+    numbers = {await api.bury(payload=broken(number)): number for number in range(7)}
+    body = {"all": True, "payload_patch": FIX}
+    examples = (await api("POST", REPLAY, {**body, "dry_run": True})).json["examples"]
+    assert len(examples) == 5
+    for example in examples:
+        number = numbers[example["id"]]
+        assert (example["before"], example["after"]) == (broken(number), fixed(number))
+    assert (await api("POST", REPLAY, body)).json["count"] == 7
+    for job_id, number in numbers.items():
+        assert (await api.get(f"/v1/jobs/{job_id}"))["payload"] == fixed(number)
+
+
+@pytest.mark.parametrize("jobs_per_request", [1, 10])
+async def test_an_edit_that_does_not_fit_one_job_changes_none(api, monkeypatch, jobs_per_request):
+    for module in (dead_letter_routes, bulk_cancel_retry_status):
+        monkeypatch.setattr(module, "IDS_MAX", jobs_per_request)
+    misfit = await api.bury(payload=order(0))
+    for number in range(3):
+        await api.bury(payload=broken(number))
+    answer = await api("POST", REPLAY, {"all": True, "payload_patch": FIX})
+    assert (answer.status, answer.pointer) == (422, "/payload_patch/1")
+    assert f"job {misfit}" in answer.json["detail"]
+    assert (await api.get("/v1/dlq/groups"))["count"] == 4
+
+
+def test_other_values_keep_their_spelling():
+    kept = rb'"n":1.10000000000000000001e400,"key":"secret:\//a","text":"secret\u003a//a"'
+    trace = f"00-{'a' * 32}-{'b' * 16}-01"
+    payload = with_traceparent(SINGLE_ARGUMENT + b'"a/b":[1,2],%b}' % kept, trace)
+    result = patched(
+        payload,
+        {"op": "remove", "path": "/a~1b/0"},
+        {"op": "add", "path": "/a~1b/-", "value": 3},
+        {"op": "add", "path": "/a~1b/0", "value": 0},
+    )
+    assert result == with_traceparent(SINGLE_ARGUMENT + b'"a/b":[0,2,3],%b}' % kept, trace)
+
+
+@pytest.mark.parametrize(
+    ("payload", "operation"),
+    [
+        (b'{"a":1,"b":2}', {"op": "move", "from": "/a", "path": "/b"}),
+        (b'{"a":1}', {"op": "replace", "path": "/b", "value": 1}),
+        (b'{"a":1}', {"op": "add", "path": "/a/b", "value": 1}),
+        (b"[1]", {"op": "remove", "path": "/1"}),
+        (b"[1]", {"op": "remove", "path": "/-1"}),
+        (b"null", {"op": "add", "path": "/a", "value": 1}),
+        (b'{"$stored":{"url":"file"}}', {"op": "add", "path": "/a", "value": 1}),
+        (rb'{"secret\u003a//a":1}', {"op": "add", "path": "/a", "value": 1}),
+    ],
+)
+def test_a_change_that_would_be_a_guess_is_refused(payload, operation):
+    with pytest.raises(ProblemError, match="does not fit job 7"):
+        patched(payload, operation)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        {"op": "add", "path": "/a"},
+        {"op": "add", "path": "", "value": 1},
+        {"op": "move", "path": "/a"},
+        {"op": "move", "from": "/a", "path": "/a/b"},
+        {"op": "test", "path": "/a", "value": 1},
+    ],
+)
+async def test_a_malformed_change_is_refused(api, operation):
+    answer = await api("POST", REPLAY, {"all": True, "payload_patch": [operation]})
+    assert answer.status == 422
+    assert answer.pointer.startswith("/payload_patch/0")
+
+
+async def test_a_key_cannot_overwrite_payloads_that_it_may_not_read(api):
+    dead = await api.bury(payload=broken(1))
+    pending = await api.submit(payload=broken(1))
+    await api("PUT", "/v1/schedules/s", {"name": "t", "every_seconds": 9_999, "payload": 1})
+    admin = {"Authorization": f"Bearer {(await api('POST', '/v1/access/init')).json['key']}"}
+    made = await api("POST", "/v1/keys", {"name": "k", "role": "operator"}, **admin)
+    operator = {"Authorization": f"Bearer {made.json['key']}"}
+    for method, path, body in [
+        ("POST", REPLAY, {"all": True, "payload": {}}),
+        ("POST", REPLAY, {"all": True, "payload_patch": FIX, "dry_run": True}),
+        ("POST", f"/v1/jobs/{dead}/retry", {"payload": None}),
+        ("POST", f"/v1/jobs/{dead}/clone", {"payload": {}}),
+        ("PATCH", f"/v1/jobs/{pending}", {"payload": {}}),
+        ("PATCH", "/v1/schedules/s", {"payload": None}),
+    ]:
+        assert (await api(method, path, body, **operator)).code == "forbidden", path
+    merge = {"all": True, "payload_merge": {"a": 1}}
+    preview = await api("POST", REPLAY, {**merge, "dry_run": True}, **operator)
+    assert b"EURO" not in preview.raw
+    assert (await api("POST", REPLAY, merge, **operator)).json["count"] == 1
+    assert (await api.get(f"/v1/jobs/{dead}", **admin))["payload"] == {**broken(1), "a": 1}
+    assert (await api("POST", "/v1/jobs", {"name": "t", "payload": 1}, **operator)).status == 201
