@@ -103,6 +103,8 @@ class Services:
     pause_intervals: PauseIntervals
     storage: StorageAccount
     room: RoomGate
+    # On the leader, by incident id, since when the alert's threshold is no longer reached.
+    incidents_clear_since_ms: dict[int, int] = field(default_factory=dict)
     quota_reservations: QuotaReservations = field(default_factory=QuotaReservations)
     # The latest refusal by each tenant and name of a quota.
     quota_refusals: dict[tuple[str, str], QuotaRefusal] = field(default_factory=dict)

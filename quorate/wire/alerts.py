@@ -125,7 +125,9 @@ class AlertRequest(Request):
 class IncidentView(Answer):
     """A period in which an alert's condition held. `subject` is the queue, task, schedule,
     check-in or problem, or null for the cluster. `fired_at` is null until the condition has
-    lasted long enough, and `over_at` is null while the incident is open."""
+    lasted long enough, and `over_at` is null while the incident is open. `reason` is the text
+    that a resolved incident had while it was open. `clear_since` is the start of an open incident's
+    quiet period, which only the leader knows."""
 
     id: str
     alert: str
@@ -139,6 +141,8 @@ class IncidentView(Answer):
     acknowledged_at: Time | None = None
     acknowledged_by: str | None = None
     escalated_at: Time | None = None
+    reason: str | None = None
+    clear_since: Time | None = None
 
 
 class AlertView(Answer):

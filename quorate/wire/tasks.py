@@ -71,6 +71,14 @@ class DeclaredOptions(Answer):
     declared_at: Time | None = None
 
 
+class SharedTaskLimits(Answer):
+    """The pause and limits that the cluster's operator has set for all tenants together."""
+
+    paused: bool = False
+    concurrency: int | None = None
+    rate: str | None = None
+
+
 class TaskNameView(Answer):
     """The settings for all jobs of one task, across queues."""
 
@@ -94,6 +102,7 @@ class TaskNameView(Answer):
     current_concurrency: CurrentConcurrency = None
     unlimited: UnlimitedFields = []
     declared_limits: list[DeclaredLimitView] = []
+    for_all_tenants: SharedTaskLimits | None = None
 
 
 class NameChange(TaskChange, kw_only=True):

@@ -546,6 +546,10 @@ class WorkflowView(_Workflow):
     ] = None
     warnings: Warnings = UNSET
     preview: RepairPreview | UnsetType = UNSET
+    payload: Annotated[
+        JsonValue,
+        Meta(description="With `?payload=true`, its arguments, unless they are above 64 KiB."),
+    ] = UNSET
 
     @property
     def finished(self) -> bool:

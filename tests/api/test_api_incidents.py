@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 from api_fakes import Api
 from tenants_rig import Tenants
 
+from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.machine.alerts.table import MoveIncident
 
 
@@ -26,3 +29,28 @@ async def test_only_an_operator_of_the_tenant_acknowledges(api: Api, tenants: Te
     entries = (await tenants.get("red", "/v1/audit"))["items"]
     (entry,) = (each for each in entries if each["action"] == "acknowledge")
     assert (entry["target"], entry["after"]["acknowledged"]) == ("alert slow", True)
+
+
+async def test_an_incident_shows_its_quiet_period_and_keeps_its_reason(api: Api) -> None:
+    node = api.node
+    clear_since_ms = node.services.incidents_clear_since_ms
+    await api("PUT", "/v1/alerts/full", {"watch": "waiting", "limit": 1, "queue": "*"})
+    for queue in ("a", "b"):
+        await node.proposer.propose(MoveIncident("full", queue, "firing", 0, f"{queue} is full"))
+    await node.proposer.propose(MoveIncident("full", "b", "over", 1, "b is empty"))
+    resolved, firing = (await api.get("/v1/incidents"))["items"]
+    assert (resolved["text"], resolved["reason"]) == ("b is empty", "b is full")
+    assert (await api.get("/v1/incidents?open=true&limit=1"))["items"] == [firing]
+    assert firing["clear_since"] is None
+
+    evaluator = AlertEvaluator(
+        node.raft,
+        node.proposer,
+        node.wall,
+        node.ready_queues,
+        Mock(),
+        clear_since_ms=clear_since_ms,
+    )
+    await evaluator.evaluate()
+    (quiet,) = (await api.get("/v1/incidents?open=true"))["items"]
+    assert quiet["clear_since"] is not None

@@ -46,6 +46,7 @@ def build_alert_actors(
     *,
     find_problems: FindProblems,
     overdue: OverdueAttempts,
+    clear_since_ms: dict[int, int],
 ) -> list[Actor]:
     """Return the leader's alert actors, and start counting job outcomes on this node."""
     outcomes = OutcomeTracker(lambda: raft.state)
@@ -54,7 +55,9 @@ def build_alert_actors(
     raft.alert_counts = outcomes
     sender = build_sender(settings, raft, clock, proposer.sealer.data_keys)
     return [
-        AlertEvaluator(raft, proposer, clock, ready, outcomes, history, find_problems, overdue),
+        AlertEvaluator(
+            raft, proposer, clock, ready, outcomes, history, find_problems, overdue, clear_since_ms
+        ),
         QuestionNotifier(raft, proposer, clock),
         Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
     ]

@@ -21,6 +21,7 @@ from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.machine import views
 from cluster.machine.durable.questions import questions
+from cluster.machine.state import State
 
 routes = Routes("stats")
 
@@ -52,12 +53,22 @@ def counts_of(services: Services) -> Counts:
         "dead_letters": views.dead_count(state),
         "workers": views.active_worker_count(state),
         "slots": views.total_slots(state),
+        "running_but_waiting": _waiting_on_workers(state),
         "schedules": views.schedule_count(state),
         "questions": len(questions(state).open),
         "node": raft.node_id,
         "leader": raft.leader_id,
         "feature_level": raft.feature_level,
     }
+
+
+def _waiting_on_workers(state: State) -> int:
+    """Counts the running durable functions that have an open wait, and so hold no slot."""
+    functions = state.tables.functions.by_job
+    if not functions:
+        return 0
+    running = (job_id for row in state.tables.workers.values() for job_id in row.running)
+    return sum(job_id in functions and bool(functions[job_id].waits) for job_id in running)
 
 
 def encode_counts_event(index: int, counts: Counts) -> bytes:

@@ -17,6 +17,7 @@ from cluster.machine.alerts.table import (
     incident_responses,
     store_incident,
 )
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -51,6 +52,8 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
     elif status == PENDING and command.to == "over":
         table.drop(row)  # It never fired, so nobody was notified.
         return DONE
+    if command.to == "over" and state.level >= LEVEL_18:
+        row = replace(row, reason=row.text)
     job_ids = row.job_ids
     if command.messages is not None:
         job_ids = (*job_ids, *create_group(state, command.messages, effects))[-JOBS_KEPT:]

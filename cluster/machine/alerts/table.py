@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import (
+    LEVEL_6,
+    LEVEL_9,
+    LEVEL_12,
+    LEVEL_14,
+    LEVEL_15,
+    LEVEL_18,
+)
 from cluster.machine.base.named_resources import NamedTable, ResourceName
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
@@ -91,6 +98,7 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     key: Key = ""
     notified: tuple[ResourceName, ...] = ()
     causes: tuple[Cause, ...] | None = None
+    reason: str = ""  # The last text before the resolution. It is empty below feature level 18.
 
 
 class Escalation(Struct, array_like=True, frozen=True, gc=False):
@@ -401,6 +409,7 @@ RESOURCE_TYPE = ResourceType(
         ),
         LEVEL_14: (DescribeIncident,),
         LEVEL_15: ("Incident.causes", "MoveIncident.causes", "DescribeIncident.causes"),
+        LEVEL_18: ("Incident.reason",),
     },
     counts_as="definitions",
     tables=(Alerts, Incidents, Escalations, IncidentResponses),

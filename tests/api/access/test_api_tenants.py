@@ -462,3 +462,11 @@ async def test_a_key_learns_its_routes_without_a_leader(tenants: Tenants) -> Non
     assert "PUT /v1/limits/{key}" not in admin
     assert "PUT /v1/limits/{key}" in (await tenants.get("cluster", path))["routes"]
     assert (await api.get(path))["routes"] == []
+
+
+async def test_a_tenant_sees_the_limits_that_hold_for_all_tenants(tenants: Tenants) -> None:
+    await tenants("red", "PATCH", "/v1/tasks/t", {"concurrency": 2})
+    assert (await tenants.get("red", "/v1/tasks/t"))["for_all_tenants"] is None
+    await tenants("cluster", "PATCH", "/v1/tasks/t", {"concurrency": 1, "paused": True})
+    (row,) = (await tenants.get("red", "/v1/tasks?limited=true"))["items"]
+    assert row["for_all_tenants"] == {"paused": True, "concurrency": 1, "rate": None}

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from api_fakes import serving
 
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.dead_letters import dead_letter_routes
 from cluster.api.jobs.many import bulk_cancel_retry_status
 from cluster.api.jobs.many.json_patch import patched_payload
+from cluster.machine.snapshot import dump
 from quorate.wire.dead_letters import PatchOperation
 from quorate.wire.parsing.encoded_attributes import SINGLE_ARGUMENT, with_traceparent
 
@@ -132,3 +135,18 @@ async def test_a_key_cannot_overwrite_payloads_that_it_may_not_read(api):
     assert (await api("POST", REPLAY, merge, **operator)).json["count"] == 1
     assert (await api.get(f"/v1/jobs/{dead}", **admin))["payload"] == {**broken(1), "a": 1}
     assert (await api("POST", "/v1/jobs", {"name": "t", "payload": 1}, **operator)).status == 201
+
+
+async def test_an_edited_payload_of_an_encrypted_tenant_stays_encrypted(tmp_path):
+    async with serving(tmp_path, encryption_key=f"red={'ab' * 32}") as api:
+        assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
+        job_id = await api.submit(queue="red.mail", max_retries=0, payload=broken(1))
+        worker = await api.worker(queues=("red.mail",))
+        await worker.take()
+        await api.node.registry.fail(worker.id, [AttemptError(int(job_id), 1, "E", "no good")])
+        body = {"all": True, "payload_patch": FIX}
+        (example,) = (await api("POST", REPLAY, {**body, "dry_run": True})).json["examples"]
+        assert example["after"] == fixed(1)
+        await api("POST", REPLAY, body)
+        assert (await api.get(f"/v1/jobs/{job_id}"))["payload"] == fixed(1)
+        assert b"currency" not in b"".join(dump(api.node.raft.state))

@@ -10,6 +10,7 @@ import pytest
 from api_fakes import Api, serving
 from msgspec import Raw
 
+from cluster.api.dashboard.job_count_event_stream import counts_of
 from cluster.machine.durable import table
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Wait
 from cluster.machine.snapshot import dump
@@ -217,3 +218,11 @@ async def test_a_dry_run_counts_what_an_undo_cannot_restore(api: Api, cleans_up:
     (entry,) = (await api.get("/v1/undo"))["items"]
     assert (counted["jobs"], counted["irreversible"]) == (2, int(cleans_up))
     assert entry["jobs"] == counted["jobs"] - counted["irreversible"]
+
+
+async def test_the_counts_tell_a_waiting_function_from_one_that_runs(api: Api) -> None:
+    steps = await started(api)
+    await steps.say(steps.move("completed", name="a", value=1))
+    assert counts_of(api.node.services)["running_but_waiting"] == 0
+    await steps.say(steps.move("wait", name="w", events=["paid"], wait=1))
+    assert counts_of(api.node.services)["running_but_waiting"] == 1
