@@ -38,6 +38,7 @@ from cluster.machine.calendars import Calendars
 from cluster.machine.cell_split_table import Splits
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
+from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
@@ -355,6 +356,7 @@ class Tables:
         self.events.handled = self[HandledEvents]
         self.functions.questions = self[Questions]
         self.functions.declarations = self[Declarations]
+        self.functions.failed_steps = self[FailedSteps]
         self.lowered_limits.limits = self.limits
         self.task_declarations = self[task_declarations.Declarations]
         self.declared_limits = DeclaredLimits(self)

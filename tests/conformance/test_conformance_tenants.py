@@ -147,6 +147,7 @@ OF_JOBS = "It has no limit of its own: a row belongs to a live job, and those ha
 OF_ADMINS = "Only keys of no tenant can write to it."
 NOT_FILLED: dict[str, str] = {
     "function_declarations": OF_JOBS,
+    "failed_steps": OF_JOBS,
     **dict.fromkeys(
         ("dependents", "callbacks", "job_keys", "turns", "stopping", "job_notes", "spending"),
         OF_JOBS,

@@ -29,6 +29,8 @@ from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
 from cluster.machine.cell_split_table import Split, Splits
 from cluster.machine.cells import Placement, Placements
 from cluster.machine.commands import encode_batch
+from cluster.machine.durable.failed_steps import FailedStep, FailedSteps
+from cluster.machine.durable.step_journal import FailedTries
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
 from cluster.machine.erasures.table import CleanedStore, CleanedStores, ScrubRequest, ScrubRequests
 from cluster.machine.jobs.keys.key_table import UniqueRecord
@@ -106,6 +108,8 @@ def busy() -> bytes:
     shards = ShardMap(1, "customer", ("home",), bytes(BUCKETS))
     state.tables[ShardMaps].load([shards])
     state.tables[ShardChanges].load([ShardChange(5, shards)])
+    function_id = max(state.tables.functions.by_job)
+    state.tables[FailedSteps].load([FailedStep(function_id, 1, FailedTries((1,), True))])
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
     state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))

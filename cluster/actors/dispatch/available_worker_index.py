@@ -294,6 +294,13 @@ class DispatchPools(WorkerSets):
             workers = self.with_labels(wants, workers)
         return self.unused.having(wants, workers)
 
+    def is_any_taking_jobs(self, workers: Workers, wants: Wants | None, since_ms: int) -> bool:
+        """Return whether one of the workers has room for such a job, or has started any job since
+        that time."""
+        if self.fitting(wants, workers):
+            return True
+        return any(session.started_ms >= since_ms for session in self.sessions(workers))
+
     def with_credit(self, credit: int) -> Workers:
         return self._by_credit.get(credit, 0)
 

@@ -19,7 +19,7 @@ from cluster.actors.dispatch.available_worker_index import ANY_QUEUE, WorkerShar
 from cluster.actors.dispatch.job_runs import RunTaker, Turn
 from cluster.actors.dispatch.kept_places import KeptPlaces, Verdict
 from cluster.actors.dispatch.order_index import Order, OrderIndex, common_wants
-from cluster.actors.dispatch.past_failures import failed_workers
+from cluster.actors.dispatch.past_failures import failed_tries_of, failed_workers
 from cluster.actors.dispatch.queues.claims import Claim
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -273,7 +273,9 @@ class Matcher:
         return (workers ^ resting) | probing
 
     def _failed_workers(self, job_id: int) -> Workers:
-        return failed_workers(self._raft.state.tables.jobs.find(job_id), self._registry.sessions)
+        tables = self._raft.state.tables
+        tries = failed_tries_of(tables, tables.jobs.find(job_id))
+        return 0 if tries is None else failed_workers(tries, self._registry.sessions)
 
     def _is_first_for_all(self, orders: list[Order]) -> bool:
         """Return whether every worker that has these orders finds the same job in them."""

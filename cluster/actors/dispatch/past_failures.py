@@ -1,20 +1,66 @@
-"""Finds the workers on which a job has failed, so that its retry can go to the others."""
+"""Finds the workers on which a job or its step has failed, so that the retry can go to others.
+
+A retry always prefers the *untried* workers. While an untried worker that fits the job and does not
+rest is connected, the retry *avoids* a worker where it has failed, even if it then has to wait:
+
+* if that worker rests from the task, or
+* if this is the last try, and an untried worker has a free slot or has recently started a job.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.failed_releases import FAILURES
-from cluster.actors.workers.session import Session
-from cluster.machine.tables import JobEntry
-from cluster.machine.workers.worker_sets import Workers
+from cluster.machine.durable.step_journal import FailedTries
+
+if TYPE_CHECKING:
+    from cluster.actors.workers.registry import WorkerRegistry
+    from cluster.actors.workers.session import Session
+    from cluster.machine.tables import JobEntry, Tables
+    from cluster.machine.workers.job_requirements import Wants
+    from cluster.machine.workers.worker_sets import Workers
+
+RECENT_START_MS = 60_000
 
 
-def failed_workers(job: JobEntry | None, sessions: Mapping[int, Session]) -> Workers:
-    if job is None or not job.failures or job.extra is None:  # A retry by hand resets the count.
+def failed_tries_of(tables: Tables, job: JobEntry | None) -> FailedTries | None:
+    """Return where a waiting job has failed. For a function that is suspended before the retry of a
+    step, that is where the step has failed."""
+    if job is None or not job.attempt:
+        return None
+    step = tables.functions.failed_steps.by_job.get(job.id)
+    if step is not None and step.attempt == job.attempt:
+        return step.tries
+    if not job.failures or job.extra is None:  # A retry by hand resets the count.
+        return None
+    worker_ids = {each.worker_id for each in job.extra.attempts or () if each.outcome in FAILURES}
+    return FailedTries(tuple(sorted(worker_ids)), job.failures >= job.spec_row.spec.max_retries)
+
+
+def failed_workers(tries: FailedTries, sessions: Mapping[int, Session]) -> Workers:
+    return sum([sessions[each].bit for each in tries.worker_ids if each in sessions])
+
+
+def avoided_workers(
+    registry: WorkerRegistry,
+    lane: tuple[str, str],
+    wants: Wants | None,
+    tries: FailedTries,
+    now_ms: int,
+) -> Workers:
+    """Return the workers that must not get the retry now."""
+    pools = registry.capacity
+    resting = pools.rests.workers_of(lane)
+    if not (tries.is_last or resting):
         return 0
-    workers = 0
-    for attempt in job.extra.attempts or ():
-        if attempt.outcome in FAILURES and attempt.worker_id in sessions:
-            workers |= sessions[attempt.worker_id].bit
-    return workers
+    suitable = pools.suitable(wants, pools.offering(lane, wants))
+    failed = failed_workers(tries, registry.sessions) & suitable
+    # A resting worker is no alternative, because the retries would wait for its pauses one by one.
+    untried = suitable & ~failed & ~resting & ~pools.resting(lane, wants)
+    if not untried:
+        return 0
+    if tries.is_last and pools.is_any_taking_jobs(untried, wants, now_ms - RECENT_START_MS):
+        return failed
+    return failed & resting

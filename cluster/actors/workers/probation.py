@@ -37,7 +37,11 @@ class Probation:
         lane = job.spec_row.lane
         if job.state != lifecycle.COMPLETED:
             return self.add_failure(lane)
-        if lane in self.proven or job.started_ms <= self.first_started_ms:
+        return self.add_success(lane, job.started_ms)
+
+    def add_success(self, lane: LaneKey, started_ms: int) -> bool:
+        """Return whether the success of a job or step is news."""
+        if lane in self.proven or started_ms <= self.first_started_ms:
             return False
         self.proven.add(lane)
         if lane == self.probe_lane:

@@ -8,6 +8,8 @@ the same queue and task without such a streak, can tell the two apart:
 * Until there is a witness, a peer that is running the task justifies short pauses, for a while.
 * Without either, the worker gets jobs as usual.
 
+The tries of a durable function's steps count like attempts of its task.
+
 After each pause the worker gets one job, the *probe*. A *review* applies these rules to one task,
 and writes the result to the dispatcher's `RestGates`. For its other tasks, a resting worker is on
 `Probation`. All of this is in the leader's memory, so a new leader learns it again.
@@ -35,8 +37,10 @@ from cluster.actors.workers.failure_streaks import (
 from cluster.actors.workers.probation import Probation
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
+from cluster.machine.durable.step_journal import Save
 from cluster.machine.effects import Effects, EndedRun
 from cluster.machine.jobs import lifecycle
+from cluster.machine.tables import Job
 from cluster.machine.workers.worker_sets import Workers
 from cluster.raft_state import RaftState
 
@@ -71,6 +75,7 @@ class WorkerRests:
         self._sessions = sessions
         self._wake_dispatcher = wake_dispatcher
         self._tasks: dict[LaneKey, TaskHealth] = {}  # The latest failure is last.
+        self.has_failures = False  # Whether `_tasks` has entries, so that successes matter.
         self._with_suspects: set[LaneKey] = set()
         self._due: dict[LaneKey, None] = {}  # The tasks that the next tick reviews.
         self._probations: dict[int, Probation] = {}  # By worker id.
@@ -81,6 +86,7 @@ class WorkerRests:
 
     def clear(self) -> None:
         self._tasks.clear()
+        self.has_failures = False
         self._with_suspects.clear()
         self._due.clear()
         self._probations.clear()
@@ -117,15 +123,45 @@ class WorkerRests:
         if has_news:
             self._review_all(())
 
+    def note_failed_step(self, job: Job, error_type: str, took_ms: int) -> None:
+        """Count a failed try of a running function's step."""
+        lane = job.spec_row.lane
+        probation = self._probations.get(job.worker_id)
+        has_news = probation is not None and probation.add_failure(lane)
+        started_ms = self._raft.now_ms - took_ms
+        now_ms = self._clock.monotonic_ms()
+        streak = self._watch(lane).add_failure(job.worker_id, error_type, started_ms, now_ms)
+        if streak.failures >= REST_AFTER_FAILURES:
+            self._request_reviews([lane])
+        if has_news:
+            self._review_all(())
+
+    def note_saved_step(self, save: Save) -> None:
+        """Count a completed step as a success. Its function may wait for days before it ends."""
+        record = save.record
+        job = self._raft.state.tables.jobs.row(save.job_id)
+        if job is None or job.state != lifecycle.RUNNING or job.attempt != save.attempt:
+            return
+        if not record.is_result:
+            return
+        lane = job.spec_row.lane
+        run = Run(record.at_ms - record.took_ms, record.at_ms)
+        probation = self._probations.get(job.worker_id)
+        has_news = probation is not None and probation.add_success(lane, run.started_ms)
+        runs = {(lane, job.worker_id): run} if lane in self._tasks else {}
+        self._note_successes(runs, has_news=has_news)
+
     def _watch(self, lane: LaneKey) -> TaskHealth:
         health = self._tasks.pop(lane, None) or TaskHealth()
         if len(self._tasks) >= TASKS_MAX:
             self._forget_task(next(iter(self._tasks)))
         self._tasks[lane] = health
+        self.has_failures = True
         return health
 
     def _forget_task(self, lane: LaneKey) -> None:
         del self._tasks[lane]
+        self.has_failures = bool(self._tasks)
         self._with_suspects.discard(lane)
 
     def _note_completions(self, effects: Effects, index: int) -> None:
@@ -143,6 +179,11 @@ class WorkerRests:
                     has_news |= probation.add_end(job)
                 if job.spec_row.lane in tasks and job.state == lifecycle.COMPLETED:
                     runs[job.spec_row.lane, job.worker_id] = Run(job.started_ms, each.finished_ms)
+        self._note_successes(runs, has_news=has_news)
+
+    def _note_successes(self, runs: Mapping[tuple[LaneKey, int], Run], *, has_news: bool) -> None:
+        """`runs` are by task and worker id. `has_news` says that a probation has changed."""
+        tasks = self._tasks
         now_ms = self._clock.monotonic_ms()
         changed: dict[LaneKey, None] = {}
         for (lane, worker_id), run in runs.items():
@@ -158,8 +199,8 @@ class WorkerRests:
             self._request_reviews([*changed])
         if has_news:
             self._review_all(())
-        oldest = next(iter(tasks))
-        if now_ms >= tasks[oldest].failed_ms + FORGET_AFTER_MS:
+        oldest = next(iter(tasks), None)
+        if oldest is not None and now_ms >= tasks[oldest].failed_ms + FORGET_AFTER_MS:
             self._forget_task(oldest)
 
     def note_probe(self, session: Session, lane: LaneKey, job_id: int) -> None:

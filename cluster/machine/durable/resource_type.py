@@ -12,11 +12,13 @@ from cluster.machine.base.feature_levels import (
     LEVEL_14,
     LEVEL_15,
     LEVEL_16,
+    LEVEL_18,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
+from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import (
@@ -81,10 +83,11 @@ RESOURCE_TYPE = ResourceType(
             "PastEvent.sent_by",
             "Begin.trim",
         ),
+        LEVEL_18: (FailedSteps, "Leave.failed_tries"),
     },
     counts_as="steps",
     counted_apart={PastEvents: "events", Backlogs: "events", AwaitedTopics: "events"},
-    tables=(Functions, PastEvents, Callers, Backlogs, AwaitedTopics, Declarations),
+    tables=(Functions, PastEvents, Callers, Backlogs, AwaitedTopics, Declarations, FailedSteps),
     commands=(AdvanceFunctions, AcceptChanges),
     reducers=("durable.step_and_wait_reducers",),
     forget=_delete_tenant_rows,

@@ -22,6 +22,7 @@ from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from quorate.wire.durable import CANCELLATION_NAME, RELEASE_CHARACTERS_MAX, UNKNOWN_RELEASE
+from quorate.wire.durable_values import FAILED_WORKERS_MAX
 
 # Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. RECEIVED: `event`
 # arrived. WAIT_TIMED_OUT: a wait timed out. ENDED: the awaited job completed. JOB_UNSUCCESSFUL: the
@@ -305,6 +306,13 @@ class Trim(Struct, array_like=True, frozen=True, gc=False):
         return [self.replaced.get(n, each) for n, each in enumerate(records) if n not in dropped]
 
 
+class FailedTries(Struct, array_like=True, frozen=True, gc=False):
+    """The workers on which a job or a step has failed, and whether its next try is its last."""
+
+    worker_ids: Annotated[tuple[Id, ...], Meta(max_length=FAILED_WORKERS_MAX)]
+    is_last: bool
+
+
 class Function(Struct, array_like=True, gc=False):
     """The durable state of one job: its records and open waits.
 
@@ -435,11 +443,13 @@ class Leave(_Move, array_like=True, frozen=True, gc=False, tag=2):
     """Suspend the function until `run_at_ms`, or until a wait ends.
 
     `known` is the number of records that the worker has seen and did not save itself. If there are
-    more, the move is rejected, because the function has to process them first.
+    more, the move is rejected, because the function has to process them first. From level 18 on,
+    `failed_tries` has those of the steps that wait for a retry.
     """
 
     known: Count
     run_at_ms: Ms
+    failed_tries: FailedTries | None = None
 
 
 class Close(_Move, array_like=True, frozen=True, gc=False, tag=3):

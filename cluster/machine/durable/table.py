@@ -25,6 +25,7 @@ from cluster.machine.base.snapshot_record_splitting import (
 )
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.durable.declarations import Declarations
+from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
     CLEAN_UP,
@@ -77,6 +78,7 @@ class Functions:
         self._tenants: dict[str, str] = {}  # interned tenant names
         self.questions = Questions()  # shared with `Tables`; a question ends with its wait
         self.declarations = Declarations()  # shared with `Tables`
+        self.failed_steps = FailedSteps()  # shared with `Tables`
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -255,6 +257,8 @@ class Functions:
         """Remove a finished job's row and return it, with its waits closed."""
         self.close_all(job_id)
         self.declarations.drop(job_id)
+        if job_id in self.failed_steps.by_job:
+            del self.failed_steps.by_job[job_id]
         row = self.by_job.pop(job_id, None)
         if row is not None:
             self._count(row, -row.size)
@@ -307,6 +311,7 @@ class Functions:
 
     def check(self) -> None:
         assert self.declarations.by_job.keys() <= self.by_job.keys(), "a declaration was left over"
+        assert self.failed_steps.by_job.keys() <= self.by_job.keys(), "a failed step was left over"
         sizes = Counter[str]()
         for row in self.by_job.values():
             size = sum([each.size for each in row.records]) + sum([each.size for each in row.waits])

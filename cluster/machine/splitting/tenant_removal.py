@@ -292,6 +292,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
     TenantRemoval.jobs: (
         *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),
         "function_declarations",
+        "failed_steps",
         "turns",
     ),
     TenantRemoval.workers: ("workers", "past_pools"),

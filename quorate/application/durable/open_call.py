@@ -10,6 +10,7 @@ from msgspec import Struct
 if TYPE_CHECKING:
     from ...clients.values.codec import Codec
     from ...wire.durable import StepView
+    from ...wire.durable_values import FailedOn
     from .calls_from_sync_functions import ThreadWait
     from .task_scope import Branch
 
@@ -37,6 +38,7 @@ class OpenCall(Struct, eq=False):
     wait: int = 0  # The number of the wait that is open for it at the cluster.
     ended: asyncio.Future[None] | None = None
     codec: Codec | None = None  # Encodes the result of a step.
+    failed_on: FailedOn | None = None  # Set once a try of the step has failed.
     _is_cancelled: bool = False
 
     @property

@@ -12,7 +12,7 @@ from msgspec import Raw
 
 from ...errors import NonRetryable
 from ...wire import decoders
-from ...wire.durable_values import RepeatState, RetryState
+from ...wire.durable_values import FailedOn, RepeatState, RetryState
 from ..attempts.exception_reports import (
     exception_message,
     is_retry_later,
@@ -54,11 +54,14 @@ class StepRetries(msgspec.Struct):
     _count: int = 0
     _began_at: float = 0.0
     _cancellations: int = 0  # that its task had received before the latest try began
+    failed_on: FailedOn | None = None
 
     def resume_from(self, saved: Raw) -> RepeatState:
         """Restores the number of tries that earlier attempts have saved."""
         state = decoders.decode(saved, type=RepeatState)
         self._count = state.tries
+        if state.failed_on is not msgspec.UNSET:
+            self.failed_on = state.failed_on
         return state
 
     @property
@@ -110,10 +113,20 @@ class StepRetries(msgspec.Struct):
             pause = max(backoff, pause or 0.0)
         elif keeps_backoff:
             state.keeps_backoff = True
+        if is_counted:
+            self._note_worker(is_last=self._count >= max_retries)
+        else:
+            state.is_postponed = True
+        state.failed_on = self.failed_on or msgspec.UNSET
         encoded = Raw(msgspec.json.encode(state))
         return DurableRequest(
             "tried", self._key, encoded, began, self.seconds, known=self._count, pause=pause
         )
+
+    def _note_worker(self, *, is_last: bool) -> None:
+        if worker_id := self._context.worker_id:  # A direct call has no worker.
+            earlier = FailedOn(self.failed_on.workers if self.failed_on else ())
+            self.failed_on = earlier.merged(FailedOn((worker_id,), is_last))
 
     def excuse(self, error: Exception) -> None:
         """Takes back the count of the latest try, which an adaptive limit has excused."""

@@ -224,7 +224,9 @@ class StepRunner:
             self._function.note_failed(step.key)
             raise restored.with_traceback(error.__traceback__) from restored.__cause__
         stream_chunks.invalidate_chunks(self._context, step.key)
-        await self._wait_before_retry(step, self._store.time() + answer.seconds)
+        step.failed_on = tries.failed_on
+        due = self._store.time() + answer.seconds
+        await self._wait_before_retry(step, due, must_suspend=answer.suspends)
 
     async def _save_refused(
         self,
@@ -267,6 +269,7 @@ class StepRunner:
                     f"The payload has changed, so the completed step {names.format_key(step.key)} "
                     "runs again. Steps that have run keep their old idempotency keys."
                 )
+            step.failed_on = tries.failed_on
             await self._wait_before_retry(
                 step, self._journal.due_of(record) if record.due_seconds else 0.0
             )
@@ -298,11 +301,13 @@ class StepRunner:
                     await self._function.poll()
                     self._capacity_checked_at = self._store.time()
 
-    async def _wait_before_retry(self, step: OpenCall, until: float) -> None:
+    async def _wait_before_retry(
+        self, step: OpenCall, until: float, *, must_suspend: bool = False
+    ) -> None:
         if self._function.is_finishing:
             await self._function.refuse()
         self._function.undos.postpone_if_timed_out(step.key, until - self._store.time())
-        await self._function.waits.until(step, until)
+        await self._function.waits.until(step, until, must_suspend=must_suspend)
 
     # -- what goes on after a step is cancelled --------------------------------------------------
 

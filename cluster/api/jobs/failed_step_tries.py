@@ -1,0 +1,91 @@
+"""Handles the failed tries of durable steps once they are saved.
+
+A worker retries a step by itself, without the dispatcher. If the next try must pass the
+dispatcher's gates, the leader therefore answers that the function has to suspend first.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TypeVar
+
+from msgspec import UNSET, DecodeError, Struct
+from msgspec.structs import replace
+
+from cluster.actors.dispatch.past_failures import avoided_workers
+from cluster.actors.services_for_api import Services
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.lookup_and_listing import parse_worker_id
+from cluster.machine.durable.step_journal import FailedTries
+from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.storage.rows import Job
+from quorate.wire import decoders
+from quorate.wire import durable as wire
+from quorate.wire.durable_values import FailedOn
+
+T = TypeVar("T")
+
+
+class _Report(Struct):
+    """The fields of a move's value that matter here. Workers of 0.7.0 send only `type`."""
+
+    type: str = ""
+    failed_on: FailedOn | None = None
+    is_postponed: bool = False
+
+
+def answer_failed_try(
+    services: Services, job_id: int, move: wire.Move, answer: wire.MoveAnswer
+) -> wire.MoveAnswer:
+    """Counts a saved `tried` or `failed` move against its worker, and completes its answer."""
+    job = wait_reasons.live_row(services.raft.state, job_id)
+    if job is None or job.state != lifecycle.RUNNING or job.attempt != move.attempt:
+        return answer
+    report = _decode(move, _Report) or _Report()
+    if move.known and not report.is_postponed:
+        took_ms = round(move.seconds * 1000)
+        services.registry.rests.note_failed_step(job, report.type, took_ms)
+    has_next_try = move.kind == "tried" or answer.uses_no_retry
+    if has_next_try and _must_suspend(services, job, report):
+        return replace(answer, suspends=True)
+    return answer
+
+
+def _must_suspend(services: Services, job: Job, report: _Report) -> bool:
+    """Returns whether the step's next try must go through the dispatcher."""
+    return _avoids_its_worker(services, job, report)
+
+
+def _avoids_its_worker(services: Services, job: Job, report: _Report) -> bool:
+    registry = services.registry
+    session = registry.sessions.get(job.worker_id)
+    if session is None or report.failed_on is None or report.is_postponed:
+        return False
+    wants = services.raft.state.tables.job_keys.wants(job.id)
+    tries = _failed_tries(report.failed_on)
+    avoided = avoided_workers(registry, job.spec_row.lane, wants, tries, services.raft.now_ms)
+    return bool(avoided & session.bit)
+
+
+def failed_tries_of_leave(move: wire.Move) -> FailedTries | None:
+    """Returns where the steps have failed that a suspending function will retry."""
+    failed_on = _decode(move, FailedOn)
+    return None if failed_on is None else _failed_tries(failed_on)
+
+
+def _failed_tries(failed_on: FailedOn) -> FailedTries:
+    worker_ids = set[int]()
+    for text in failed_on.workers:
+        with suppress(ProblemError):  # An unknown worker need not be avoided.
+            worker_ids.add(parse_worker_id(text))
+    return FailedTries(tuple(sorted(worker_ids)), failed_on.is_last)
+
+
+def _decode(move: wire.Move, kind: type[T]) -> T | None:
+    """Returns the move's value, or None if it has another form. Nodes accept any JSON value."""
+    if move.value is UNSET:
+        return None
+    try:
+        return decoders.decode(move.value, type=kind)
+    except (DecodeError, UnicodeError):
+        return None
