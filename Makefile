@@ -97,7 +97,7 @@ style: setup
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 
-dist: setup  ## build the wheel and the sdist in dist/, and try the wheel in a fresh virtual environment
+dist: setup  ## build the wheel and the sdist in dist/, and try them and a git URL in fresh virtual environments
 	@$(INSTALL) --group dist
 	@rm -rf dist
 	@$(BIN)/python -m build

@@ -1,31 +1,50 @@
-"""The last step of `make dist`: checks that the wheel is complete and works.
+"""The last step of `make dist`: checks that the wheel, the sdist and a git URL install and work.
 
-`python -m build` makes the wheel from the sdist, so this also checks the sdist.
+Each goes into a fresh environment outside the checkout, on a PATH without npm. The git URL names
+the last commit, so it lacks uncommitted changes.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
 import zipfile
 from pathlib import Path
+from urllib.parse import quote
 
 ROOT = Path(__file__).resolve().parents[1]
+EXTRAS = {"secrets": "cryptography", "stores": "fsspec", "yaml": "yaml"}  # with a module of each
 TRIAL = """
-import asyncio, importlib.metadata, sys
-import aiohttp, quorate
+import asyncio, importlib.metadata, pathlib, re, sys
+import aiohttp, cluster, quorate
 from quorate.testing import local_node
 
 assert quorate.__file__.startswith(sys.prefix), quorate.__file__
 assert quorate.__version__ == importlib.metadata.version("quorate-scheduler")
+licenses = {path.stem for path in pathlib.Path(cluster.__path__[0], "api/licenses").iterdir()}
+assert licenses >= {"htm", "lossless-json", "preact", "swagger-ui"}, licenses
+
+async def load_pages(session, url):
+    pending, loaded = {"/", "/docs", "/dashboard/lossless-json.js"}, set()
+    while pending:
+        loaded.add(path := pending.pop())
+        text = await (await session.get(url + path, headers={"Accept": "text/html"})).text()
+        if path.startswith("/dashboard/"):
+            modules = re.findall(r'(?:from|import) ?[(]?"[.]/([^"]+)"', text)
+            pending |= {f"/dashboard/{module}" for module in modules} - loaded
+        elif not path.startswith("/docs/"):
+            pending |= {*re.findall(r'(?:src|href)="([^"]+)"', text)} - loaded
+    assert loaded >= {"/dashboard/jobs.js", "/dashboard/hooks.js", "/docs/swagger-ui-bundle.js"}
 
 async def main():
     async with local_node() as url, aiohttp.ClientSession(raise_for_status=True) as session:
-        for path in ("/", "/docs", "/openapi.json", "/metrics"):
-            await (await session.get(url + path, headers={"Accept": "text/html"})).read()
-        app = quorate.Scheduler(url)
+        await load_pages(session, url)
+        for path in ("/openapi.json", "/metrics"):
+            await (await session.get(url + path)).read()
+        app = quorate.Scheduler(url, name="trial")
 
         @app.task(kind="async")
         async def double(number: int) -> int:
@@ -51,25 +70,73 @@ def missing_files(wheel: Path) -> list[str]:
     return sorted(set(wanted) - packed)
 
 
+class Machine:
+    """A user's machine, with a fresh virtual environment and git, but without npm."""
+
+    def __init__(self, folder: Path, *, reaches_npm_registry: bool) -> None:
+        self._folder = folder
+        programs = folder / "venv" / "bin"
+        subprocess.run([sys.executable, "-m", "venv", programs.parent], check=True)
+        (programs / "git").symlink_to(shutil.which("git") or sys.exit("git is missing"))
+        self._environment = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(("QUORATE_", "PYTHONPATH"))
+        }
+        self._environment["PATH"] = str(programs)
+        self._environment["NPM_CONFIG_CACHE"] = str(folder / "npm")
+        self._environment["NPM_CONFIG_OFFLINE"] = str(not reaches_npm_registry).lower()
+
+    def run(self, *command: str) -> None:
+        ended = subprocess.run(
+            command,
+            cwd=self._folder,
+            env=self._environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+        if ended.returncode:
+            raise RuntimeError(ended.stdout)
+
+    def install(self, requirement: str) -> None:
+        self.run("pip", "install", "--quiet", "--disable-pip-version-check", requirement)
+
+
+def run_first_jobs(url: str, *, reaches_npm_registry: bool) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        machine = Machine(Path(scratch).resolve(), reaches_npm_registry=reaches_npm_registry)
+        machine.install(f"quorate-scheduler @ {url}")
+        machine.run("quorate", "--version")
+        machine.run("python", "-c", TRIAL)
+        machine.install(f"quorate-scheduler[{','.join(EXTRAS)}] @ {url}")
+        machine.run("python", "-c", f"import {', '.join(EXTRAS.values())}\n{TRIAL}")
+    print(f"{url} served the dashboard and ran a job, with and without extras.")
+
+
+def check_the_message_without_a_registry(git_url: str) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        machine = Machine(Path(scratch).resolve(), reaches_npm_registry=False)
+        try:
+            machine.install(git_url)
+        except RuntimeError as error:
+            if "ENOTCACHED" not in str(error) or "Install Quorate's wheel" not in str(error):
+                raise
+        else:
+            sys.exit("The package was built without its browser libraries.")
+
+
 def main(folder: Path) -> None:
     (wheel,) = folder.resolve().glob("*.whl")
+    (sdist,) = folder.resolve().glob("*.tar.gz")
     if missing := missing_files(wheel):
         sys.exit(f"{wheel.name} lacks these files: {', '.join(missing)}")
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith(("QUORATE_", "PYTHONPATH"))
-    }
-    with tempfile.TemporaryDirectory() as scratch:
-        programs = Path(scratch).resolve() / "venv" / "bin"
-        for command in (
-            [sys.executable, "-m", "venv", programs.parent],
-            [programs / "pip", "install", "--quiet", "--disable-pip-version-check", wheel],
-            [programs / "quorate", "--version"],
-            [programs / "python", "-c", TRIAL],
-        ):
-            subprocess.run(command, cwd=scratch, env=environment, check=True)
-    print(f"{wheel.name} is complete. In a fresh environment it started a node and ran a job.")
+    git_url = f"git+file://localhost{quote(str(ROOT))}"  # Older pips need a host.
+    run_first_jobs(wheel.as_uri(), reaches_npm_registry=False)
+    run_first_jobs(sdist.as_uri(), reaches_npm_registry=False)
+    run_first_jobs(git_url, reaches_npm_registry=True)
+    check_the_message_without_a_registry(git_url)
 
 
 if __name__ == "__main__":
