@@ -229,7 +229,8 @@ async def _forward_report(message: wire.ToWorker, context: Context) -> None:
     elif isinstance(message, wire.Checkpoint):
         context.keep_work(message.state)
     elif isinstance(message, wire.CostReport):
-        context.used(message.key, message.amount)
+        # Only the process knows whether the function is replaying.
+        context._port.report_used(context, message.key, message.amount)
     elif isinstance(message, wire.UsageReport):
         context.has_used(message.cpu_us, message.memory_bytes)
     elif isinstance(message, wire.ResumePoint):

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextvars import Context as Variables
 
 import msgspec
 
@@ -27,17 +28,29 @@ class CostReporter:
         self._transport = NodeTransport(
             nodes, retry_seconds=REPORT_SECONDS, credentials=credentials
         )
-        self.in_flight: dict[AttemptKey, set[asyncio.Task[None]]] = {}
+        self.in_flight: dict[AttemptKey, asyncio.Task[None]] = {}
+        self._unsent: dict[AttemptKey, dict[str, int]] = {}
 
     def report(self, key: AttemptKey, name: str, amount: int) -> None:
-        """Sends a report in the background. Call it on the event loop."""
-        task = asyncio.create_task(self._report_use(key, name, amount))
-        self.in_flight.setdefault(key, set()).add(task)
+        """Sends a report in the background. Call it on the event loop. The reports of an attempt
+        are sent one at a time, so that an older total cannot overtake a newer one."""
+        self._unsent.setdefault(key, {})[name] = amount
+        if key not in self.in_flight:
+            self.in_flight[key] = asyncio.create_task(self._send_all(key), context=Variables())
 
     async def wait_sent(self, key: AttemptKey) -> None:
         """Waits until the reports of this attempt have been sent."""
-        if tasks := self.in_flight.pop(key, None):
-            await asyncio.wait(tasks, timeout=REPORT_SECONDS)
+        if task := self.in_flight.get(key):
+            await asyncio.wait((task,), timeout=REPORT_SECONDS)
+
+    async def _send_all(self, key: AttemptKey) -> None:
+        unsent = self._unsent[key]
+        try:
+            while unsent:
+                name = next(iter(unsent))
+                await self._report_use(key, name, unsent.pop(name))
+        finally:
+            del self._unsent[key], self.in_flight[key]
 
     async def _report_use(self, key: AttemptKey, name: str, amount: int) -> None:
         job_id, attempt = key

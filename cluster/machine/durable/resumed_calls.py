@@ -166,9 +166,10 @@ def _starts_afresh(state: State, caller: Function, child: Function) -> bool:
 def _set_side_data(state: State, job_id: int, move: Call) -> None:
     """Give a continued task the keys, notes and follow-up jobs that a new job would get."""
     tables = state.tables
-    tables.job_keys.drop(job_id)
-    if move.keys is not None:
-        tables.job_keys.put(job_id, move.keys)
+    if move.keys is None:
+        tables.job_keys.drop(job_id)
+    else:
+        tables.job_keys.swap(job_id, move.keys)
     tables.job_notes.put(job_id, move.notes)
     if (old := tables.callbacks.find(job_id)) is not None:
         tables.callbacks.put(replace(old, left=0))

@@ -9,7 +9,7 @@ from collections.abc import Container
 from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
@@ -124,6 +124,8 @@ def continue_as_new(
     if state.level >= LEVEL_14:
         row.repair, row.awaited = Repair(row.restarts), None
         row.call_seeds = None
+    if state.level >= LEVEL_18:
+        state.tables.job_keys.charges.begin_run(job, state.tables.job_keys.of(job.id))
     job.payload, job.failures = payload, 0
     suspend_attempt(state, job, state.now_ms, effects)
 

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.machine.access.tenant_task_names import tenant_task_name
-from cluster.machine.base.feature_levels import LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
@@ -143,6 +143,7 @@ class _Admission:
         self._can_stop_all = state.level >= LEVEL_6
         self._skips_zero_cost = state.level >= LEVEL_10
         self._records_each_start = state.level >= LEVEL_16
+        self._has_charges = state.level >= LEVEL_18
         self._has_pauses = tables.controls.has_pauses
         self._key_rows = tables.job_keys.jobs
         limits = tables.limits
@@ -316,14 +317,24 @@ class _Admission:
         if row.wants is not None and not worker_can_run(tables, worker_id, row.wants):
             return False
         limit_demands = key_limit_checks(tables, tables.declared_limits.with_scoped(lane, row.asks))
-        if self._is_resuming((job_id,)):
+        if is_resuming := self._is_resuming((job_id,)):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         if not all(demand.headroom(tables, self._now_ns) for demand in limit_demands):
             return False
         self._record_starts(limit_demands, (job_id,))
+        if job_id in tables.functions.declarations.by_job and not is_resuming:
+            self._note_further_start(job_id)
         if tables.limits.has_keys_in_code:
             tables.declared_limits.count_keys(lane, job_id, +1)
         return True
+
+    def _note_further_start(self, job_id: int) -> None:
+        """A durable function's next report also replaces the estimate of this start."""
+        tables, job = self._tables, self._tables.jobs.row(job_id)
+        if self._has_charges and job is not None:
+            tables.job_keys.charges.add(
+                job, [(key, key.cost) for key in tables.job_keys.of(job_id)]
+            )
 
     def _record_starts(self, limit_demands: list[LimitCheck], admitted: Sequence[int]) -> None:
         """Record these starts in the rate limiters. Under an open breaker the first job becomes the

@@ -128,10 +128,10 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
     change_spec(state, job, changed_spec(job.spec_row.spec, changes, state.level))
     if changes.priority is not None:
         raise_priority(state, awaited_jobs(state, job.id), changes.priority, effects)
-    if command.keys is not None or command.drops_keys:
-        tables.job_keys.drop(job.id)
     if command.keys is not None:
-        tables.job_keys.put(job.id, command.keys)
+        tables.job_keys.swap(job.id, command.keys)
+    elif command.drops_keys:
+        tables.job_keys.drop(job.id)
     change_keys(tables.job_keys, job.id, changes.keys)
     if command.notes is not None:
         tables.job_notes.put(job.id, command.notes)

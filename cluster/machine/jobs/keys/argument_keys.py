@@ -82,9 +82,10 @@ def change_keys(table: JobKeys, job_id: int, changes: KeyChanges) -> None:
         return
     keys = changed_keys(table.of(job_id), changes)
     wants = table.wants(job_id)
-    table.drop(job_id)
     if keys or wants is not None:
-        table.put(job_id, KeySet(keys, wants))
+        table.swap(job_id, KeySet(keys, wants))
+    else:
+        table.drop(job_id)
 
 
 def add_argument_keys(state: State, spec: JobSpec, job_ids: Iterable[int]) -> None:

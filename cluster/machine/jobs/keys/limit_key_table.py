@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.snapshot_record_splitting import DictRecords
+from cluster.machine.jobs.keys.charges import Charge, Charges
 from cluster.machine.limits.table import LimitSubject, Name, SubjectKind
 from cluster.machine.workers.job_requirements import (
     ResourceReservations,
@@ -109,6 +110,7 @@ class KeyedJob(Struct, array_like=True, frozen=True, gc=False):
 
     id: int
     keys: KeySet
+    charge: Charge | None = None
 
 
 class KeyUsage(Struct, gc=False, eq=False):
@@ -204,6 +206,7 @@ class JobKeys:
         self.freed: list[KeyUsage | LimitSubject] = []  # within a batch: what has capacity again
         self.reservations = ResourceReservations()  # reserved worker resources
         self.sets_with_requirements = 0  # the number of key sets with worker requirements
+        self.charges = Charges()
         self._values: dict[str, UsageByValue] = {}
         self._sets: dict[At, SetRow] = {}
 
@@ -211,16 +214,20 @@ class JobKeys:
         return len(self.jobs)
 
     def records_in_parts(self) -> DictRecords:
-        return DictRecords(
-            [self.jobs], lambda rows: [[KeyedJob(i, row.keys) for i, row in rows.items()]]
-        )
+        return DictRecords([self.jobs], lambda rows: [[*self._stored(rows)]])
 
     def rows(self) -> Iterator[KeyedJob]:
-        return (KeyedJob(job_id, row.keys) for job_id, row in self.jobs.items())
+        return self._stored(self.jobs)
+
+    def _stored(self, rows: dict[int, KeyRow]) -> Iterator[KeyedJob]:
+        charge_of = self.charges.by_job.get
+        return (KeyedJob(job_id, row.keys, charge_of(job_id)) for job_id, row in rows.items())
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
             self.put(row.id, row.keys)
+            if row.charge is not None:
+                self.charges.by_job[row.id] = row.charge
 
     def of(self, job_id: int) -> tuple[JobKey, ...]:
         row = self.jobs.get(job_id)
@@ -362,6 +369,14 @@ class JobKeys:
         row = self.jobs.pop(job_id, None)
         if row is not None:
             self._release_row(row)
+            self.charges.by_job.pop(job_id, None)
+
+    def swap(self, job_id: int, keys: KeySet) -> None:
+        """Give other keys to a job that is not running. It keeps its charges."""
+        row = self.jobs.pop(job_id, None)
+        if row is not None:
+            self._release_row(row)
+        self.put(job_id, keys)
 
     def take(self, job_ids: range) -> Sequence[KeyRow | None]:
         """Remove the keys of these jobs and return their rows, or an empty sequence if none had
@@ -371,6 +386,8 @@ class JobKeys:
         rows = [*map(self.jobs.pop, job_ids, repeat(None))]
         for row in filter(None, rows):
             self._release_row(row)
+        if self.charges.by_job:
+            self.charges.drop(job_ids)
         return rows
 
     def _release_row(self, row: KeyRow) -> None:
@@ -421,10 +438,13 @@ class JobKeys:
         and `drop` do, inlined for speed."""
         take = self.jobs.pop
         freed = self.freed
+        charges = self.charges.by_job
         for job in jobs:
             row = take(job.id, None)
             if row is None:
                 continue
+            if job.id in charges:
+                del charges[job.id]
             if type(row) is KeyUsage:
                 row.running -= 1
                 row.jobs -= 1
@@ -471,6 +491,7 @@ class JobKeys:
         assert with_requirements == self.sets_with_requirements, (
             "the count of sets with requirements is wrong"
         )
+        assert self.charges.by_job.keys() <= self.jobs.keys(), "a charge was left over"
         assert all(self._values.values()), "names without values"
         assert all(p.jobs or p.sets for p in self._all_usages()), "an unused key value remains"
         sets = Counter(usage.subject for row in self._sets.values() for usage in row.places)
@@ -490,6 +511,7 @@ def pin_release(table: JobKeys, job_id: int, release: str) -> None:
     if release_of(wants) == release:
         return
     keys, wants = table.of(job_id), with_release(wants, release)
-    table.drop(job_id)
     if keys or wants is not None:
-        table.put(job_id, KeySet(keys, wants))
+        table.swap(job_id, KeySet(keys, wants))
+    else:
+        table.drop(job_id)

@@ -6,16 +6,18 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.limit_key_table import KeySet, subject_costs
+from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.limits.table import MS_NS
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
+    from cluster.machine.jobs.storage.rows import Job
     from cluster.machine.state import State
 
 
@@ -33,30 +35,44 @@ def would_free_slot(state: State, job_id: int) -> bool:
 
 @reduces(CorrectCost)
 def correct_cost(state: State, command: CorrectCost, effects: Effects) -> Result:
-    """Store the actual cost, which later attempts also use, and adjust the rate limiter."""
+    """Charge the difference between the reported total and the job's charge so far."""
     tables, job = state.tables, state.tables.jobs.row(command.job_id)
-    if (
-        job is None
-        or job.state != lifecycle.RUNNING
-        or job.attempt != command.attempt
-        or command.worker_id not in (0, job.worker_id)
-    ):
+    if job is None or job.attempt != command.attempt or not _may_report(state, job, command):
         return Rejected.STALE_ATTEMPT
-    row = tables.job_keys.jobs.get(job.id)
-    key_set = row.keys if row is not None else KeySet(())
-    old = next((key for key in key_set.keys if key.name == command.key), None)
-    if old is None:
+    key = next((key for key in tables.job_keys.of(job.id) if key.name == command.key), None)
+    if key is None:
         return Rejected.UNKNOWN_KEY
-    keys = tuple(replace(key, cost=command.cost) if key is old else key for key in key_set.keys)
-    if state.level >= LEVEL_7:
-        tables.job_keys.change(job.id, replace(key_set, keys=keys))
-    else:  # the old behaviour, which may free the job's concurrency slot
-        tables.job_keys.drop(job.id)
-        tables.job_keys.put(job.id, replace(key_set, keys=keys))
-    for subject, _ in tables.declared_limits.with_scoped(job.spec_row.lane, subject_costs([old])):
+    if state.level >= LEVEL_18:
+        is_durable = job.id in tables.functions.declarations.by_job
+        units = tables.job_keys.charges.replace_total(job, key, command.cost, is_durable=is_durable)
+        if not units:
+            return DONE
+    else:
+        units = command.cost - key.cost
+        _replace_estimate(state, command)
+    for subject, _ in tables.declared_limits.with_scoped(job.spec_row.lane, subject_costs([key])):
         limit = tables.limits.of_key(subject)
         if limit is not None and limit.rate.count:
-            now_ns = state.now_ms * MS_NS
-            tables.starts.correct(subject, limit.rate, command.cost - old.cost, now_ns)
+            tables.starts.correct(subject, limit.rate, units, state.now_ms * MS_NS)
             tables.job_keys.freed.append(subject)
     return DONE
+
+
+def _may_report(state: State, job: Job, command: CorrectCost) -> bool:
+    """A function's report travels beside its steps, so it may arrive after the suspension."""
+    if job.state == lifecycle.RUNNING:
+        return command.worker_id in (0, job.worker_id)
+    return state.level >= LEVEL_18 and state.tables.functions.is_suspended(job.id, job.attempt)
+
+
+def _replace_estimate(state: State, command: CorrectCost) -> None:
+    """Below level 18, the reported cost is also the estimate of later attempts."""
+    job_keys = state.tables.job_keys
+    key_set = job_keys.jobs[command.job_id].keys
+    keys = tuple(
+        replace(key, cost=command.cost) if key.name == command.key else key for key in key_set.keys
+    )
+    if state.level >= LEVEL_7:
+        job_keys.change(command.job_id, replace(key_set, keys=keys))
+    else:  # the old behaviour, which may free the job's concurrency slot
+        job_keys.swap(command.job_id, replace(key_set, keys=keys))

@@ -1,0 +1,134 @@
+"""`ctx.used` charges a key's rate once for the work that a job reports."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from cluster.machine.limits.rate_limiters import RateLimiters
+from cluster.machine.limits.table import LimitSubject, Rate
+from quorate import BeginAgain, Context, RetryLater, Scheduler, SyncContext
+from tests.quorate.application.application_site import Site, site
+
+__all__ = ["site"]  # a fixture
+pytestmark = pytest.mark.slow
+
+KEYS = {"tokens": "model"}
+ESTIMATE = {"tokens": 500}
+
+
+@pytest.fixture
+def charged(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The units that the rate limiters are charged, in order."""
+    found: list[int] = []
+    add_debt = RateLimiters._add_debt
+
+    def note(self: RateLimiters, subject: LimitSubject, rate: Rate, units: int, now: int) -> object:
+        found.append(units)
+        return add_debt(self, subject, rate, units, now)
+
+    monkeypatch.setattr(RateLimiters, "_add_debt", note)
+    return found
+
+
+def limited(site: Site) -> Scheduler:
+    app = site.app()
+    app.limit("tokens", rate="100000/m")
+    return app
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_a_replay_does_not_charge_the_history_again(
+    site: Site, charged: list[int], is_blocking: bool
+) -> None:
+    app, turns = limited(site), [2000, 2000, 2000, 2000, 1]
+
+    async def chat(ctx: Context) -> int:
+        total = 0
+        for turn, tokens in enumerate(turns):
+            await ctx.sleep(("pause", turn), "5m")
+            total += await ctx.run(("model", turn), int, tokens)
+            ctx.used("tokens", total)
+        return ctx.attempt
+
+    def blocking_chat(ctx: SyncContext) -> int:
+        total = 0
+        for turn, tokens in enumerate(turns):
+            ctx.sleep(("pause", turn), "5m")
+            total += ctx.run(("model", turn), int, tokens)
+            ctx.used("tokens", total)
+        return ctx.attempt
+
+    app.task("chat", keys=KEYS, costs=ESTIMATE)(blocking_chat if is_blocking else chat)
+    await site.start(app)
+    job = await site.client.submit("chat", keys=KEYS, costs=ESTIMATE)
+    assert await job.result(timeout=3600) == 6
+    assert charged == [500, 1500, 2000, 2000, 2000, 1]
+
+
+async def test_a_function_total_also_replaces_the_estimate_of_a_retry(
+    site: Site, charged: list[int]
+) -> None:
+    app = limited(site)
+
+    @app.task(keys=KEYS, costs=ESTIMATE)
+    async def chat(ctx: Context) -> None:
+        ctx.used("tokens", await ctx.run("first", int, 2000))
+        await ctx.run("save", int, 0)
+        if ctx.attempt == 1:
+            raise RetryLater(10)
+        ctx.used("tokens", 2000 + await ctx.run("second", int, 700))
+
+    await site.start(app)
+    await (await chat.submit()).result(timeout=600)
+    assert charged == [500, 1500, 500, 200]
+
+
+async def test_a_restarted_function_counts_from_zero(site: Site, charged: list[int]) -> None:
+    app = limited(site)
+
+    @app.task(keys=KEYS, costs=ESTIMATE)
+    async def chat(turn: int, ctx: Context) -> None:
+        ctx.used("tokens", await ctx.run("model", int, 2000))
+        if turn == 1:
+            raise BeginAgain(2)
+
+    await site.start(app)
+    await (await chat.submit(1)).result(timeout=600)
+    assert charged == [500, 1500, 500, 1500]
+
+
+async def test_the_last_of_many_reports_counts(site: Site, charged: list[int]) -> None:
+    app = limited(site)
+
+    @app.task(keys=KEYS, costs=ESTIMATE)
+    async def count(ctx: Context) -> None:
+        for total in range(100):
+            ctx.used("tokens", total)
+            await asyncio.sleep(0)
+
+    await site.start(app)
+    await (await count.submit()).result(timeout=600)
+    assert sum(charged) == 99
+
+
+async def test_a_refund_keeps_the_estimate_of_the_retry(site: Site) -> None:
+    app, calls = site.app(), list[float]()
+    app.limit("tokens", rate="500/10s")
+
+    @app.task(keys=KEYS, costs=ESTIMATE)
+    async def ask(ctx: Context) -> None:
+        if ctx.attempt == 1:
+            ctx.used("tokens", 0)
+            raise RetryLater(30)
+        calls.append(asyncio.get_running_loop().time())
+
+    await site.start(app)
+    began = asyncio.get_running_loop().time()
+    for job in [await ask.submit() for _ in range(6)]:
+        await job.result(timeout=600)
+    assert calls[0] - began < 31, "the refused attempts were not refunded"
+    assert calls[-1] - began < 90
+    assert min(later - earlier for earlier, later in pairwise(calls)) >= 10
