@@ -8,9 +8,11 @@ numbers.
 
 from __future__ import annotations
 
+import _socket
 import hashlib
 import os
 import random
+import socket
 import time
 from pathlib import Path
 from typing import Any, Protocol
@@ -98,6 +100,8 @@ def install_hooks() -> None:
 
 check_sources(Path(pysyncobj.__file__).parent, SHA256)
 install_hooks()
+# Importing the library replaces this function, in the whole process, with one for Windows.
+socket.inet_ntop = _socket.inet_ntop
 
 
 def now() -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from dataclasses import replace
 from pathlib import Path
 
@@ -115,3 +116,7 @@ def test_another_library_release_is_refused_at_import(tmp_path: Path) -> None:
     (tmp_path / "syncobj.py").write_text("# not the pinned release")
     with pytest.raises(ImportError, match=r"install exactly pysyncobj==0\.3\.17"):
         check_sources(tmp_path, {"syncobj.py": SHA256["syncobj.py"]})
+
+
+def test_the_raft_library_leaves_the_socket_module_working() -> None:
+    assert socket.inet_ntop(socket.AF_INET, bytes([10, 0, 0, 1])) == "10.0.0.1"
