@@ -40,6 +40,7 @@ from cluster.policy.timing import TimingError
 from quorate.wire.base import Page
 from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.job_fields import AddressName, Label
+from quorate.wire.parsing.text_encodings import encoding_of
 
 SECRET_BYTES = 18
 EARLY_PERIOD_DIVISOR = 4  # A ping up to 1/4 of the period early counts for the upcoming run.
@@ -191,7 +192,8 @@ async def _record_ping(call: ApiRequest[None, Any], signal: CheckinSignal) -> No
             "unknown_checkin",
             "no check-in has this address: check the URL that the program reports to",
         )
-    now_ms, text = call.services.planner.now_ms, call.raw.decode(errors="replace").strip()
+    now_ms = call.services.planner.now_ms
+    text = call.raw.decode(encoding_of(call.raw), "replace").strip()  # The signal matters more.
     is_repeated = signal == "success" and not (row.began_ms or row.failed or text or row.message)
     if is_repeated and 0 <= now_ms - row.heard_ms < REPEAT_WINDOW_MS:
         return  # Drop rapid repeats, which would fill the log.

@@ -23,7 +23,7 @@ from quorate.wire.parsing.booleans import parse_boolean
 from quorate.wire.parsing.durations import parse_duration
 from quorate.wire.parsing.env_value_cleanup import strip_quotes
 from quorate.wire.parsing.sizes import parse_size
-from quorate.wire.parsing.text_encodings import decode_text
+from quorate.wire.parsing.text_encodings import read_text
 from quorate.wire.parsing.url_credential_masking import HIDDEN
 
 from .addresses import SettingsError
@@ -228,7 +228,7 @@ def _read_toml(path: Path) -> dict[str, Any]:
     import tomllib
 
     try:
-        return tomllib.loads(decode_text(path.read_bytes()))
+        return tomllib.loads(read_text(path))
     except OSError as error:
         raise SettingsError(
             f"config = {str(path)!r} cannot be read ({error.strerror}): check the path"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from argparse import ArgumentTypeError, Namespace
 from typing import TYPE_CHECKING, get_args
 
@@ -10,7 +9,15 @@ from ..wire.alerts import WATCHED, seconds_of_day
 from ..wire.channels import Kind
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_delete, add_list
-from .options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
+from .options import (
+    Subparsers,
+    UsageError,
+    add_subcommand,
+    option,
+    seconds,
+    value_or_input_line,
+    with_client,
+)
 from .output import complain, print_done
 
 if TYPE_CHECKING:
@@ -188,7 +195,8 @@ def run_set_channel(args: Namespace) -> int:
     """Runs `quorate channels set`."""
     if args.url == args.secret == "-":
         raise UsageError("only one of --url and --secret can be read from standard input")
-    url, secret = _value_or_stdin(args.url), _value_or_stdin(args.secret)
+    url = args.url and value_or_input_line(args.url)
+    secret = args.secret and value_or_input_line(args.secret)
     sender = getattr(args, "from")
     with_client(
         args,
@@ -199,10 +207,6 @@ def run_set_channel(args: Namespace) -> int:
     text = f"channel {args.name} is stored; test it with: quorate channels test {args.name}"
     print_done(args, text, {"name": args.name})
     return 0
-
-
-def _value_or_stdin(text: str | None) -> str | None:
-    return sys.stdin.readline().strip() if text == "-" else text
 
 
 def run_test(args: Namespace) -> int:

@@ -99,6 +99,9 @@ def add(verbs: Subparsers) -> None:
         help="how to read a date like 03/04/2026: day first (dmy) or month first (mdy)",
     )
     file_group.add_argument(
+        "--encoding", default="", help="the file's encoding if it is not Unicode, e.g. windows-1252"
+    )
+    file_group.add_argument(
         "--timezone",
         default="",
         metavar="ZONE",
@@ -211,6 +214,7 @@ def _read_file(args: Namespace) -> ImportedDates:
         timezone=args.timezone,
         part_days=args.part_days,
         dates=args.dates,
+        encoding=args.encoding,
     )
     try:
         raw = sys.stdin.buffer.read() if args.file == "-" else Path(args.file).read_bytes()

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
 from ..wire.hooks import SENDERS
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_delete, add_list, add_show
-from .options import Subparsers, add_subcommand, option, with_client
+from .options import Subparsers, add_subcommand, option, value_or_input_line, with_client
 from .repairs import add_repair_options, repair
 from .triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 
@@ -60,6 +59,14 @@ def add(verbs: Subparsers) -> None:
         set_parser, "--headers", scope="hook", action="store_true",
         help="pass the sender's documented headers to the task, as the argument `headers`",
     )  # fmt: skip
+    option(
+        set_parser,
+        "--encoding",
+        scope="hook",
+        default="",
+        help="the encoding of the sender's bodies if they declare none or a wrong one, e.g. "
+        "windows-1252",
+    )
     add_triggered_job_flags(set_parser, "hook")
     deliveries_parser = add_client_command(
         verbs, "deliveries", run_deliveries, "list the last jobs that a hook has started"
@@ -76,7 +83,7 @@ def add(verbs: Subparsers) -> None:
 
 def run_set(args: Namespace) -> None:
     """Runs `quorate hooks set`."""
-    secret = sys.stdin.readline().strip() if args.secret == "-" else args.secret
+    secret = value_or_input_line(args.secret)
     print_result = with_client(args, lambda client: _set(client, args, secret))
     print_result(args)
 
@@ -84,7 +91,7 @@ def run_set(args: Namespace) -> None:
 async def _set(client: Client, args: Namespace, secret: str) -> Printer:
     view = await client.hooks.set(
         args.name, args.sender, secret, triggered_job_from_args(args), args.old_secret,
-        args.event or [], args.deduplicate_by, args.headers,
+        args.event or [], args.deduplicate_by, args.headers, args.encoding,
     )  # fmt: skip
     address = f"{client.transport.nodes[0]}{view.path}"
     return text_printer(f"deliveries to {address} start task {args.task}", view)

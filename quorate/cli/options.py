@@ -317,7 +317,7 @@ def parse_json_arg(text: str) -> Any:
     import msgspec
 
     if text == "-":
-        text = _standard_input()
+        text = standard_input()
     try:
         return msgspec.json.decode(text)
     except msgspec.DecodeError as error:
@@ -329,7 +329,16 @@ def parse_json_arg(text: str) -> Any:
         raise UsageError(f"{text!r:.200} is not JSON: {error}{hint}") from error
 
 
-def _standard_input() -> str:
+def value_or_input_line(text: str) -> str:
+    """Returns the argument, or the first line of standard input for `-`."""
+    if text != "-":
+        return text
+    lines = sys.stdin.readline() if sys.stdin.isatty() else standard_input()
+    return lines.partition("\n")[0].strip()
+
+
+def standard_input() -> str:
+    """Reads all of standard input. Raises UsageError if it is not Unicode text."""
     from ..wire.parsing.text_encodings import decode_text
 
     try:

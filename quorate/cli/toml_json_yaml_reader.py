@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from ..wire.parsing.text_encodings import decode_text
+from ..wire.parsing.text_encodings import read_text
 from .options import UsageError
 
 _JSON = re.compile(r"\s*(?:\{|\[\s*[{\]])")  # A TOML table also begins with a bracket.
@@ -26,7 +26,7 @@ def read_document(path: str, *, has_yaml: bool = False) -> Any:
     if suffix in YAML and not has_yaml:
         raise UsageError(f"{path} is YAML, which this command does not read: use TOML or JSON")
     try:
-        text = decode_text(Path(path).read_bytes())
+        text = read_text(Path(path))
         if suffix in YAML:
             from .yaml_reader import read_yaml
 
@@ -43,7 +43,7 @@ def _json(text: str) -> Any:
     duplicate key."""
     import msgspec
 
-    lines = text.strip().splitlines()
+    lines = text.strip().split("\n")  # `splitlines` would also split a string at U+2028.
     if len(lines) > 1 and all(line[:1] == "{" and line.rstrip()[-1:] == "}" for line in lines):
         return [_json(line) for line in lines]
     value = msgspec.json.decode(text)

@@ -417,7 +417,7 @@ class SyncHooks:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[HookView]:
         """Returns all items, ordered by name."""
         ...
-    def set(self, name: str, sender: Sender, secret: Secret, job: StartedRequest, old_secret: Secret | None=..., events: builtins.list[EventName]=..., deduplicate_by: DeduplicateBy=..., headers: bool=...) -> HookView:
+    def set(self, name: str, sender: Sender, secret: Secret, job: StartedRequest, old_secret: Secret | None=..., events: builtins.list[EventName]=..., deduplicate_by: DeduplicateBy=..., headers: bool=..., encoding: str=...) -> HookView:
         """Creates the item with this name, or replaces it entirely."""
         ...
 

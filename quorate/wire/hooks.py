@@ -61,6 +61,14 @@ class HookRequest(Request):
         bool,
         Meta(description="Add the sender's documented headers to the payload, as `headers`."),
     ] = False
+    encoding: Annotated[
+        str,
+        Meta(
+            max_length=40,
+            description="The encoding of all bodies, e.g. windows-1252. Default: Unicode for JSON, "
+            "and the declared charset for other bodies.",
+        ),
+    ] = ""
 
 
 class HookView(Answer):
@@ -87,6 +95,7 @@ class HookView(Answer):
     ignored: int = 0
     ignored_reason: str | None = None
     repeated: int = 0
+    encoding: str = ""
 
 
 class HookDelivery(Answer):

@@ -39,7 +39,7 @@ def test_a_file_in_an_old_code_page_is_refused_with_the_place(tmp_path: Path) ->
     path = tmp_path / "node.toml"
     path.write_bytes(TOML.encode("cp1252"))
     line = refusal("--config", str(path))
-    assert "line 1, column 11" in line and "Windows-1252" in line
+    assert "not UTF-8 (line 1): save it as UTF-8" in line
 
 
 @pytest.mark.parametrize("value", ['"data/n1"', "data/n1\r", "'data/n1'\r"])

@@ -71,11 +71,12 @@ class IncomingWebhook:
     body: bytes
     now_s: float
     compressed: bytes | None = None
+    encoding: str = ""  # the hook's option
 
     @cached_property
     def data(self) -> Any:
         """The parsed body. Use it only after the signature check, so strangers cause no parsing."""
-        return parse_webhook_body(self.body, self.header("Content-Type"))
+        return parse_webhook_body(self.body, self.header("Content-Type"), self.encoding)
 
     def header(self, name: str) -> str:
         return repaired_text(self.headers.get(name, ""))

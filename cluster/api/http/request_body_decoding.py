@@ -36,7 +36,6 @@ MSGPACK_TYPES = ("application/msgpack", "application/x-msgpack", "application/vn
 NDJSON_TYPES = ("application/x-ndjson", "application/ndjson", "application/jsonl")
 
 _ERROR_PATH = re.compile(r" - at `(?:key` in `)?(?P<path>\$[^`]*)`$")
-_CHARSET = re.compile(r";\s*charset\s*=\s*\"?([\w-]+)", re.IGNORECASE)
 _PATH_SEGMENT = re.compile(r"\.([^.\[\]]+)|\[(\d+|\.\.\.)\]")
 _FIELD_ERROR = re.compile(r"(?:unknown field|missing required field) `(?P<field>.*)`$", re.DOTALL)
 
@@ -190,7 +189,7 @@ def explain_read_only_fields(
     if "there is no field" not in problem.detail or len(raw) > CHUNK_BYTES:
         return problem
     with suppress(msgspec.DecodeError, ProblemError):
-        names = response_only_fields(kind, response_type, _fields_of(as_utf8(raw, None)))
+        names = response_only_fields(kind, response_type, _fields_of(as_utf8(raw)))
         if problem.pointer in [_pointer([name]) for name in names]:
             message = f"leave out these read-only fields: {', '.join(names)}"
             return ProblemError(problem.code, message, pointer=problem.pointer)
@@ -212,9 +211,9 @@ def invalid_json_problem(error: msgspec.DecodeError, raw: bytes) -> ProblemError
     return ProblemError("invalid_json", HALF_CHARACTER, pointer=_pointer(segments))
 
 
-def as_utf8(raw: bytes, content_type: str | None) -> bytes:
+def as_utf8(raw: bytes) -> bytes:
     """Returns the body as UTF-8 without a byte-order mark. It validates the encoding, because the
-    decoder skips payloads. Raises ProblemError with the position of an invalid byte."""
+    decoder skips payloads. Raises ProblemError with the line of an invalid byte."""
     if 0 not in raw[:2]:  # ASCII in UTF-16 has a zero byte.
         if raw.isascii():
             return raw
@@ -222,9 +221,8 @@ def as_utf8(raw: bytes, content_type: str | None) -> bytes:
             with suppress(UnicodeDecodeError):
                 str(raw, "utf-8")
                 return raw
-    declared = _CHARSET.search(content_type or "")
     try:
-        return decode_text(raw, declared[1] if declared else "").encode()
+        return decode_text(raw, remedy="send JSON as UTF-8").encode()
     except ValueError as error:
         raise ProblemError("invalid_json", str(error)) from None
 
@@ -251,7 +249,7 @@ class BodyDecoder(Generic[T]):
         if media_type(content_type) in MSGPACK_TYPES:
             raw = await slicer.run(to_json(raw))
         else:
-            raw = as_utf8(raw, content_type)
+            raw = as_utf8(raw)
         if len(raw) > ITEMS_AT_ONCE:
             await slicer.run(self._check_item_counts(raw))
         if self._has_slow_rules:
@@ -281,7 +279,7 @@ class BodyDecoder(Generic[T]):
         elif content_type is not None and media_type(content_type) in MSGPACK_TYPES:
             raw = run_to_end(to_json(raw))
         else:
-            raw = as_utf8(raw, content_type)
+            raw = as_utf8(raw)
         return self.decode_json(raw)
 
     def decode_json(self, raw: bytes) -> T:

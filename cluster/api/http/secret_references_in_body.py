@@ -40,7 +40,7 @@ async def resolved_body(request: web.Request, raw: bytes) -> bytes:
         if marker is None:
             return raw
         raise ProblemError("validation", f"{markers.HEADER} needs a JSON body, not MessagePack")
-    raw = as_utf8(raw, content_type)
+    raw = as_utf8(raw)
     if marker is None:
         return as_text_references(raw)
     if not markers.MARKER.fullmatch(marker):

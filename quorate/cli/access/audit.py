@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...wire import decoders
+from ...wire.parsing.text_encodings import read_text
 from ..command_helpers import Printer, add_client_command, fetch_first, table_printer
 from ..options import Subparsers, UsageError, add_subcommand, with_client
 from ..output import print_done
@@ -144,8 +145,9 @@ def _read_export(file: Path) -> list[AuditEntry]:
     from ...clients.resources.access import AuditEntry
 
     try:
-        return [decoders.decode(line, type=AuditEntry) for line in file.read_bytes().splitlines()]
-    except msgspec.MsgspecError as error:
+        lines = read_text(file).encode().splitlines()
+        return [decoders.decode(line, type=AuditEntry) for line in lines]
+    except (ValueError, msgspec.MsgspecError) as error:
         raise UsageError(f"{file} is not an exported audit trail: {error}") from None
 
 

@@ -19,7 +19,7 @@ from ..command_helpers import (
     text_printer,
     to_dicts,
 )
-from ..options import Subparsers, UsageError, add_subcommand, seconds, with_client
+from ..options import Subparsers, UsageError, add_subcommand, seconds, standard_input, with_client
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -83,7 +83,7 @@ def run_login(args: argparse.Namespace) -> int:
     from .keys_and_tenants import make_output_private, print_key
 
     if args.token:
-        token = os.environ.get(TOKEN_VARIABLE, "").strip() or sys.stdin.read().strip()
+        token = os.environ.get(TOKEN_VARIABLE, "").strip() or standard_input().strip()
         return print_key(args, with_client(args, lambda client: client.access.login(token)))
     view, node = with_client(args, _status_and_node_url)
     name = args.sign_on or (view.sign_on[0] if len(view.sign_on) == 1 else None)

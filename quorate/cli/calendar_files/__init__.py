@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 from datetime import date
 from typing import Literal
 from unicodedata import category
 
 from msgspec import Struct
+
+from ...wire.parsing.text_encodings import ENCODING_FLAG_REMEDY, decode_text, encoding_of
 
 DAY_LABEL_CHARACTERS_MAX = 128
 SHOWN_MAX = 5
@@ -46,6 +47,7 @@ class CalendarOptions(Struct, frozen=True, kw_only=True):
     timezone: str = ""  # The zone that decides which days an event with a time covers.
     part_days: bool = False  # Also import days that an event covers only in part.
     dates: Literal["dmy", "mdy", ""] = ""  # how to read 03/04/2026
+    encoding: str = ""  # of a file that is not Unicode
 
 
 class Event(Struct, frozen=True):
@@ -76,9 +78,8 @@ def read_calendar(raw: bytes, wanted: CalendarOptions, this_year: int) -> Import
     from . import email_attachments
 
     notes: list[str] = []
-    texts = [
-        _decode(part, charset, notes) for part, charset in email_attachments.calendar_parts(raw)
-    ]
+    parts = email_attachments.calendar_parts(raw)
+    texts = [decode_calendar(part, wanted.encoding or charset) for part, charset in parts]
     calendars = [text for text in texts if "BEGIN:VCALENDAR" in text[:10_000].upper()]
     if misplaced_value := wanted.dates if calendars else wanted.timezone:
         flag, kind = ("--dates", "CSV") if calendars else ("--timezone", "ICS")
@@ -101,22 +102,15 @@ def read_calendar(raw: bytes, wanted: CalendarOptions, this_year: int) -> Import
     return ImportedDates(_days_of(events, wanted, notes), notes)
 
 
-def _decode(raw: bytes, charset: str, notes: list[str]) -> str:
-    from ...wire.parsing.text_encodings import decode_text
-
-    if b"BEGIN:VCALENDAR" in raw[:10_000].upper() and _SPLIT_CHARACTER.search(raw):
-        with suppress(UnicodeDecodeError):  # In another encoding, these bytes are whole characters.
-            return _LINE_WITH_SPLITS.sub(_repair_fold, raw).decode("utf-8-sig")
+def decode_calendar(raw: bytes, encoding: str) -> str:
+    """Raises CalendarRefused for bytes that are not text in this encoding, or else in Unicode."""
+    is_utf8 = encoding_of(raw, encoding).lower() in ("utf-8", "utf8", "utf-8-sig")
+    if is_utf8 and b"BEGIN:VCALENDAR" in raw[:10_000].upper() and _SPLIT_CHARACTER.search(raw):
+        raw = _LINE_WITH_SPLITS.sub(_repair_fold, raw)
     try:
-        return decode_text(raw, charset)
+        return decode_text(raw, encoding, ENCODING_FLAG_REMEDY)
     except ValueError as error:
-        if charset or not raw.decode("utf-8", "ignore").isascii():  # It is damaged UTF-8.
-            raise CalendarRefused(str(error)) from None
-    notes.append(
-        "the file is not UTF-8, so its names were read as Windows-1252; if they look wrong, save "
-        "it as UTF-8"
-    )
-    return raw.decode("cp1252", "replace")
+        raise CalendarRefused(str(error)) from None
 
 
 def _repair_fold(line: re.Match[bytes]) -> bytes:

@@ -12,9 +12,9 @@ from typing import Literal
 
 from msgspec import Struct
 
+from ...wire.parsing.delimiters import DELIMITERS, likely_delimiters
 from . import CalendarRefused, Event, one_line
 
-SEPARATORS = (",", ";", "\t", "|")
 FAULTS_SHOWN = 5
 EVENT_DAYS_MAX = 366
 # The known names of each column, in lower case without spaces and punctuation.
@@ -80,29 +80,29 @@ def _raise_if_errors(errors: Sequence[str]) -> None:
 
 
 def _rows_of(text: str) -> list[Row]:
-    """Parses the CSV text and returns its non-empty rows. Tries each separator, and chooses the
-    separator with which the most rows have a cell that is a date."""
+    """Returns the rows that are not empty. Only rows with a date decide on the delimiter, because a
+    title may stand above them."""
     text = re.sub(r"\A\s*sep=.\r?\n", "", text)  # a hint for Excel, not a row
-    best_rows: list[Row] = []
-    best_separator = SEPARATORS[0]
-    best_rank = (-1, -1)
-    for separator in SEPARATORS:
-        reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator)
-        rows, line = [], 1
-        try:
-            for cells in reader:
-                if any(cell.strip() for cell in cells):
-                    rows.append((line, [cell.strip() for cell in cells]))
-                line = reader.line_num + 1
-        except csv.Error as error:
-            raise CalendarRefused(f"line {line}: this is not valid CSV ({error})") from None
-        dated_row_count = sum(any(map(_is_date, cells)) for _, cells in rows)
-        if (
-            rank := (dated_row_count, max((len(cells) for _, cells in rows), default=0))
-        ) > best_rank:
-            best_rows, best_rank, best_separator = rows, rank, separator
-    _require_closed_quotes(text, best_separator)
-    return best_rows
+    rows = {each: _split(text, each) for each in DELIMITERS}
+    dated = {
+        each: [cells for _, cells in rows[each] if any(map(_is_date, cells))] for each in DELIMITERS
+    }
+    delimiter = max(likely_delimiters(dated) or DELIMITERS, key=lambda each: len(dated[each]))
+    _require_closed_quotes(text, delimiter)
+    return rows[delimiter]
+
+
+def _split(text: str, delimiter: str) -> list[Row]:
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
+    rows, line = [], 1
+    try:
+        for cells in reader:
+            if any(cell.strip() for cell in cells):
+                rows.append((line, [cell.strip() for cell in cells]))
+            line = reader.line_num + 1
+    except csv.Error as error:
+        raise CalendarRefused(f"line {line}: this is not valid CSV ({error})") from None
+    return rows
 
 
 def _require_closed_quotes(text: str, separator: str) -> None:

@@ -10,11 +10,12 @@ import quopri
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from . import CalendarOptions, CalendarRefused, Event, one_line
+from . import CalendarOptions, CalendarRefused, Event, decode_calendar, one_line
 from .csv_holidays import days_between
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ def parse_ics_events(
     finite, endless = Calendar(), Calendar()
     zones: set[str] = set()
     for text in texts:
-        components = _components(text, zones)
+        components = _components(text, wanted.encoding, zones)
         endless_uids = {component.get("UID") for component in components if _is_endless(component)}
         for component in components:
             (endless if component.get("UID") in endless_uids else finite).add_component(component)
@@ -76,7 +77,7 @@ def parse_ics_events(
             )
 
 
-def _components(text: str, zones: set[str]) -> list[Component]:
+def _components(text: str, encoding: str, zones: set[str]) -> list[Component]:
     """Returns the events of all calendars in the text. Adds the calendars' time zones to
     `zones`."""
     from icalendar import Calendar
@@ -85,10 +86,9 @@ def _components(text: str, zones: set[str]) -> list[Component]:
     text = re.sub(r"[ \t]+\n(?![ \t])", "\n", text)  # trailing blanks, except before a fold
     if len(_BEGINNING.findall(text)) > len(_END.findall(text)):
         raise CalendarRefused("the file is cut off (END:VCALENDAR is missing): download it again")
+    decoded = _QUOTED_PRINTABLE.sub(partial(_decode_quoted_printable, encoding), text)
     try:
-        calendars = Calendar.from_ical(
-            _QUOTED_PRINTABLE.sub(_decode_quoted_printable, text), multiple=True
-        )
+        calendars = Calendar.from_ical(decoded, multiple=True)
     except (ValueError, KeyError, IndexError) as error:
         raise CalendarRefused(f"this is not a valid ICS file: {error}") from None
     lines = [n for n, line in enumerate(text.splitlines(), 1) if _begins_event(line)]
@@ -113,14 +113,16 @@ def _begins_event(line: str) -> bool:
     return line.strip().upper() == "BEGIN:VEVENT"
 
 
-def _decode_quoted_printable(match: re.Match[str]) -> str:
+def _decode_quoted_printable(encoding: str, match: re.Match[str]) -> str:
     """Returns the line with its quoted-printable encoding decoded."""
     charset = re.search(r"CHARSET=([\w-]+)", match["more"], re.IGNORECASE)
-    raw = quopri.decodestring(match["text"].encode("latin-1", "replace"))
-    try:
-        text = raw.decode(charset[1] if charset else "utf-8")
-    except (UnicodeDecodeError, LookupError):
-        text = raw.decode("cp1252", "replace")
+    encoding = encoding or (charset[1] if charset else "utf-8")
+    # Characters that are not ASCII were decoded with the file.
+    text = re.sub(
+        r"[\x00-\x7f]+",
+        lambda run: decode_calendar(quopri.decodestring(run[0].encode()), encoding),
+        match["text"],
+    )
     return f"{match['name']}:" + re.sub(r"\r?\n", r"\\n", text)
 
 

@@ -11,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ...wire.parsing.env_value_cleanup import strip_quotes
+from ...wire.parsing.text_encodings import read_text
 from ..cell_scopes import in_cell
 from ..command_helpers import (
     Printer,
@@ -130,9 +132,16 @@ async def run_list(client: Client, args: Namespace) -> Printer:
 async def run_add(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells add`."""
     file = args.its_key_file
-    key = Path(file).read_text(encoding="utf-8-sig").strip() if file else None
+    key = _read_key(Path(file)) if file else None
     cell = await client.cells.add(args.name, args.urls, key)
     return text_printer(" ".join([f"The cell {cell.name} is {cell.status}.", *cell.warnings]), cell)
+
+
+def _read_key(file: Path) -> str:
+    try:
+        return strip_quotes(read_text(file))
+    except ValueError as error:
+        raise UsageError(f"the key file {file} cannot be read: {error}") from None
 
 
 async def run_remove(client: Client, args: Namespace) -> Printer:

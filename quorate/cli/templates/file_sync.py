@@ -16,6 +16,7 @@ import msgspec
 from ...clients.failure_rule import with_workflow_rule
 from ...errors import QuorateError, Unavailable, ValidationError
 from ...wire import decoders
+from ...wire.parsing.text_encodings import read_text
 from ...wire.template_digest import canonical_content, content_digest, floats_to_ints
 from ...wire.templates import KINDS, TemplateContent
 from ..command_helpers import run_for_each
@@ -388,8 +389,8 @@ def seen_versions(path: str, steps: Sequence[TemplateChange]) -> Mapping[str, in
     """Checks the steps against a saved plan, and returns the active version of each template.
     Raises UsageError if the changes differ from that plan."""
     try:
-        saved_steps = decoders.decoder(TemplateChange).decode_lines(Path(path).read_bytes())
-    except (OSError, msgspec.MsgspecError) as error:
+        saved_steps = decoders.decoder(TemplateChange).decode_lines(read_text(Path(path)))
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
         raise UsageError(
             f"--planned {path}: expected the output of `plan --json`: {error}"
         ) from None

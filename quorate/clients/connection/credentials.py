@@ -18,7 +18,7 @@ import aiohttp
 from yarl import URL
 
 from ...wire.parsing.env_value_cleanup import strip_quotes
-from ...wire.parsing.text_encodings import decode_secret
+from ...wire.parsing.text_encodings import read_text
 from .credential_paths import path_in_variable
 from .tls import TlsFiles
 
@@ -150,7 +150,7 @@ def require_same_host(here: URL, there: URL) -> None:
 
 def _read_key_file(file: Path) -> str:
     try:
-        return strip_quotes(decode_secret(file.read_bytes()))
+        return strip_quotes(read_text(file))
     except ValueError:
         return ""
 

@@ -15,6 +15,7 @@ from api_fakes import Answer, Api, continuing
 
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.hooks.webhook_routes import DEDUPLICATION_MS
+from cluster.machine.base.feature_levels import LEVEL_17
 
 SECRET = "known to the sender"
 BEARER = {"Authorization": f"Bearer {SECRET}"}
@@ -123,10 +124,9 @@ async def test_documented_headers_reach_the_job_on_request(api: Api) -> None:
         ("9" * 5_000, "utf-8", "9" * 5_000),
         ('"two\nlines"', "utf-8", "two\nlines"),
         ('"é"', "utf-8-sig", "é"),
-        ('"é"', "latin-1", "é"),
         ('"é"', "utf-16", "é"),
     ],
-    ids=["surrogate", "numbers", "long integer", "newline", "mark", "latin-1", "utf-16"],
+    ids=["surrogate", "numbers", "long integer", "newline", "mark", "utf-16"],
 )  # fmt: skip
 async def test_json_that_is_not_strict_starts_its_job(
     api: Api, value: str, encoding: str, expected: Any
@@ -135,6 +135,57 @@ async def test_json_that_is_not_strict_starts_its_job(
     body = f'{{"type": "email.sent", "s": {value}}}'.encode(encoding)
     payload = await payload_of(api, await post(api, body, **BEARER))
     assert payload == {"event": "email.sent", "body": {"type": "email.sent", "s": expected}}
+
+
+@pytest.mark.parametrize(
+    ("body", "content_type", "encoding", "expected"),
+    [
+        (b"name=M%FCller", f"{FORM}; charset=windows-1252", "", {"name": "Müller"}),
+        (b"name=M%FCller", FORM, "windows-1252", {"name": "Müller"}),
+        (b"name=M%FCller", f"{FORM}; charset=utf-8", "latin-1", {"name": "Müller"}),
+        (b"name=%83e%83X%83g", f"{FORM}; charset=Shift_JIS", "", {"name": "テスト"}),
+        (b"<a>M\xfcller</a>", 'text/xml; charset="ISO-8859-1"', "", "<a>Müller</a>"),
+        ('"9 €"'.encode(), "application/json; charset=ISO-8859-1", "", "9 €"),
+        ('"9 €"'.encode(), "text/plain; charset=ISO-8859-1", "", "9 €"),
+        (b'"9 \x80"', "application/json", "windows-1252", "9 €"),
+    ],
+)
+async def test_a_body_has_the_encoding_of_its_hook_or_of_its_label(
+    api: Api, body: bytes, content_type: str, encoding: str, expected: Any
+) -> None:
+    assert (await hook(api, "token", encoding=encoding)).json["encoding"] == encoding
+    answer = await post(api, body, type=content_type, **BEARER)
+    assert (await payload_of(api, answer))["body"] == expected
+
+
+@pytest.mark.parametrize(
+    ("body", "content_type"),
+    [
+        (b"name=M%FCller", FORM),
+        (b"<a>M\xfcller</a>", "text/xml"),
+        (b'"9 \x80"', "application/json"),
+        (b'"9 \x80"', "application/json; charset=windows-1252"),
+        (b'{"price": "9 \x80"}', "text/plain; charset=windows-1252"),
+        (b"a-b", "text/plain; charset=punycode"),
+    ],
+)
+async def test_a_body_that_cannot_be_decoded_is_refused_with_the_option(
+    api: Api, body: bytes, content_type: str
+) -> None:
+    await hook(api, "token")
+    assert (await post(api, body, type=content_type)).status == 401
+    assert (await post(api, body, type=content_type, **BEARER)).status == 400
+    assert "--encoding" in (await api.get("/v1/hooks/h"))["refusal"]
+
+
+async def test_the_encoding_of_a_hook_needs_level_18(api: Api) -> None:
+    api.node.set_level(LEVEL_17)
+    assert (await hook(api, "token", encoding="latin-1")).code == "feature_level"
+    assert (await hook(api, "token")).status == 200
+
+
+async def test_a_hook_refuses_an_unknown_encoding(api: Api) -> None:
+    assert (await hook(api, "token", encoding="base64")).code == "validation"
 
 
 async def test_a_delivery_that_gets_200_without_a_job_has_a_reason(api: Api) -> None:

@@ -125,7 +125,6 @@ def test_a_slack_url_verification_yields_its_challenge() -> None:
         (b"text=a+b&user=", "application/x-www-form-urlencoded; charset=utf-8",
          {"text": "a b", "user": ""}),
         (b"<xml/>", "text/xml", "<xml/>"),
-        (b"\xff{", "application/json", "\ufffd{"),
         (b"", "", ""),
         (b"[" * 600 + b"]" * 600, "application/json", "[" * 600 + "]" * 600),
     ],

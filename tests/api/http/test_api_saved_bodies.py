@@ -78,15 +78,14 @@ async def test_other_formats_are_not_read_as_ndjson(api, node, text):
     assert node.writes == 0
 
 
-async def test_a_declared_charset_is_used_only_if_the_body_is_not_utf_8(api, node):
+async def test_json_is_unicode_whatever_its_label(api, node):
     body = json.dumps(JOBS[0], ensure_ascii=False)
     latin = 'application/json; charset="ISO-8859-1"'
-    for encoding in ("latin-1", "utf-8"):
-        assert (await api("POST", "/v1/jobs", body.encode(encoding), type=latin)).status == 201
-    assert payloads(node) == ["Müller 0"] * 2
-    answer = await api("POST", "/v1/jobs", body.encode("cp1252"))
+    assert (await api("POST", "/v1/jobs", body.encode(), type=latin)).status == 201
+    answer = await api("POST", "/v1/jobs", body.encode("latin-1"), type=latin)
     assert (answer.status, answer.code) == (400, "invalid_json")
-    assert "line 1, column 28" in answer.json["detail"] and "Windows-1252" in answer.json["detail"]
+    assert "not UTF-8 (line 1): send JSON as UTF-8" in answer.json["detail"]
+    assert payloads(node) == ["Müller 0"]
 
 
 @pytest.mark.parametrize("value", ["[", '{"a":'])

@@ -142,10 +142,18 @@ def test_tables(text: str, found: dict[str, str]) -> None:
     assert days(text) == found
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_mail_is_read_in_any_unicode_encoding(encoding: str) -> None:
+    mail = "From: hr@example.com\r\nContent-Type: text/csv\r\n\r\n2026-12-24;Frühschluss\r\n"
+    assert days(mail.encode(encoding)) == {"12-24": "Frühschluss"}
+
+
 def test_tables_in_the_code_pages_of_excel() -> None:
     text = "Datum;Feiertag\r\n24.12.2026;Vorweihnachtstag für Größen\r\n"
     expected = {"12-24": "Vorweihnachtstag für Größen"}
-    assert days(text.encode("latin-1")) == expected
+    with pytest.raises(CalendarRefused, match=r"line 2.*--encoding windows-1252"):
+        days(text.encode("cp1252"))
+    assert days(text.encode("cp1252"), encoding="windows-1252") == expected
     assert days(codecs.BOM_UTF8 + text.encode()) == expected
     assert days(text.encode("utf-16")) == expected
 

@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 from observed_nodes import ObservedNode
 
+from cluster.api.access.bootstrap_admin_key import read_first_key
 from quorate.cli import main
+from quorate.clients.connection.credentials import _read_key_file
 from quorate.clients.schedule_options import schedule_fields
 from quorate.clients.transport import parse_node_urls
 
@@ -101,7 +103,7 @@ async def test_json_is_known_by_its_beginning(
         ("s.json", '{"id": "a", "name": "t", "id": "b"}', "'id' appears twice"),
         ("s.json", '{"schedules": [5]}', "holds no schedules"),
         ("s.toml", "# none yet", "holds no schedules"),
-        ("s.toml", ONE.encode("cp1252"), "Windows-1252"),
+        ("s.toml", ONE.encode("cp1252"), "not UTF-8 (line 5): save it as UTF-8"),
     ],
 )
 async def test_a_partly_invalid_file_is_refused_as_a_whole(
@@ -142,6 +144,38 @@ async def test_a_secret_is_read_in_any_unicode_encoding(
     assert bodies(observed)[-1] == {"value": "schön"}
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize(
+    "command",
+    ["hooks set h token t", "channels set c webhook --url https://example.com/alerts"],
+)
+async def test_a_secret_on_standard_input_is_read_in_any_unicode_encoding(
+    observed: ObservedNode,
+    cli: Cli,
+    monkeypatch: pytest.MonkeyPatch,
+    encoding: str,
+    command: str,
+) -> None:
+    raw = io.BytesIO("a-signing-secret\r\n".encode(encoding))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(raw))
+    await cli(*command.split(), "--secret", "-")
+    assert bodies(observed)[-1]["secret"] == "a-signing-secret"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+async def test_every_key_file_is_read_in_any_unicode_encoding(
+    observed: ObservedNode, cli: Cli, tmp_path: Path, encoding: str
+) -> None:
+    key, path = f"qrt_0_{'ab' * 32}", tmp_path / "admin.key"
+    path.write_text(key)
+    expected = read_first_key(path)
+    path.write_bytes(f"{key}\r\n".encode(encoding))
+    assert read_first_key(path) == expected
+    assert _read_key_file(path) == key
+    await cli("cells", "add", "eu", "http://127.0.0.1:9", "--its-key-file", str(path))
+    assert bodies(observed)[-1]["key"] == key
+
+
 async def test_a_secret_that_is_no_text_is_refused(
     observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
@@ -152,13 +186,13 @@ async def test_a_secret_that_is_no_text_is_refused(
     assert bodies(observed) == []
 
 
-async def test_a_payload_in_an_old_code_page_names_it(
+async def test_a_payload_in_an_old_code_page_is_refused(
     observed: ObservedNode, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raw = io.BytesIO('{"title": "Müller"}'.encode("cp1252"))
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=raw))
     code, out = await cli("submit", "t", "--payload", "-")
-    assert (code, "0xfc in line 1, column 13" in out, "Windows-1252" in out) == (2, True, True)
+    assert (code, "not UTF-8 (line 1): save it as UTF-8" in out) == (2, True)
     assert bodies(observed) == []
 
 

@@ -120,15 +120,13 @@ def test_unicode_is_read_as_it_was_saved(encoding: str) -> None:
     assert decode_text(TEXT.encode(encoding)) == TEXT
 
 
-def test_invalid_text_is_reported_with_its_position_and_likely_encoding() -> None:
+def test_other_text_needs_the_name_of_its_encoding() -> None:
     raw = ("{\n" + TEXT[1:]).encode("cp1252")
-    with pytest.raises(ValueError, match=r"0xfc in line 2, column 12.*Windows-1252.*Müller"):
-        decode_text(raw)
+    with pytest.raises(ValueError, match=r"not UTF-8 \(line 2\): pass --encoding"):
+        decode_text(raw, remedy="pass --encoding")
     assert decode_text(TEXT.encode("latin-1"), "ISO-8859-1") == TEXT
-    assert decode_text(TEXT.encode(), "ISO-8859-1") == TEXT  # A wrong declared charset is ignored.
-    with pytest.raises(ValueError, match="not UTF-8"):
-        decode_text(raw, "unicode_escape")
-    with pytest.raises(ValueError, match="cut off within a character"):
-        decode_text("für".encode()[:2])
-    with pytest.raises(ValueError, match="not valid UTF-16-LE"):
+    assert decode_text(TEXT.encode("utf-8-sig"), "ISO-8859-1") == TEXT
+    with pytest.raises(ValueError, match="'ansi-x' is not known"):
+        decode_text(raw, "ansi-x")
+    with pytest.raises(ValueError, match="not UTF-16"):
         decode_text(TEXT.encode("utf-16")[:-1])

@@ -292,7 +292,7 @@ def decode_batch(
         _check_msgpack_count(raw)
         raw = escape_text_refs((yield from to_json(raw)))
     else:
-        raw = escape_text_refs(as_utf8(raw, content_type))
+        raw = escape_text_refs(as_utf8(raw))
         yield
         if raw.startswith(COMPACT_BATCH_PREFIX):
             return _decode_homogeneous(raw), ""

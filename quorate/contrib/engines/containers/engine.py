@@ -17,6 +17,7 @@ import msgspec
 from aiohttp import ClientResponse
 
 from ....executors import ContainerRules
+from ....wire.parsing.text_encodings import read_text
 from ..base import (
     EngineRefused,
     EngineUnavailable,
@@ -329,7 +330,7 @@ def login_headers(image: str) -> dict[str, str]:
     registry = first if is_host and first not in DOCKER_HUB_HOSTS else DOCKER_HUB
     path = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
     try:
-        config = json.loads(path.read_text().strip() or "{}")
+        config = json.loads(read_text(path).strip() or "{}")
         helper = (config.get("credHelpers") or {}).get(registry, config.get("credsStore"))
         login = _from_helper(helper, registry) if helper else {}
         login = login or _from_file(config.get("auths") or {}, registry)

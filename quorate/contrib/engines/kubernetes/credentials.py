@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ....errors import QuorateError
+from ....wire.parsing.text_encodings import read_text
 from ..shared_http_client import tls_context
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -79,7 +80,7 @@ class _TokenFile(RenewingToken):
         self._path = path
 
     def _fetch(self) -> tuple[str, float]:
-        return self._path.read_text().strip(), time.time() + TOKEN_SECONDS
+        return read_text(self._path).strip(), time.time() + TOKEN_SECONDS
 
 
 class _Plugin(RenewingToken):
@@ -188,7 +189,7 @@ def _with_absolute_paths(entry: dict[str, Any], folder: Path) -> dict[str, Any]:
 
 
 def _read(path: Path) -> Any:
-    text = path.read_text()
+    text = read_text(path)
     try:
         return json.loads(text.strip() or "{}")
     except ValueError:

@@ -15,6 +15,7 @@ from typing import Any
 
 import aiohttp
 
+from ....wire.parsing.text_encodings import read_text
 from ..base import (
     EngineRefused,
     EngineUnavailable,
@@ -197,7 +198,7 @@ def find_auth_token() -> str:
         return configured
     path = os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token"
     try:
-        return Path(path).read_text().strip()
+        return read_text(Path(path)).strip()
     except OSError:
         return ""
 

@@ -19,7 +19,7 @@ from urllib.parse import quote
 from ....errors import QuorateError
 from ....extend import UsageError, mask_urls
 from ....wire.parsing.cron.zones import load_zone
-from ....wire.parsing.text_encodings import decode_text
+from ....wire.parsing.text_encodings import ENCODING_FLAG_REMEDY, decode_text
 from .. import apscheduler, crontab, dkron, kubernetes
 from .. import yaml_documents as documents
 from ..import_plan import ImportEntry
@@ -304,11 +304,9 @@ def _read_file(args: Namespace, path: Path) -> SourceReadResult:
 
 def _read_text(args: Namespace, location: str, raw: bytes) -> SourceReadResult:
     try:
-        text = decode_text(raw, args.encoding or "")
+        text = decode_text(raw, args.encoding or "", ENCODING_FLAG_REMEDY)
     except ValueError as error:
-        raise UsageError(
-            f"cannot decode the schedules in {location}: {error}, or pass --encoding windows-1252"
-        ) from error
+        raise UsageError(f"cannot decode the schedules in {location}: {error}") from error
     if not text.strip():
         raise UsageError(f"{location} is empty, so nothing was changed: is it the right file?")
     return of_text(args, location, text if "\n" in text else text.replace("\r", "\n"))
