@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from chaos.byte_search import kinds_of, marks_in
 from chaos.live.processes import Child, free_ports
@@ -40,6 +43,8 @@ class StoreServer:
         self._data.mkdir(parents=True)
         self._ports = free_ports(8)
         self._port = self._ports[0]
+        self._host_keys = folder / "host-keys"
+        self.known_hosts = folder / ".ssh" / "known_hosts"
         self._child = Child(kind, self._command(), folder, {"HOME": str(folder)})
         self.address = f"s3://{BUCKET}/team"
         if kind == "sftp":
@@ -50,6 +55,7 @@ class StoreServer:
             "AWS_SECRET_ACCESS_KEY": PASSWORD,
             "AWS_DEFAULT_REGION": "us-east-1",
             "AWS_EC2_METADATA_DISABLED": "true",
+            "HOME": str(folder),
         }
 
     def _command(self) -> list[str]:
@@ -59,7 +65,7 @@ class StoreServer:
         if self.kind == "sftp":
             login = ["--user", "team", "--pass", PASSWORD, "--authorized-keys", ""]
             place = [str(self._data), "--addr", f"127.0.0.1:{self._port}"]
-            return [program, "serve", "sftp", *place, *login]
+            return [program, "serve", "sftp", *place, *login, "--cache-dir", str(self._host_keys)]
         identities = [
             {
                 "name": name,
@@ -83,7 +89,9 @@ class StoreServer:
     async def running(self) -> AsyncIterator[StoreServer]:
         try:
             await self._start()
-            if self.kind != "sftp":
+            if self.kind == "sftp":
+                await self.trust_host_key()
+            else:
                 await self.s3("create_bucket")
             yield self
         finally:
@@ -98,6 +106,30 @@ class StoreServer:
                 return
             await asyncio.sleep(0.5)
         raise RuntimeError(f"{self.kind} does not listen: {self._child.log_text()[-2000:]}")
+
+    async def trust_host_key(self, algorithm: str = "ssh-ed25519") -> None:
+        """Makes one of the SFTP server's keys the only line of `known_hosts`."""
+        line = await asyncio.to_thread(self._known_hosts_line, algorithm)
+        self.known_hosts.parent.mkdir(exist_ok=True)
+        self.known_hosts.write_text(line)
+
+    def _known_hosts_line(self, algorithm: str) -> str:
+        import paramiko
+
+        with paramiko.Transport(("127.0.0.1", self._port)) as transport:
+            transport.get_security_options().key_types = [algorithm]
+            transport.start_client()
+            key = transport.get_remote_server_key()
+        return f"[127.0.0.1]:{self._port} {key.get_name()} {key.get_base64()}\n"
+
+    async def change_host_keys(self) -> None:
+        shutil.rmtree(self._host_keys)
+        await self._restart()
+
+    def open_connections(self) -> int:
+        """Returns how many sockets of this process are connected to the server."""
+        remotes = (each.raddr for each in psutil.Process().net_connections())
+        return sum(remote == ("127.0.0.1", self._port) for remote in remotes)
 
     async def s3(self, method: str, **parameters: Any) -> Any:
         """Makes a request about the bucket, as an administrator."""

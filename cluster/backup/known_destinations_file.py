@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -64,7 +65,8 @@ def require_store_access(address: str) -> None:
     from .object_store import ObjectStoreFolder
 
     try:
-        ObjectStoreFolder(address).require_bucket()
+        with closing(ObjectStoreFolder(address)) as store:
+            store.require_bucket()
     except PermissionError as error:
         raise BackupError(
             f"the backup store {address} refuses these credentials: {error}"

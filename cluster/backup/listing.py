@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -90,15 +91,19 @@ def _in_folder(root: Path, text: str) -> Iterator[ListedBackup]:
 
 def _in_store(text: str) -> Iterator[ListedBackup]:
     root = text.rstrip("/")
-    store = ObjectStoreFolder(root)
-    sizes = store.listed()
-    for name in [name for name in sizes if name and "." not in name]:  # files have a "."
-        subfolder = ObjectStoreFolder(f"{root}/{name}")
-        for file, size in subfolder.sizes().items():
-            yield from _backup_in(f"{root}/{name}", file, size, partial(subfolder.open, file))
-    for name, size in sizes.items():
-        if FULL_BACKUP_NAME.fullmatch(name) or name.lower().endswith(BACKUP_SUFFIXES):
-            yield from _backup_in(root, name, size, partial(store.open, name))
+    with closing(ObjectStoreFolder(root)) as store:
+        sizes = store.listed()
+        for name in [name for name in sizes if name and "." not in name]:  # files have a "."
+            yield from _in_subfolder(f"{root}/{name}")
+        for name, size in sizes.items():
+            if FULL_BACKUP_NAME.fullmatch(name) or name.lower().endswith(BACKUP_SUFFIXES):
+                yield from _backup_in(root, name, size, partial(store.open, name))
+
+
+def _in_subfolder(address: str) -> Iterator[ListedBackup]:
+    with closing(ObjectStoreFolder(address)) as store:
+        for name, size in store.sizes().items():
+            yield from _backup_in(address, name, size, partial(store.open, name))
 
 
 def _backup_in(
@@ -171,12 +176,11 @@ def earlier_backup_with_more_history(
     """Return the newest earlier backup in the same folder that has finished jobs that `choice`
     lacks, or None."""
     covered = covered_ranges(manifest) or []
-    store = ObjectStoreFolder(choice.folder) if is_url(choice.folder) else None
     for backup in reversed(list_backups(choice.folder)):
         if backup.folder != choice.folder or backup.index >= choice.index:
             continue
         try:
-            with open_plain(Path(backup.at)) if store is None else store.open(backup.name) as file:
+            with _opened(backup) as file:
                 if subtract_ranges(covered_ranges(read_manifest(file)) or [], covered):
                     return backup
         except Exception:  # Skip backups that are damaged or unreachable.
@@ -184,14 +188,24 @@ def earlier_backup_with_more_history(
     return None
 
 
+@contextmanager
+def _opened(backup: ListedBackup) -> Iterator[BinaryIO]:
+    if is_url(backup.folder):
+        with closing(ObjectStoreFolder(backup.folder)) as store, store.open(backup.name) as file:
+            yield file
+    else:
+        with open_plain(Path(backup.at)) as file:
+            yield file
+
+
 def has_log(text: str) -> bool:
     """Return whether a folder or URL contains archived log files."""
     try:
-        names = (
-            ObjectStoreFolder(text).sizes()
-            if is_url(text)
-            else [path.name for path in Path(text).iterdir()]
-        )
+        if is_url(text):
+            with closing(ObjectStoreFolder(text)) as store:
+                names = list(store.sizes())
+        else:
+            names = [path.name for path in Path(text).iterdir()]
     except Exception:  # A later read reports the error.
         return False
     return any(map(LOG.search, names))

@@ -22,7 +22,13 @@ from typing import Any, BinaryIO
 
 from cluster.settings import mask_url_credentials
 from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
-from quorate.wire.outgoing.timed_file_system import TimedFileSystem, open_file_system, sized
+from quorate.wire.outgoing.timed_file_system import (
+    TimedFileSystem,
+    close_file_system,
+    file_system_class,
+    open_file_system,
+    sized,
+)
 
 from .atomic_files import TEMPORARY_SUFFIX, final_name, make_folder, replace_file, temporary_name
 from .errors import BackupError
@@ -54,12 +60,10 @@ def require_supported_url(address: str) -> None:
     """Raise BackupError if no installed package supports the URL. This does not connect."""
     if importlib.util.find_spec("fsspec") is None:
         raise BackupError(f"the backup store {address} needs fsspec: {INSTALL_HINT}")
-    import fsspec
-
     schemes = [link.partition("://")[0] for link in address.split("::") if is_url(link)]
     try:
         for scheme in schemes:
-            fsspec.get_filesystem_class(scheme)
+            file_system_class(scheme)
     except (ImportError, ValueError) as error:  # The error names the missing package.
         raise BackupError(
             f"the backup store {address} cannot be used, because its URL scheme is unknown or "
@@ -69,7 +73,7 @@ def require_supported_url(address: str) -> None:
 
 class ObjectStoreFolder:
     """One folder in an fsspec store. All methods block, and the store library's errors
-    propagate."""
+    propagate. Whoever creates it must close it."""
 
     def __init__(self, address: str) -> None:
         """Open the store, which for some schemes connects at once. Raises BackupError if the URL is
@@ -86,6 +90,9 @@ class ObjectStoreFolder:
         # Bucket-based stores have no folders, and creating one would create the bucket.
         self._has_folders = self._root.startswith("/")
         self.address = address
+
+    def close(self) -> None:
+        close_file_system(self._filesystem)
 
     def late_seconds(self) -> float:
         """Return for how long a running call has been past its deadline, or 0. Does not block."""
@@ -336,7 +343,8 @@ def local_copy(text: str, folder: Path) -> Path:
         return Path(text)
     root, _, name = text.rpartition("/")
     try:
-        return ObjectStoreFolder(root).get(name, folder)
+        with contextlib.closing(ObjectStoreFolder(root)) as store:
+            return store.get(name, folder)
     except BackupError:
         raise
     except Exception as error:  # Store libraries raise their own exception types.
@@ -351,18 +359,17 @@ def fetch_archived_log(text: str, folder: Path, after: int) -> Path:
         if not is_url(text):
             _require_log(text, [path.name for path in Path(text).iterdir()])
             return Path(text)
-        store = ObjectStoreFolder(text)
-        names = list(store.sizes())
-        _require_log(text, names)
-        logs = [name for name in names if COPY_NAME.search(name)]
-        newest = max(
-            logs, key=lambda name: (_last_log_index(name) != NO_LOG, _last_log_index(name))
-        )
-        for name in logs:
-            if (
-                _last_log_index(name) > after or name == newest
-            ):  # The newest file shows where the log ends.
-                store.get(name, folder)
+        with contextlib.closing(ObjectStoreFolder(text)) as store:
+            names = list(store.sizes())
+            _require_log(text, names)
+            logs = [name for name in names if COPY_NAME.search(name)]
+            newest = max(
+                logs, key=lambda name: (_last_log_index(name) != NO_LOG, _last_log_index(name))
+            )
+            for name in logs:
+                # The newest file shows where the log ends.
+                if _last_log_index(name) > after or name == newest:
+                    store.get(name, folder)
     except BackupError:
         raise
     except Exception as error:

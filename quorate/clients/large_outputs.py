@@ -34,7 +34,10 @@ from ..wire.large_value_store import Versioning
 from ..wire.outgoing.timed_file_system import (
     LISTING_BYTES,
     StoreTimeoutError,
+    close_file_system,
     deadline_seconds,
+    file_system_class,
+    kept_open,
     open_file_system,
     sized,
 )
@@ -257,14 +260,12 @@ class LargeOutputStore:
                 f"file:///shared/outputs, not {self.public_address!r}"
             )
         try:
-            import fsspec
-
             if scheme in ("http", "https"):
                 raise ValueError(
                     "large outputs cannot be stored at an HTTP address, because HTTP addresses "
                     "are read-only"
                 )
-            fsspec.get_filesystem_class(scheme)
+            file_system_class(scheme)
         except (ImportError, ValueError) as error:
             raise ValueError(
                 f"large outputs cannot be stored in {self.public_address} ({error}): {EXTRA}"
@@ -311,6 +312,14 @@ class LargeOutputStore:
         except Exception:  # The permission to ask is optional.
             return "unknown"
 
+    def _close(self) -> None:
+        """Closes the connection once the running calls have ended. A later call opens a new one."""
+        connection = self._connection
+        self._connection = None
+        self._verified_connection = None
+        if connection is not None:
+            close_file_system(connection[0])
+
     def _with_file_system(self, work: Callable[[Any, str], T]) -> T:
         """Calls `work(file_system, root)`. If it fails on a cached connection, retries once with a
         new connection, unless it has missed its deadline."""
@@ -324,7 +333,7 @@ class LargeOutputStore:
         cached, is_broken = self._connection, False
         if cached is not None and cached is self._verified_connection:
             try:
-                return work(*cached)
+                return _call(work, cached)
             except StoreTimeoutError:
                 raise
             except Exception:
@@ -335,16 +344,17 @@ class LargeOutputStore:
             is_verified = (
                 cached is not None and cached is self._verified_connection and not is_broken
             )
-            if is_first := self._connection is cached and not is_verified:
-                file_system, root = open_file_system(self.address)
-                self._connection = file_system, root.rstrip("/")
             connection = self._connection
+            if is_first := connection is None or (connection is cached and not is_verified):
+                self._close()
+                file_system, root = open_file_system(self.address)
+                connection = self._connection = file_system, root.rstrip("/")
             assert connection is not None
             if is_first:
-                result = work(*connection)
+                result = _call(work, connection)
                 self._verified_connection = connection
                 return result
-        result = work(*connection)
+        result = _call(work, connection)
         if connection is self._connection:  # and not one that was replaced meanwhile
             self._verified_connection = connection
         return result
@@ -361,6 +371,11 @@ class LargeOutputStore:
             except StoreTimeoutError:
                 self._timeouts += 1
                 raise
+
+
+def _call(work: Callable[[Any, str], T], connection: tuple[Any, str]) -> T:
+    with kept_open(connection[0]):
+        return work(*connection)
 
 
 def files_in(text: bytes) -> list[str]:
@@ -413,12 +428,13 @@ def _names_in_bucket(file_system: Any, root: str) -> Iterator[str]:
     bucket, key, _ = file_system.split_path(root)
     folder = f"{key}/" if key else ""
     params = {"Bucket": bucket, "Prefix": folder, "Delimiter": "/"}
-    while True:
-        page = file_system.call_s3("list_objects_v2", **params)
-        yield from (each["Key"].removeprefix(folder) for each in page.get("Contents", ()))
-        if not page.get("IsTruncated"):
-            return
-        params["ContinuationToken"] = page["NextContinuationToken"]
+    with kept_open(file_system):
+        while True:
+            page = file_system.call_s3("list_objects_v2", **params)
+            yield from (each["Key"].removeprefix(folder) for each in page.get("Contents", ()))
+            if not page.get("IsTruncated"):
+                return
+            params["ContinuationToken"] = page["NextContinuationToken"]
 
 
 def _remove_all(file_system: Any, root: str, names: Sequence[str]) -> list[Exception]:

@@ -16,7 +16,12 @@ import aiohttp
 from ..errors import QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile
 from ..wire.outgoing.fsspec_transfer import put_file
-from ..wire.outgoing.timed_file_system import StoreTimeoutError, deadline_seconds, open_file_system
+from ..wire.outgoing.timed_file_system import (
+    StoreTimeoutError,
+    connected,
+    deadline_seconds,
+    file_system_class,
+)
 from ..wire.parsing.url_credential_masking import USERINFO_PATTERN
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
@@ -38,9 +43,7 @@ def require_url_scheme(address: str) -> None:
     if _is_http(address):
         return
     try:
-        import fsspec
-
-        fsspec.get_filesystem_class(address.partition("://")[0])
+        file_system_class(address.partition("://")[0])
     except (ImportError, ValueError) as error:
         raise QuorateError(
             f"the backup cannot be uploaded to {strip_credentials(address)} ({error}): run pip "
@@ -100,10 +103,10 @@ async def _send(session: aiohttp.ClientSession, file: BinaryIO, url: str) -> Non
 def _upload_with_fsspec(path: Path, address: str) -> None:
     from fsspec.implementations.local import LocalFileSystem
 
-    file_system, target = open_file_system(address)
-    if not isinstance(file_system, LocalFileSystem):
-        put_file(file_system, path, target)
-        return
+    with connected(address) as (file_system, target):
+        if not isinstance(file_system, LocalFileSystem):
+            put_file(file_system, path, target)
+            return
     with path.open("rb") as source, AtomicFile(Path(target)) as new_file:
         shutil.copyfileobj(source, new_file.file)
         new_file.publish()

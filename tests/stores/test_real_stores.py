@@ -1,6 +1,6 @@
 """Three nodes and a worker on one real object store, which also freezes and denies deletions.
 
-`make nightly PARTS=stores` installs the servers and the libraries, and runs this file.
+`make nightly PARTS=stores` installs the servers and the libraries, and runs this folder.
 """
 
 from __future__ import annotations
@@ -9,9 +9,8 @@ import asyncio
 import json
 import os
 import re
-import shutil
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -21,7 +20,7 @@ import pytest
 
 from chaos.byte_search import mark, traces_of
 from chaos.live.processes import LocalCluster, loopback_places
-from chaos.live.store_servers import PASSWORD, PROGRAMS, StoreServer
+from chaos.live.store_servers import PASSWORD, StoreServer
 from quorate import Client
 from quorate.errors import JobFailed, NotFound, Unavailable
 
@@ -52,24 +51,6 @@ for _ in range(60):
     time.sleep(1)
 node.stop()
 """
-
-
-@pytest.fixture(params=PROGRAMS)
-async def server(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[StoreServer]:
-    pytest.importorskip("paramiko" if request.param == "sftp" else "s3fs")
-    if shutil.which(PROGRAMS[request.param]) is None:
-        pytest.skip(f"{PROGRAMS[request.param]} is missing: run .ci/install stores")
-    server = StoreServer(request.param, tmp_path / "server")
-    environment = server.environment | {
-        "QUORATE_LARGE_OUTPUTS": f"{server.address}/outputs",
-        "QUORATE_STORE_DEADLINE": "12",
-    }
-    for name, value in environment.items():
-        monkeypatch.setenv(name, value)
-    async with server.running():
-        yield server
 
 
 async def python(*arguments: str) -> tuple[int | None, str, str]:

@@ -268,6 +268,7 @@ class BackupScheduler(Actor):
         finally:
             if self._upload_task is not None:
                 self._upload_task.cancel()
+            self._close_store()
 
     async def _archive_and_upload_rest(self) -> None:
         try:
@@ -323,6 +324,7 @@ class BackupScheduler(Actor):
         """Start afresh in the new generation's folder. The leader writes a full backup at once."""
         if self._upload_task is not None:
             self._upload_task.cancel()
+        self._close_store()
         log_archive, self._log_archive, self._folder, self._copies = (
             self._log_archive,
             None,
@@ -575,7 +577,7 @@ class BackupScheduler(Actor):
                 )
             self._problems.resolve("sending")
         except Exception as error:  # Each storage library raises its own exceptions.
-            self._is_connected = False
+            self._close_store()
             self.counts["backup_store_failures"] += 1
             store = mask_url_credentials(self._policy.store)
             self._problems.record(
@@ -583,6 +585,11 @@ class BackupScheduler(Actor):
                 f"{failure} {store}: {describe_error(error)}; check the "
                 "store, its address and the credentials",
             )
+
+    def _close_store(self) -> None:
+        self._is_connected = False
+        if self._copies is not None:
+            self._copies.store.close()
 
     async def _connect_store(self, backup_folder: BackupFolder) -> BackupUploader:
         """Return the store's client. Reconnect after a failure, because a library may keep a dead

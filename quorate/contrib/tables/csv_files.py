@@ -1,22 +1,26 @@
 """Opens a CSV file as a DuckDB relation, in the forms that people, Windows and spreadsheets save.
 
-This module detects the encoding, the delimiter and the header. A file that is broken, or that can
+This module detects the delimiter and the header. A file that is broken, or that can
 be read in two ways, is refused with the number of the line and the option that resolves it.
 """
 
 from __future__ import annotations
 
+import codecs
 import gzip
 import io
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from glob import escape
-from itertools import islice
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ...extend import strip_credentials
+from ...wire.parsing.delimiters import DELIMITERS, likely_delimiters
+from ...wire.parsing.text_encodings import encoding_of
 from .column_types import FLOAT_DIGITS, NUMBERS
 from .database_connection import SqlConnection, quote_identifier, quote_literal
 from .errors import LoadRefused
@@ -42,7 +46,7 @@ _GROUPED = r"-?[1-9][0-9]{0,2}\.[0-9]{3}"
 
 
 class AmbiguousNumber(Exception):
-    """Raised for a number such as 1.234, whose point may be a decimal or a thousands separator.
+    """Raised for a number such as 1.234 or 19,99, which needs the option `decimal`.
 
     The exception's arguments are the column's name and the value.
     """
@@ -58,9 +62,10 @@ class _Cast(NamedTuple):
 
 
 def expressions(
-    store: SqlConnection, raw: str, names: Sequence[str], decimal: str, wanted: WantedKind
+    store: SqlConnection, raw: str, names: Sequence[str], named_decimal: str, wanted: WantedKind
 ) -> list[str]:
     """Return the expression that reads each column of the relation `raw`, which has only text."""
+    decimal = named_decimal or "."
     # A CSV target needs no types either, unless decimal commas have to become points.
     as_written = ("text", "csv") if decimal == "." else ("text",)
     casts = [
@@ -81,6 +86,8 @@ def expressions(
         elif decimal == "," and wanted(name) in NUMBERS:
             is_number = _matches(column, NUMBER[","])
             value = f"CASE WHEN {is_number} THEN {_with_point(column)} ELSE {value} END"
+        elif not named_decimal and wanted(name) in ("", *NUMBERS):
+            _check_decimal_commas(store, raw, name)
         result.append(f"{value} AS {quote_identifier(name)}")
     return result
 
@@ -102,6 +109,22 @@ def check_thousands(
     for name, value in zip(names, examples, strict=True):
         if value:
             raise AmbiguousNumber(name, value)
+
+
+def _check_decimal_commas(store: SqlConnection, raw: str, name: str) -> None:
+    """Raise AmbiguousNumber for a column of numbers of which some have a decimal comma."""
+    column = f"trim({quote_identifier(name)})"
+    is_number = f"{_matches(column, NUMBER[','])} OR {_matches(column, NUMBER['.'])}"
+    probe = (
+        f"SELECT bool_or({column} <> '' AND NOT ({is_number})), "
+        f"first({column}) FILTER (contains({column}, ','))"
+    )
+    for rows in (f"(FROM {raw} LIMIT {SAMPLE_ROWS})", raw):  # Most text shows in the first rows.
+        ((has_text, value),) = store.ask(f"{probe} FROM {rows}")
+        if has_text:
+            return
+    if value:
+        raise AmbiguousNumber(name, value)
 
 
 def _candidate_cast(store: SqlConnection, raw: str, name: str, decimal: str) -> _Cast | None:
@@ -156,12 +179,7 @@ def _matches(column: str, pattern: str) -> str:
 
 # -- csv files -------------------------------------------------------------------------------------
 
-DELIMITERS = ",;\t|"
 SAMPLE_CHARACTERS, SAMPLE_RECORDS = 256 * 1024, 1_000
-BYTE_ORDER_MARKS = (
-    (b"\xef\xbb\xbf", "utf-8"), (b"\xff\xfe\0\0", "utf-32"), (b"\xff\xfe", "utf-16"),
-    (b"\xfe\xff", "utf-16"),
-)  # fmt: skip
 _VALUE = re.compile(f"{NUMBER['.']}|{NUMBER[',']}|0[0-9]+|{DAY}({TIME}.*)?")
 _YEAR = re.compile("(19|20)[0-9]{2}")
 
@@ -181,6 +199,13 @@ class CSV(NamedTuple):
     decimal: str = ""
     names: Sequence[str] = ()
     skip: int = 0
+
+
+class SourceFile(NamedTuple):
+    """A file on this disk, and the name under which messages show it."""
+
+    shown: str
+    path: Path
 
 
 class _Shape(NamedTuple):
@@ -203,63 +228,105 @@ class _Shape(NamedTuple):
             yield from islice(found, int(self.has_header), None)
 
 
-def csv_query(store: SqlConnection, file: CSV, folder: Path, wanted: WantedKind) -> str:
-    """Return a query for the file's rows.
+def csv_query(
+    store: SqlConnection,
+    options: CSV,
+    files: Sequence[SourceFile],
+    folder: Path,
+    wanted: WantedKind,
+) -> str:
+    """Return a query for the rows of the files. Each file has its own layout, and each column has
+    one type for all files.
 
-    If DuckDB cannot read the file as it is, a cleaned copy is written to `folder`.
+    If DuckDB cannot read a file as it is, a cleaned copy is written to `folder`.
     """
-    if file.decimal not in ("", *NUMBER):
-        raise ValueError(f"`decimal` must be '.' or ',', not {file.decimal!r}.")
-    if file.skip < 0:
-        raise ValueError(f"`skip` must not be negative, but is {file.skip}.")
-    try:
-        return _relation_of(store, file, folder, wanted)
-    except Malformed as error:
-        raise LoadRefused(f"The CSV file {file.path} cannot be loaded: {error}.") from error
-    except (OSError, EOFError, zlib.error) as error:
-        reason = getattr(error, "strerror", None) or error
-        raise LoadRefused(f"The CSV file {file.path} cannot be read: {reason}.") from error
+    if options.decimal not in ("", *NUMBER):
+        raise ValueError(f"`decimal` must be '.' or ',', not {options.decimal!r}.")
+    if options.skip < 0:
+        raise ValueError(f"`skip` must not be negative, but is {options.skip}.")
+    shapes, may_group = [], False
+    for number, file in enumerate(files):
+        with _refusing(file):
+            utf8 = _as_utf8(file.path, options.encoding, folder / f"utf-8-{number}.csv")
+            shape, sample = _detect(options._replace(path=file.shown), utf8)
+        shapes.append(shape)
+        # Where a comma is the decimal mark, spreadsheets use another delimiter.
+        has_commas = shape.delimiter != "," and bool(re.search(r"\d,\d", sample))
+        may_group |= not options.decimal and (shape.delimiter == ";" or has_commas)
+    _require_same_columns(files, shapes)
 
-
-def _relation_of(store: SqlConnection, file: CSV, folder: Path, wanted_kind: WantedKind) -> str:
-    shape, sample = _detect(file, _as_utf8(file, folder))
-    # Where a comma is the decimal mark, spreadsheets use another delimiter.
-    may_group = not file.decimal and (
-        shape.delimiter == ";" or (shape.delimiter != "," and bool(re.search(r"\d,\d", sample)))
-    )
-
-    def relation(shape: _Shape) -> str:
-        raw, names = _read_csv_sql(shape), list(shape.names)
-        if shape.optional:
-            has_values_query = (
-                f"SELECT 1 FROM {raw} WHERE trim({quote_identifier(shape.optional)}) <> '' LIMIT 1"
-            )
-            names = names if store.ask(has_values_query) else names[:-1]
+    def relation(shapes: Sequence[_Shape]) -> str:
+        raw = _read_csv_sql(shapes)
+        names = list(dict.fromkeys(name for shape in shapes for name in shape.names))
+        for optional in {shape.optional for shape in shapes} - {""}:
+            has_value = f"trim({quote_identifier(optional)}) <> ''"
+            if not store.ask(f"SELECT 1 FROM {raw} WHERE {has_value} LIMIT 1"):
+                names.remove(optional)
         if may_group:
-            check_thousands(store, raw, names, wanted_kind)
-        columns = expressions(store, raw, names, file.decimal or ".", wanted_kind)
+            check_thousands(store, raw, names, wanted)
+        columns = expressions(store, raw, names, options.decimal, wanted)
         # Spreadsheets save an empty row as a line of delimiters.
         not_empty = " OR ".join(f"{quote_identifier(name)} IS NOT NULL" for name in names)
         return f"(SELECT {', '.join(columns)} FROM {raw} WHERE {not_empty})"
 
     try:
-        if _is_start_parsable(shape):
+        if all(map(_is_start_parsable, shapes)):
             with suppress(*store.row_errors):
-                return relation(shape)
-        return relation(_rewrite_clean(shape, folder / "clean.csv"))
+                return relation(shapes)
+        clean = []
+        for number, (file, shape) in enumerate(zip(files, shapes, strict=True)):
+            with _refusing(file):
+                clean.append(_rewrite_clean(shape, folder / f"clean-{number}.csv"))
+        return relation(clean)
     except AmbiguousNumber as error:
         name, value = error.args
-        index = shape.names.index(name)
-        line = next(
-            each.line for each in shape.records() if each.texts[index : index + 1] == [value]
-        )
-        raise Malformed(
-            f"line {line}: the point in {value} (column {name!r}) could be a decimal point or a "
-            "thousands separator. Pass CSV(path, decimal='.') for the first, or decimal=',' for "
-            "the second"
-        ) from None
+        for file, shape in zip(files, shapes, strict=True):
+            with _refusing(file):
+                _refuse_number(shape, name, value)
+        raise
     except store.row_errors as error:
-        raise LoadRefused(f"{file.path} cannot be read as CSV: {error}") from error
+        shown = strip_credentials(options.path)
+        raise LoadRefused(f"{shown} cannot be read as CSV: {error}") from error
+
+
+@contextmanager
+def _refusing(file: SourceFile) -> Iterator[None]:
+    """Turn the faults of one file into LoadRefused."""
+    try:
+        yield
+    except Malformed as error:
+        raise LoadRefused(f"The CSV file {file.shown} cannot be loaded: {error}.") from error
+    except (OSError, EOFError, zlib.error) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise LoadRefused(f"The CSV file {file.shown} cannot be read: {reason}.") from error
+
+
+def _require_same_columns(files: Sequence[SourceFile], shapes: Sequence[_Shape]) -> None:
+    first = set(shapes[0].names) - {shapes[0].optional}
+    for file, shape in zip(files, shapes, strict=True):
+        if differing := first ^ (set(shape.names) - {shape.optional}):
+            raise LoadRefused(
+                f"The CSV files {files[0].shown} and {file.shown} cannot be loaded together, "
+                f"because only one of them has the column {min(differing)!r}. Correct the header, "
+                "or use a pattern that matches only files with the same columns."
+            )
+
+
+def _refuse_number(shape: _Shape, name: str, value: str) -> None:
+    """Raise Malformed with the line of an ambiguous number, if this file has the number."""
+    if "," in value:
+        problem = (
+            f"{value} (column {name!r}) looks like a number with a decimal comma. Pass CSV(path, "
+            'decimal=",") to load the column as numbers, or decimal="." to keep it as text'
+        )
+    else:
+        problem = (
+            f"the point in {value} (column {name!r}) could be a decimal point or a thousands "
+            "separator. Pass CSV(path, decimal='.') for the first, or decimal=',' for the second"
+        )
+    for record in shape.records():
+        if dict(zip(shape.names, record.texts, strict=False)).get(name) == value:
+            raise Malformed(f"line {record.line}: {problem}") from None
 
 
 def _is_start_parsable(shape: _Shape) -> bool:
@@ -279,14 +346,21 @@ def _is_start_parsable(shape: _Shape) -> bool:
         return False
 
 
-def _read_csv_sql(shape: _Shape) -> str:
-    columns = ", ".join(f"{quote_literal(name)}: 'VARCHAR'" for name in shape.names)
-    return (
-        f"read_csv({quote_literal(escape(str(shape.path)))}, columns = {{{columns}}}, "
-        f"delim = {quote_literal(shape.delimiter)}, header = {str(shape.has_header).lower()}, "
-        f"skip = {shape.skip}, auto_detect = false, quote = '\"', escape = '\"', nullstr = '', "
-        "allow_quoted_nulls = false, hive_partitioning = false)"
-    )
+def _read_csv_sql(shapes: Sequence[_Shape]) -> str:
+    """Return a relation with the files' text. Neighbours with the same layout share one reader."""
+    readers = []
+    for _, neighbours in groupby(shapes, lambda shape: shape._replace(path=Path())):
+        alike = list(neighbours)
+        shape = alike[0]
+        paths = ", ".join(quote_literal(escape(str(each.path))) for each in alike)
+        columns = ", ".join(f"{quote_literal(name)}: 'VARCHAR'" for name in shape.names)
+        readers.append(
+            f"FROM read_csv([{paths}], columns = {{{columns}}}, "
+            f"delim = {quote_literal(shape.delimiter)}, header = {str(shape.has_header).lower()}, "
+            f"skip = {shape.skip}, auto_detect = false, quote = '\"', escape = '\"', nullstr = '', "
+            "allow_quoted_nulls = false, hive_partitioning = false)"
+        )
+    return f"({' UNION ALL BY NAME '.join(readers)})"
 
 
 def _rewrite_clean(shape: _Shape, clean: Path) -> _Shape:
@@ -319,24 +393,15 @@ def _open_text(path: Path) -> Any:
     return _opener(path)(path, "rt", encoding="utf-8-sig", errors="surrogateescape", newline="")
 
 
-def _as_utf8(file: CSV, folder: Path) -> Path:
-    """Return the path of the file, or of a copy in UTF-8."""
-    path = Path(file.path)
+def _as_utf8(path: Path, named_encoding: str, copy: Path) -> Path:
+    """Return the path of the file if it is UTF-8. Otherwise write it to `copy` in UTF-8."""
     with _opener(path)(path, "rb") as source:
-        start = source.read(4)
+        encoding = encoding_of(source.read(4), named_encoding)
         while path.suffix.lower() == ".gz" and source.read(1 << 20):
             pass  # This raises for a truncated archive, which DuckDB may take for a shorter file.
-    bom_encoding = next((name for mark, name in BYTE_ORDER_MARKS if start.startswith(mark)), "")
-    encoding = bom_encoding or file.encoding or "utf-8"
-    if encoding.lower().replace("_", "-") in ("utf-8", "utf-8-sig", "utf8"):
-        if b"\0" in start:
-            raise Malformed(
-                "line 1: the text has NUL bytes. If it is UTF-16, pass CSV(path, "
-                "encoding='utf-16-le')"
-            )
-        return path
-    copy = folder / "utf-8.csv"
     try:
+        if codecs.lookup(encoding).name in ("utf-8", "utf-8-sig"):
+            return path
         with (
             _opener(path)(
                 path, "rt", encoding=encoding, errors="surrogateescape", newline=""
@@ -351,7 +416,9 @@ def _as_utf8(file: CSV, folder: Path) -> Path:
                         f"line {number}: the text is not {encoding}. Correct `encoding`"
                     ) from None
     except (LookupError, UnicodeError) as error:
-        raise LoadRefused(f"{path} cannot be read in the encoding {encoding}: {error}.") from error
+        raise Malformed(
+            f"it cannot be read in the encoding {encoding} ({error}). Correct `encoding`"
+        ) from error
     return copy
 
 
@@ -405,12 +472,7 @@ def _sample_records(sample: str, delimiter: str, first_line: int) -> list[CsvRec
 def _delimiter(sample: str, first_line: int) -> str:
     """Choose the delimiter that splits the first line, and the most other lines in the same way."""
     sampled = {each: _sample_records(sample, each, first_line) for each in DELIMITERS}
-    scores = {
-        delimiter: sum(len(row.cells) == len(rows[0].cells) for row in rows)
-        for delimiter, rows in sampled.items()
-        if rows and len(rows[0].cells) > 1
-    }
-    best = [delimiter for delimiter, score in scores.items() if score == max(scores.values())]
+    best = likely_delimiters({each: [row.texts for row in sampled[each]] for each in DELIMITERS})
     if len(best) > 1:
         raise Malformed(
             f"line {first_line}: both {best[0]!r} and {best[1]!r} could separate the columns. Name "
@@ -523,6 +585,11 @@ def _numbered(lines: Iterable[str], first_line: int) -> Iterator[tuple[int, str]
             raise Malformed(
                 f"line {number}: the text is not UTF-8. Name its encoding, as in CSV(path, "
                 "encoding='cp1252') for files that Excel saves on Windows"
+            )
+        if number == 1 and "\0" in line:
+            raise Malformed(
+                "line 1: the text has NUL bytes. If it is UTF-16, pass CSV(path, "
+                "encoding='utf-16-le')"
             )
         if len(line) > RECORD_MAX // 4 and len(line.encode()) > RECORD_MAX:
             raise Malformed(f"line {number}: the line is longer than 2 MB, which is the limit")

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import glob
 import re
-import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from glob import escape
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from ...errors import QuorateError
-from ...extend import sync_folder
+from ...application.context import CURRENT
+from ...errors import QuorateError, RetryLater
+from ...extend import strip_credentials, sync_folder
 from ...wire.disk_sync import sync_file
-from ...wire.outgoing.fsspec_transfer import put_file
-from ...wire.outgoing.timed_file_system import open_file_system
+from ...wire.outgoing.fsspec_transfer import get_file, put_file
+from ...wire.outgoing.known_hosts import HostKeyRefused
+from ...wire.outgoing.timed_file_system import LISTING_BYTES, connected, sized
 from ...wire.self_cleaning_temp_folders import LockedTempFolder
 from .column_types import ColumnKind
-from .csv_files import CSV, WantedKind, csv_query
+from .csv_files import CSV, SourceFile, WantedKind, csv_query
 from .database_connection import DuckDBConnection, SqlConnection, quote_identifier, quote_literal
 from .errors import LoadRefused
 from .source_reader import SourceReader
@@ -27,63 +28,98 @@ from .target_writer import REJECTED, TargetWriter
 
 TABLE = quote_identifier("rows")
 REJECTS = ".rejected.csv"  # appended to the name of the target file
+WILDCARD = re.compile(r"[*?[]")
 
 
 @contextmanager
 def open_source_file(
     source: str | CSV, wanted: WantedKind
 ) -> Iterator[tuple[SqlConnection, Place]]:
-    """Open a file as a DuckDB relation, and yield its `SqlConnection` and `Place`.
+    """Open a file, or all matches of a pattern, as a DuckDB relation, and yield its
+    `SqlConnection` and `Place`.
 
     `Place.shown` omits the file name, so that next month's file continues the same load.
     """
     file = source if isinstance(source, CSV) else CSV(source)
     with LockedTempFolder("quorate-load-") as folder:
-        if "://" in file.path:
-            file = file._replace(path=_download(file.path, folder))
+        files = _download(file.path, folder) if "://" in file.path else _local_files(file.path)
+        if not files:
+            raise LoadRefused(f"No file matches {strip_credentials(file.path)}.")
         store = open_memory_duckdb()
         try:
-            if file.path.lower().endswith(".parquet"):
-                yield store, Place("", _parquet(store, file.path), "parquet files")
+            if all(each.path.suffix.lower() == ".parquet" for each in files):
+                yield store, Place("", _parquet(store, file.path, files), "parquet files")
             else:
-                yield store, Place("", csv_query(store, file, folder, wanted), "CSV files")
+                yield store, Place("", csv_query(store, file, files, folder, wanted), "CSV files")
         finally:
             store.close()
 
 
-def _parquet(store: SqlConnection, path: str) -> str:
-    pattern = quote_literal(escape(path) if Path(path).exists() else path)
+def _parquet(store: SqlConnection, address: str, files: Sequence[SourceFile]) -> str:
+    paths = ", ".join(quote_literal(glob.escape(str(each.path))) for each in files)
+    shown = strip_credentials(address)
     try:
-        wide = store.ask(f"SELECT name FROM parquet_schema({pattern}) WHERE precision > 38")
+        wide = store.ask(f"SELECT name FROM parquet_schema([{paths}]) WHERE precision > 38")
     except (import_duckdb().IOException, *store.row_errors) as error:
-        raise LoadRefused(f"{path} cannot be read as Parquet: {error}") from error
+        raise LoadRefused(f"{shown} cannot be read as Parquet: {error}") from error
     if wide:
         raise LoadRefused(
-            f"{path}: the column {wide[0][0]!r} has more than 38 digits, which would be rounded "
+            f"{shown}: the column {wide[0][0]!r} has more than 38 digits, which would be rounded "
             "when it is read. Export that column as text."
         )
     # Without union_by_name, all files of a pattern would be cast to the types of the first.
-    return f"(SELECT * FROM read_parquet({pattern}, union_by_name = true))"
+    return f"(SELECT * FROM read_parquet([{paths}], union_by_name = true))"
 
 
-def _require_fsspec() -> None:
+@contextmanager
+def _connected(address: str) -> Iterator[tuple[Any, str]]:
+    """Connect to a store. A refused host key defers a job that may run more than once."""
     if find_spec("fsspec") is None:
         raise QuorateError("Remote files need fsspec: pip install 'quorate-scheduler[stores]'")
+    try:
+        with connected(address) as connection:
+            yield connection
+    except HostKeyRefused as error:
+        get_context = CURRENT.get(None)
+        if get_context is None or get_context().max_retries == 0:
+            raise
+        raise RetryLater(reason=str(error)) from error
 
 
-def _open_store(address: str) -> tuple[Any, str]:
-    _require_fsspec()
-    return open_file_system(address)
+def _local_files(pattern: str) -> list[SourceFile]:
+    """Return the file of that name, or else the pattern's matches in the order of their names."""
+    path = Path(pattern).expanduser()
+    if not WILDCARD.search(pattern) or path.exists():
+        return [SourceFile(pattern, path)]
+    names = glob.glob(str(path), recursive=True, include_hidden=True)  # noqa: PTH207
+    return [SourceFile(name, Path(name)) for name in sorted(set(names)) if Path(name).is_file()]
 
 
-def _download(address: str, folder: Path) -> str:
-    filesystem, source_path = _open_store(address)
-    path = folder / Path(address.partition("?")[0]).name
-    if "*" in source_path:  # As in `fsspec.open`, a pattern stands for its first match.
-        source_path = min(filesystem.glob(source_path), default=source_path)
-    with filesystem.open(source_path, "rb") as source, path.open("wb") as target:
-        shutil.copyfileobj(source, target)
-    return str(path)
+def _download(address: str, folder: Path) -> list[SourceFile]:
+    """Download the files that `_local_files` would find."""
+    with _connected(address) as (filesystem, pattern):
+        is_http = "http" in filesystem.protocol  # There, a `?` starts the query.
+        without_query = pattern.partition("?")[0] if is_http else pattern
+        if not WILDCARD.search(without_query) or filesystem.isfile(pattern):
+            path = folder / "0" / Path(without_query).name
+            _get(filesystem, pattern, path)
+            return [SourceFile(strip_credentials(address), path)]
+        matches = sized(filesystem, "glob", LISTING_BYTES)(pattern, detail=True)
+        files = []
+        for number, name in enumerate(sorted(matches)):
+            # An object store lists the marker of a folder as a file.
+            if matches[name]["type"] != "directory" and not name.endswith("/"):
+                # DuckDB reads a folder such as `day=2027-01-05` as a column.
+                partitions = [part for part in name.split("/")[:-1] if "=" in part]
+                path = folder.joinpath(str(number), *partitions, Path(name).name)
+                _get(filesystem, name, path)
+                files.append(SourceFile(strip_credentials(filesystem.unstrip_protocol(name)), path))
+        return files
+
+
+def _get(filesystem: Any, remote_path: str, path: Path) -> None:
+    path.parent.mkdir(parents=True)
+    get_file(filesystem, remote_path, path)
 
 
 class _CSVStore(DuckDBConnection):
@@ -100,7 +136,8 @@ class TargetFile:
         self._address = address = address.removeprefix("file://")
         self._is_remote = "://" in address
         if self._is_remote:
-            _require_fsspec()  # Fail before the load, not after it.
+            with _connected(address):  # Fail before the load, not after it.
+                pass
             self._path = Path(address.partition("?")[0].rpartition("/")[2])
             self._temp_folder = LockedTempFolder("quorate-load-")
         else:
@@ -150,8 +187,10 @@ class TargetFile:
         if not self._is_remote:
             self._path.with_name(name).unlink(missing_ok=True)
             return
-        filesystem, target = _open_store(self._address)
-        with suppress(FileNotFoundError, PermissionError):  # The load may only be able to write.
+        with (
+            _connected(self._address) as (filesystem, target),
+            suppress(FileNotFoundError, PermissionError),  # The load may only be able to write.
+        ):
             filesystem.rm_file(target.rpartition("/")[0] + "/" + name)
 
     def _export(self, store: SqlConnection, relation: str) -> int:
@@ -179,8 +218,8 @@ class TargetFile:
         part = self._folder / "part"
         count = store.do(f"COPY ({query}) TO {quote_literal(str(part))} ({', '.join(options)})")
         if self._is_remote:
-            filesystem, target = _open_store(self._address)
-            put_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
+            with _connected(self._address) as (filesystem, target):
+                put_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
         else:
             with part.open("rb") as file:
                 sync_file(file.fileno())

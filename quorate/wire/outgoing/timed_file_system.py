@@ -6,6 +6,8 @@ thread, and closing its connection ends that thread.
 
 A call cannot know how many calls and processes share its link. So a late call continues for as
 long as the store shows that it is responding.
+
+Whoever opens a file system owns its connection, and closes it.
 """
 
 from __future__ import annotations
@@ -17,12 +19,14 @@ import io
 import logging
 import math
 import os
+import re
 import sys
 import threading
 import time
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from operator import attrgetter
 from typing import Any, TypeVar, cast
@@ -38,6 +42,11 @@ TIMEOUT_SECONDS_MAX = 1e7  # Locks refuse much longer timeouts.
 BYTES_PER_TIMEOUT = 16 << 20  # A transfer gets one more timeout for this many bytes.
 LISTING_BYTES = 9 * BYTES_PER_TIMEOUT  # A listing of unknown length counts as this size.
 DEADLINES_MAX = 60  # A single call can hang although the store responds to other calls.
+# SFTP is registered under a scheme of its own. So the package sshfs, which takes over `sftp://`,
+# cannot replace the check of host keys, and the application's own use of fsspec stays as it is.
+SFTP_SCHEMES = ("sftp", "ssh")
+CHECKED_SFTP = "quoratesftp"
+_SFTP_LINK = re.compile(r"(^|::)(?:sftp|ssh)://")
 
 
 class StoreTimeoutError(TimeoutError):
@@ -65,13 +74,34 @@ def deadline_seconds(size: int = 0) -> float:
     return min(seconds * (1 + size / BYTES_PER_TIMEOUT), TIMEOUT_SECONDS_MAX)
 
 
+def file_system_class(scheme: str) -> Any:
+    """Returns the class that serves a scheme. Raises ImportError, or ValueError for an unknown
+    scheme."""
+    import fsspec
+
+    if scheme in SFTP_SCHEMES:
+        scheme = CHECKED_SFTP
+        fsspec.register_implementation(
+            scheme,
+            f"{__package__}.sftp_file_system.CheckedSFTPFileSystem",
+            errtxt="SFTP needs the package paramiko",
+        )
+    return fsspec.get_filesystem_class(scheme)
+
+
 def open_file_system(address: str, **options: Any) -> tuple[Any, str]:
     """Works like `fsspec.url_to_fs`, but never returns a cached connection, which may have broken.
-    Local and in-memory file systems get no deadlines."""
+    Local and in-memory file systems get no deadlines. The caller must call `close_file_system`."""
     import fsspec
     from fsspec.implementations.local import LocalFileSystem
 
     _require_no_gevent(address)
+    if _SFTP_LINK.search(address):
+        file_system_class("sftp")
+        address = _SFTP_LINK.sub(rf"\1{CHECKED_SFTP}://", address)
+        options = {
+            CHECKED_SFTP if name in SFTP_SCHEMES else name: options[name] for name in options
+        }
     connect = partial(fsspec.url_to_fs, address, skip_instance_cache=True, **options)
     if address.startswith(("file://", "memory://")):
         return cast(tuple[Any, str], connect())
@@ -81,12 +111,45 @@ def open_file_system(address: str, **options: Any) -> tuple[Any, str]:
     return TimedFileSystem(file_system, partial(_probe, connect)), root
 
 
+def close_file_system(file_system: Any) -> None:
+    """Closes the connection, as soon as no thread is inside `kept_open`."""
+    if isinstance(file_system, TimedFileSystem):
+        file_system.close()
+
+
+def kept_open(file_system: Any) -> AbstractContextManager[None]:
+    """Defers the closing of a connection that another thread owns."""
+    return file_system.kept_open() if isinstance(file_system, TimedFileSystem) else nullcontext()
+
+
+@contextmanager
+def connected(address: str, **options: Any) -> Iterator[tuple[Any, str]]:
+    """Yields the result of `open_file_system`, and closes the connection afterwards."""
+    file_system, root = open_file_system(address, **options)
+    try:
+        yield file_system, root
+    finally:
+        close_file_system(file_system)
+
+
+def _run_finalizers(file_system: Any) -> None:
+    """fsspec's file systems have no `close`. The libraries for S3, GCS, Azure and HTTP register
+    their clean-up with `weakref.finalize`, and Azure's would run only when the process exits."""
+    for reference in weakref.getweakrefs(file_system):
+        clean_up = getattr(reference, "__callback__", None)
+        if isinstance(clean_up, weakref.finalize):
+            clean_up()
+    if (wrapped := vars(file_system).get("fs")) is not None:  # as in `simplecache::sftp://`
+        _run_finalizers(wrapped)
+
+
 def _probe(connect: Callable[[], tuple[Any, str]]) -> bool:
     """Returns whether the store responds. The probe has its own connection, because transfers may
     occupy the library's whole pool."""
     try:
         file_system, root = _result(_in_thread(connect), deadline_seconds())
-        TimedFileSystem(file_system, None).info(f"{root.rstrip('/')}/probe")
+        with closing(TimedFileSystem(file_system, None)) as timed:
+            timed.info(f"{root.rstrip('/')}/probe")
     except Exception as error:  # Each storage library has its own exceptions.
         return isinstance(error, FileNotFoundError | PermissionError)
     return True
@@ -108,13 +171,11 @@ def sized(file_system: Any, method: str, size: int) -> Callable[..., Any]:
 
 
 def _require_no_gevent(address: str) -> None:
-    import fsspec
-
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
         return
     for scheme in (link.partition("://")[0] for link in address.split("::") if "://" in link):
-        if fsspec.get_filesystem_class(scheme).async_impl:
+        if file_system_class(scheme).async_impl:
             raise StoreUnderGeventError(
                 f"the library for {scheme} addresses does not work under gevent: run this process "
                 "without gevent (for example with `gunicorn -k gthread`, or as a standalone node "
@@ -168,10 +229,28 @@ class TimedFileSystem:
         self._probe_turn = threading.Lock()
         self._responded_at = -math.inf
         self._probe_failed_at = -math.inf
+        self._users: set[object] = set()  # It needs no lock, which a fork might copy while held.
+        self._is_closing = False
         if self._is_sftp:
             self._watch(inner.ftp.get_channel())
         if hasattr(inner, "call_s3"):
             inner.close_session = _close_s3_session
+
+    def close(self) -> None:
+        self._is_closing = True
+        if not self._users and self._pid == os.getpid():
+            _run_finalizers(self._inner)
+
+    @contextmanager
+    def kept_open(self) -> Iterator[None]:
+        user = object()
+        self._users.add(user)
+        try:
+            yield
+        finally:
+            self._users.remove(user)
+            if self._is_closing:
+                self.close()
 
     def _watch(self, channel: Any) -> None:
         """An SFTP server responds to every block of a transfer, so it needs no probe."""

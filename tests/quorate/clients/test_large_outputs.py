@@ -40,7 +40,8 @@ from quorate.clients.payloads import decoder_for
 from quorate.clients.resources.workflows import ItemCounts
 from quorate.clients.sync import SyncClient
 from quorate.testing import local_node
-from quorate.worker.large_output_store import OutputNotStored, StoreCircuitBreaker
+from quorate.wire.outgoing.known_hosts import HostKeyRefused
+from quorate.worker.large_output_store import POLL_SECONDS, OutputNotStored, StoreCircuitBreaker
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -359,6 +360,17 @@ async def test_a_read_ends_the_outage_that_a_write_has_found(
         await outage.write(lambda: outputs.put(7, 1, b"1"))
     assert await outage.read(lambda: outputs.put(7, 1, b"1"))
     assert not outage.is_on
+
+
+async def test_a_result_waits_for_a_refused_host_key_beyond_the_limit_for_outages(
+    flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits = iter([0.0, POLL_SECONDS, 60.0])  # The first wait is over at once.
+    monkeypatch.setattr("quorate.worker.large_output_store._wait_limit_seconds", limits.__next__)
+    monkeypatch.setattr("quorate.worker.large_output_store.AGAIN_SECONDS", 0.01)
+    outage, outputs = StoreCircuitBreaker(), LargeOutputStore("flaky://outputs")
+    flaky.fail(3, HostKeyRefused("the host key is unknown"))
+    assert outputs.fill(await outage.write(lambda: outputs.put(7, 1, b"1"))) == b"1"
 
 
 NAME = f"7-1-{'ab' * 16}.json"

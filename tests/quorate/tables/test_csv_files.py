@@ -40,7 +40,9 @@ def load(shop: Shop, folder: Path, content: str | bytes, types: Any = None, **op
         ("Sales,\nid,name\n1,Ann\n", "line 1: .* skip=1"),
         ("id,ID\n1,2\n", "line 1: two columns"),
         ("id,name\n1,a\n2,Zoë\n".encode("cp1252"), "line 3: the text is not UTF-8"),
-        ("id,name\n1,a\n".encode("utf-16-le"), "line 1: .*utf-16-le"),
+        ("東,id\n1,a\n".encode("utf-16-le"), "line 1: .*encoding="),
+        ("id;amount\n1;1250,50\n2;19,99\n3;7,25\n", 'line 2: 1250,50 .* decimal=","'),
+        ('id,amount\n1,7\n2,\n3,"1.250,5"\n', 'line 4: 1.250,5 .* decimal=","'),
         ("\n \n", "is empty"),
     ],
 )
@@ -106,3 +108,24 @@ def test_the_end_of_a_large_file_counts_too(shop: Shop, tmp_path: Path) -> None:
     (tmp_path / "cut.csv.gz").write_bytes(gzip.compress(start.encode())[:-20])
     with pytest.raises(LoadRefused, match="cannot be read"):
         copy(str(tmp_path / "cut.csv.gz"), shop.target, replace=True)
+
+
+def test_decimal_commas_load_as_the_option_says(shop: Shop, tmp_path: Path) -> None:
+    content = "id;amount\n1;1250,50\n2;7\n"
+    assert load(shop, tmp_path, content, decimal=",") == [(1, 1250.5), (2, 7)]
+    shop.copy.execute("DROP TABLE orders")
+    assert load(shop, tmp_path, content, decimal=".") == [(1, "1250,50"), (2, "7")]
+
+
+def test_a_decimal_comma_is_found_after_many_whole_numbers(shop: Shop, tmp_path: Path) -> None:
+    with pytest.raises(LoadRefused, match="line 70002: 7,25"):
+        load(shop, tmp_path, "id|amount\n" + "1|5\n" * 70_000 + "2|7,25\n")
+
+
+def test_text_with_commas_stays_text(shop: Shop, tmp_path: Path) -> None:
+    assert load(shop, tmp_path, "id;rooms\n1;2,3\n2;2,3,4\n") == [(1, "2,3"), (2, "2,3,4")]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_unicode_needs_no_option(encoding: str, shop: Shop, tmp_path: Path) -> None:
+    assert load(shop, tmp_path, "id,name\r\n1,Zoë\r\n".encode(encoding)) == [(1, "Zoë")]
