@@ -287,8 +287,8 @@ ROWS: Rows = {
     "GET /v1/limits": _gets("limit=500"),
     **{f"{verb} /v1/limits/{{key}}{value}": PLAIN
        for verb in ("GET", "DELETE") for value in ("", "/{value}")},
-    **{f"PUT /v1/limits/{{key}}{value}": _bodies(Body("one", {"concurrency": 1}))
-       for value in ("", "/{value}")},
+    **{f"{verb} /v1/limits/{{key}}{value}": _bodies(Body("one", {"concurrency": 1}))
+       for verb in ("PUT", "PATCH") for value in ("", "/{value}")},
     "POST /v1/limits/{key}/{value}/pause": _bodies(Body("a note", {"note": "x" * 1000})),
     "POST /v1/limits/{key}/{value}/resume": EMPTY,
     "POST /v1/workflows": _bodies(
@@ -461,6 +461,7 @@ ROWS: Rows = {
     })),
     "DELETE /v1/sign-on/{name}": PLAIN,
     "POST /v1/access/login": _bodies(Body("of nobody", {"token": "a." + "e30" * 6_000 + ".b"})),
+    "POST /v1/access/logout": EMPTY,
     "GET /v1/access/login": _gets("sign_on=none"),
     "GET /v1/access/return": _gets("code=x&state=y"),
     "GET /v1/forecast": _gets("hours=72&limit=1000"),
@@ -470,6 +471,7 @@ ROWS: Rows = {
     "PUT /v1/alerts/{name}": _bodies(
         Body("a long note", {"watch": "waiting", "limit": 1, "note": "\n" * 2_000})
     ),
+    "PATCH /v1/alerts/{name}": _bodies(Body("a long note", {"note": "\n" * 2_000})),
     "DELETE /v1/alerts/{name}": PLAIN,
     "GET /v1/incidents": _gets("limit=500"),
     "POST /v1/incidents/{incident_id}/acknowledge": PLAIN,

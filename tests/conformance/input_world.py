@@ -141,6 +141,10 @@ EXAMPLES: dict[str, list[Any]] = {
         {"kind": "email", "url": "smtp://example.invalid", "sender": "a@example.invalid",
          "receivers": ["b@example.invalid"]},
     ],
+    "PatchOperation": [
+        {"op": "add", "path": "/a", "value": 1},
+        {"op": "move", "from": "/a", "path": "/b"},
+    ],
     "AlertRequest": [
         {"watch": "waiting", "limit": 1, "queue": "*", "notify": ["<channel>"]},
         {"watch": "failure_rate", "limit": 0.5, "task": "t", "window_seconds": 60},
