@@ -173,6 +173,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "ReplayRequest": [
         {"ids": ["<dead>"]}, {"filter": {"queue": "<dead_queue>"}},
         {"ids": ["<dead>"], "payload_merge": {"a": 1}},
+        {"ids": ["<dead>"], "payload_patch": [{"op": "add", "path": "/a", "value": 1}]},
     ],
     "PurgeRequest": [{"ids": ["<dead>"]}, {"filter": {"queue": "<dead_queue>"}}],
     "EraseRequest": [{"ids": ["<dead>"]}, {"filter": {"metadata": {"user": "42"}}}],
