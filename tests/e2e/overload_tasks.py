@@ -1,10 +1,10 @@
-"""An application whose task calls an HTTP service."""
+"""An application whose tasks call an HTTP service."""
 
 from __future__ import annotations
 
 import aiohttp
 
-from quorate import Scheduler
+from quorate import Context, Scheduler
 
 app = Scheduler(name="shop")
 
@@ -13,3 +13,8 @@ app = Scheduler(name="shop")
 async def call(url: str) -> None:
     async with aiohttp.request("GET", url) as response:
         response.raise_for_status()
+
+
+@app.task(breaker=3, probe_seconds=5)
+async def call_in_a_step(ctx: Context, url: str) -> None:
+    await ctx.run("request", call.function, url)

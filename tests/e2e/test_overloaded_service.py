@@ -1,4 +1,4 @@
-"""Real workers call a real service that answers 429, under an adaptive limit."""
+"""Real workers call a real service that answers 429, under an adaptive limit or a breaker."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tests.quorate.overloaded_service import OverloadedService
 pytestmark = [pytest.mark.real, pytest.mark.nightly, pytest.mark.timeout(400)]
 
 JOBS = 500
+OUTAGE_SECONDS = 30
 
 
 @pytest.mark.parametrize("limit", ["10", "64 --adaptive", "64 --adaptive, with a new leader"])
@@ -50,3 +51,21 @@ async def test_no_job_dies(cluster: LocalCluster, client: Client, limit: str) ->
     print(f"--concurrency {limit}: {service.refused} refused calls, {seconds:.1f} s")
     assert statuses == {"completed"}
     assert service.refused < JOBS
+
+
+async def test_durable_functions_wait_behind_a_breaker(
+    cluster: LocalCluster, client: Client
+) -> None:
+    outage_ends_at: list[float] = []
+
+    async def respond(request: web.BaseRequest) -> web.Response:
+        now = asyncio.get_running_loop().time()
+        if not outage_ends_at:
+            outage_ends_at.append(now + OUTAGE_SECONDS)
+        return web.Response(status=429 if now < outage_ends_at[0] else 200)
+
+    await cluster.worker("shop-0", "tests.e2e.overload_tasks:app", 16)
+    async with RawTestServer(respond, host="127.0.0.1") as server:
+        request = JobRequest(name="call_in_a_step", payload={"url": str(server.make_url("/"))})
+        handles = await client.submit_many([request] * 8)
+        assert [(await handle.wait(300)).status for handle in handles] == ["completed"] * 8

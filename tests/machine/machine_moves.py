@@ -261,6 +261,9 @@ def _outage(state: State, m: Move) -> c.Command:
     failed = _fail(state, m)
     assert isinstance(failed, c.FailJobs)
     is_final = state.level >= 16 and m.d % 4 == 0
+    if state.level >= 18 and failed.failures and m.d % 8 == 2:
+        first = failed.failures[0]
+        return LowerLimits(first.job_id, first.attempt, counts_for_breakers=True)
     if not state.tables.limits.has_adaptive:
         return c.FailByOutage(failed.worker_id, failed.failures, is_final)
     if failed.failures and m.d % 4 == 1:

@@ -16,6 +16,7 @@ from cluster.actors.dispatch.past_failures import avoided_workers
 from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
+from cluster.api.jobs.step_outages import waits_for_breaker
 from cluster.machine.durable.step_journal import FailedTries
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.storage.rows import Job
@@ -46,13 +47,15 @@ def answer_failed_try(
         took_ms = round(move.seconds * 1000)
         services.registry.rests.note_failed_step(job, report.type, took_ms)
     has_next_try = move.kind == "tried" or answer.uses_no_retry
-    if has_next_try and _must_suspend(services, job, report):
+    if has_next_try and _must_suspend(services, job, report, answer):
         return replace(answer, suspends=True)
     return answer
 
 
-def _must_suspend(services: Services, job: Job, report: _Report) -> bool:
+def _must_suspend(services: Services, job: Job, report: _Report, answer: wire.MoveAnswer) -> bool:
     """Returns whether the step's next try must go through the dispatcher."""
+    if answer.uses_no_retry and waits_for_breaker(services.raft.state, job):
+        return True
     return _avoids_its_worker(services, job, report)
 
 

@@ -1,32 +1,38 @@
-"""Counts the outage errors of durable steps against adaptive concurrency limits.
+"""Counts the outage errors of durable steps against circuit breakers and adaptive limits.
 
-A worker counts the tries of a step by itself. If a try has failed above a lowered limit, the leader
-saves the try without counting it, and says so in its answer.
+A worker counts the tries of a step by itself. If a try has failed above a lowered limit or under an
+open breaker, the leader saves the try without counting it, and says so in its answer.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 
-from msgspec import UNSET, DecodeError, Struct, json
+from msgspec import UNSET, DecodeError, Struct, UnsetType, json
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.machine.durable.step_journal import FREE_TRY_MARK, TRIED, Save
+from cluster.machine.base.feature_levels import LEVEL_18
+from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
+from cluster.machine.durable.step_journal import FREE_TRY_MARK, TRIED, Close, JournalOperation, Save
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.ending.failed_attempts import ATTEMPTS_KEPT_MAX
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.limits import adaptive_concurrency as adaptive
+from cluster.machine.limits import circuit_breakers as breakers
 from cluster.machine.limits.lowered_limits import LowerLimits
+from cluster.machine.state import State
 from cluster.policy.outage_error_detection import is_outage_error
 from quorate.wire import decoders
 from quorate.wire import durable as wire
-from quorate.wire.durable_values import RetryState
+from quorate.wire.durable_values import FailedOn, RetryState
 
 # A worker suspends a function whose wait is at least two seconds long. The function then gives up
 # its place, and resumes under the lowered limit.
 FREE_TRY_PAUSE_MIN_MS = 3_000
+# Further probes in a row are not saved, so that a long outage cannot fill the journal.
+SAVED_PROBES_MAX = 10
 
 
 class StepError(Struct):
@@ -36,6 +42,7 @@ class StepError(Struct):
     message: str = ""
     is_outage: bool = False
     keeps_backoff: bool = False
+    failed_on: FailedOn | UnsetType = UNSET
 
 
 def step_error(move: wire.Move) -> StepError:
@@ -54,6 +61,19 @@ def _outage_error(move: wire.Move) -> StepError | None:
     return error if error.is_outage or is_outage_error(error.type) else None
 
 
+def waits_for_breaker(state: State, job: Job) -> bool:
+    """Returns whether an open breaker holds back the retries of this function's steps."""
+    if state.level < LEVEL_18 or is_cleaning_up(state, job.id):
+        return False
+    return breakers.has_open_breaker(state.tables, job)
+
+
+def _ends_with_free_tries(state: State, job: Job) -> bool:
+    row = state.tables.functions.find(job.id)
+    latest = () if row is None else row.records[-SAVED_PROBES_MAX:]
+    return sum(map(adaptive.is_free_try, latest)) == SAVED_PROBES_MAX
+
+
 class StepOutages:
     """Handles the moves of one request."""
 
@@ -61,29 +81,54 @@ class StepOutages:
         self._services = services
         self._free_tries = Counter[int]()  # by job, for the moves that are not saved yet
 
-    async def count(self, move: wire.Move, save: Save, pause_ms: int) -> tuple[Save, int]:
-        """Lowers the job's limits if the move reports an outage. Returns the operation to propose,
-        and the delay before the step's next try. Raises ProblemError."""
+    async def count(
+        self, move: wire.Move, save: Save, pause_ms: int
+    ) -> tuple[JournalOperation, wire.MoveAnswer]:
+        """Counts the move if it reports an outage. Returns the operation to propose, and the answer
+        for the case that it is applied. Raises ProblemError."""
+        unchanged = save, wire.MoveAnswer(seconds=pause_ms / 1000)
         error = _outage_error(move)
-        job = None if error is None else self._running_job(save)
-        if error is None or job is None:
-            return save, pause_ms
-        if adaptive.limits_to_lower(self._services.raft.state.tables, job):
-            await propose(self._services, LowerLimits(save.job_id, save.attempt))
+        if error is None:
+            return unchanged
+        await self._propose_counts(save)
+        job = self._running_job(save)
         has_no_retries = move.kind == "failed" and move.known == 1
         is_undo = save.record.event_number > 0  # An undo has a day's worth of retries.
-        if has_no_retries or is_undo or not self._has_free_try(save):
-            return save, pause_ms
-        self._free_tries[save.job_id] += 1
+        if job is None or has_no_retries or is_undo:
+            return unchanged
+        state = self._services.raft.state
         pause_ms = max(pause_ms, round((move.pause or 0) * 1000), FREE_TRY_PAUSE_MIN_MS)
+        if waits_for_breaker(state, job):
+            pause_ms = max(pause_ms, breakers.deferred_until_ms(state, job) - state.now_ms)
+            if _ends_with_free_tries(state, job):
+                saves_nothing = Close(save.job_id, save.attempt, save.number, 0)
+                answer = wire.MoveAnswer(seconds=pause_ms / 1000, uses_no_retry=True, suspends=True)
+                return saves_nothing, answer
+        elif not self._has_free_try(job):
+            return unchanged
+        self._free_tries[save.job_id] += 1
+        tried = RetryState(move.known - 1, error.type, error.message, failed_on=error.failed_on)
         record = replace(
             save.record,
             kind=TRIED,
-            value=json.encode(RetryState(move.known - 1, error.type, error.message)),
+            value=json.encode(tried),
             at_ms=self._services.raft.now_ms + pause_ms,
             event_number=FREE_TRY_MARK,
         )
-        return replace(save, record=record), pause_ms
+        return replace(save, record=record), wire.MoveAnswer(seconds=pause_ms / 1000)
+
+    async def _propose_counts(self, save: Save) -> None:
+        state = self._services.raft.state
+        job = self._running_job(save)
+        if job is None:
+            return
+        row = state.tables.functions.find(job.id)
+        last_applied = (0, 0) if row is None else (row.attempt, row.move_number)
+        is_repeated = (save.attempt, save.number) <= last_applied
+        for_breakers = state.level >= LEVEL_18 and breakers.has_breaker(state.tables, job)
+        for_breakers = for_breakers and not is_repeated
+        if for_breakers or adaptive.limits_to_lower(state.tables, job):
+            await propose(self._services, LowerLimits(save.job_id, save.attempt, for_breakers))
 
     def _running_job(self, save: Save) -> Job | None:
         job = wait_reasons.live_row(self._services.raft.state, save.job_id)
@@ -91,10 +136,9 @@ class StepOutages:
             return None
         return job
 
-    def _has_free_try(self, save: Save) -> bool:
+    def _has_free_try(self, job: Job) -> bool:
         tables = self._services.raft.state.tables
-        job = self._running_job(save)
-        if job is None or not adaptive.ran_above_limit(tables, job):
+        if not adaptive.ran_above_limit(tables, job):
             return False
         left = adaptive.free_retries_left(tables, job, ATTEMPTS_KEPT_MAX)
         return left > self._free_tries[job.id]

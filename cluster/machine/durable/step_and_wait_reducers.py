@@ -57,7 +57,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, suspend_attempt
-from cluster.machine.limits import adaptive_concurrency
+from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
@@ -336,6 +336,8 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
     ):
         return rejection
     table.add(row, record, size)
+    if state.tables.breakers.usage.total and state.level >= LEVEL_18 and record.has_effect:
+        circuit_breakers.record_success(state, job)
     return 0
 
 

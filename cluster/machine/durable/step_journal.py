@@ -69,12 +69,12 @@ UNDO_MARKS = (UNDO_MARK, KEYLESS_UNDO_MARK)
 # earlier releases report neither.
 NO_KEY_READ_MARK = 11
 KEY_READ_MARK = 12
-FREE_TRY_MARK = 13  # From level 17 on: an adaptive limit has excused this TRIED record.
+FREE_TRY_MARK = 13  # From level 17 on: an adaptive limit or a breaker excused this TRIED record.
 # From level 17 on: a completed step had not read its key, but the job had read its public id. Only
 # previews tell it from KEY_READ_MARK.
 PUBLIC_ID_MARK = 14
 KEY_READ_MARKS = (KEY_READ_MARK, PUBLIC_ID_MARK)
-# From level 18 on: as NO_KEY_READ_MARK, for the saved time of a job without retries.
+# From level 18 on: as NO_KEY_READ_MARK, for a step without an effect, such as a saved time.
 TIME_MARK = 15
 NO_KEY_READ_MARKS = (NO_KEY_READ_MARK, TIME_MARK)
 RESULT_MARKS = (0, KEYLESS_MARK, *NO_KEY_READ_MARKS, *KEY_READ_MARKS)
@@ -120,6 +120,11 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
         if self.kind == COMPLETED:
             return self.event_number in RESULT_MARKS
         return self.kind == ENDED
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether a step has completed that is more than a saved value, such as the time."""
+        return self.kind == COMPLETED and self.is_result and self.event_number != TIME_MARK
 
     @property
     def is_note(self) -> bool:
@@ -409,6 +414,13 @@ class Function(Struct, array_like=True, gc=False):
             return self.records[indexOf(map(attrgetter("kind"), self.records), CANCELLED)]
         except ValueError:
             return None
+
+    def only_cleans_up(self) -> bool:
+        """Return whether the function was cancelled, or has failed and is running its undos."""
+        steps = (each for each in reversed(self.records) if each.kind in (COMPLETED, FAILED, TRIED))
+        last = next((each for each in steps if not each.is_note), None)
+        is_undoing = last is not None and last.event_number in (*UNDO_MARKS, ENDING_MARK)
+        return is_undoing or self.cancellation() is not None
 
     def new_cancellation(self, reason: str, now_ms: int, attempt: int) -> Record:
         value = json.encode(reason)

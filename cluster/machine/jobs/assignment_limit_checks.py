@@ -17,6 +17,7 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.declared_limits import Lane
 from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
@@ -122,6 +123,10 @@ def job_limit_checks(tables: Tables, lane: tuple[str, str], asks: SubjectCosts) 
     return limit_checks(tables, lane) + key_limit_checks(tables, asks)
 
 
+def without_breakers(checks: list[LimitCheck]) -> list[LimitCheck]:
+    return [check for check in checks if check.subject.kind != "breaker"]
+
+
 def running_with_key(tables: Tables, subject: LimitSubject) -> int:
     """Return the number of running jobs with a key value, whose name may be scoped."""
     return tables.declared_limits.running.get(subject) or tables.job_keys.runs(subject)
@@ -138,6 +143,7 @@ def worker_can_run(tables: Tables, worker_id: int, wants: Wants) -> bool:
 
 class _Admission:
     def __init__(self, state: State) -> None:
+        self._state = state
         self._tables = tables = state.tables
         self._now_ns = state.now_ms * MS_NS
         self._can_stop_all = state.level >= LEVEL_6
@@ -196,6 +202,8 @@ class _Admission:
         ):
             return ()
         limit_demands = limit_checks(tables, spec_row.lane) if self._has_lane_limits else []
+        if tables.breakers.open and len(ids) == 1 and passes_breakers(self._state, ids[0]):
+            limit_demands = without_breakers(limit_demands)
         if len(ids) > 1 and self._records_each_start and self.has_rate_limit(spec_row.lane):
             return self._admit_as_rows(spec_row.lane, limit_demands, ids, worker_ids)
         if limit_demands and self._is_resuming(ids):
@@ -317,6 +325,8 @@ class _Admission:
         if row.wants is not None and not worker_can_run(tables, worker_id, row.wants):
             return False
         limit_demands = key_limit_checks(tables, tables.declared_limits.with_scoped(lane, row.asks))
+        if tables.breakers.open and passes_breakers(self._state, job_id):
+            limit_demands = without_breakers(limit_demands)
         if is_resuming := self._is_resuming((job_id,)):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         if not all(demand.headroom(tables, self._now_ns) for demand in limit_demands):

@@ -59,16 +59,21 @@ class FailByOutage(Struct, array_like=True, frozen=True, gc=False, tag=55):
     `limits.circuit_breakers`. With `is_final`, the jobs fail even if a breaker is open.
 
     With `free_retries_ms`, the failures also lower adaptive limits. The list says when each job is
-    due again if its failure uses no retry, or has 0 if the failure must count."""
+    due again if its failure uses no retry, or has 0 if the failure must count.
+
+    `not_before_ms` says how long each job waits at least if an open breaker postpones it."""
 
     worker_id: int
     failures: list[JobFailure]
     is_final: bool = False
     free_retries_ms: tuple[Ms, ...] = ()
+    not_before_ms: tuple[Ms, ...] = ()
 
     def __post_init__(self) -> None:
         if self.free_retries_ms:
             check_same_length(self.failures, self.free_retries_ms)
+        if self.not_before_ms:
+            check_same_length(self.failures, self.not_before_ms)
 
 
 class ReleaseJobs(Struct, array_like=True, frozen=True, gc=False, tag=5):

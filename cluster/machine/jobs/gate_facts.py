@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
+from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import RequirementChecker, Wants
@@ -84,6 +85,7 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
                 blocking = _blocking_kinds(state, key_limit_checks(state.tables, asks))
                 view.is_key_full = "key" in blocking
                 view.is_broken = view.is_broken or "breaker" in blocking
+            view.is_broken = view.is_broken and not passes_breakers(state, view.id)
             if view.is_offered and (view.wants is not None or _has_restrictions(state)):
                 wants = view.wants or Wants()
                 cache_key = (*lane, wants)

@@ -148,7 +148,12 @@ RESOURCE_TYPE = ResourceType(
             "MeasureJobs.saw_stop",
             "Use.saw_stop",
         ),
-        LEVEL_18: ("KeyedJob.charge", "JobSpec.has_own_retries", "Dependents.supersedes"),
+        LEVEL_18: (
+            "KeyedJob.charge",
+            "JobSpec.has_own_retries",
+            "FailByOutage.not_before_ms",
+            "Dependents.supersedes",
+        ),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

@@ -33,6 +33,7 @@ from cluster.machine.jobs.assignment_limit_checks import (
     limit_checks,
     running_with_key,
 )
+from cluster.machine.limits import circuit_breakers
 from cluster.machine.limits.lowered_limits import ONE_JOB, RECOVERY_MS, LoweredLimit, LowerLimits
 from cluster.machine.limits.table import LimitSubject, is_scoped
 
@@ -134,6 +135,8 @@ def lower_limits(state: State, command: LowerLimits, effects: Effects) -> Result
     if job is None or job.state != lifecycle.RUNNING or job.attempt != command.attempt:
         return Rejected.STALE_ATTEMPT
     record_outage(state, job)
+    if command.counts_for_breakers:
+        circuit_breakers.fail_by_outage(state, job)
     return DONE
 
 

@@ -2,7 +2,8 @@
 
 A breaker belongs to a task or to one value of a key. It opens after a configured number of
 consecutive outage failures. While it is open, one probe job runs at a time, after a pause. A
-successful probe closes it. The leader decides which failures indicate an outage.
+successful probe closes it. The leader decides which failures indicate an outage. The failed tries
+and completed steps of a durable function count like failed and completed jobs.
 
 An open breaker is expressed as an ordinary `Limit` (one job at a time, one start per pause), so
 admission needs no special case for it.
@@ -21,7 +22,7 @@ from cluster.machine.access.tenant_task_names import (
     tenant_task_name,
     tenant_task_prefix,
 )
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_18
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms
@@ -169,6 +170,28 @@ def _breakers_of(tables: Tables, job: Job) -> Iterator[tuple[LimitSubject, Limit
             yield breaker_of(subject), rule
 
 
+def has_breaker(tables: Tables, job: Job) -> bool:
+    return any(_breakers_of(tables, job))
+
+
+def has_open_breaker(tables: Tables, job: Job) -> bool:
+    return any(subject in tables.breakers.open for subject, _ in _breakers_of(tables, job))
+
+
+def passes_breakers(state: State, job_id: int) -> bool:
+    """Return whether the job has a breaker that must not hold it back, because its function only
+    runs undos or clean-up. Such a job is no probe."""
+    tables = state.tables
+    has_breakers = tables.limits.breakers or tables.limits.has_breakers_in_code
+    if not (has_breakers or tables.breakers.open) or state.level < LEVEL_18:
+        return False
+    function = tables.functions.find(job_id)
+    job = None if function is None else tables.jobs.row(job_id)
+    if function is None or job is None:
+        return False
+    return has_breaker(tables, job) and function.only_cleans_up()
+
+
 def fail_by_outage(state: State, job: Job) -> bool:
     """Count an outage failure against a running job's breakers. Returns whether one of them is
     open, in which case the job is held back."""
@@ -207,7 +230,8 @@ def deferred_until_ms(state: State, job: Job) -> int:
 
 
 def record_success(state: State, job: Job) -> None:
-    """Reset the breakers of a job that completed. Only its probe job closes an open breaker."""
+    """Reset the breakers of a job that has completed, or has completed a step with an effect. Only
+    its probe job closes an open breaker."""
     table = state.tables.breakers
     for subject, _ in [*_breakers_of(state.tables, job)]:
         row = table.find(subject)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from msgspec import Meta, Struct, json
 
-from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Id, Ms
@@ -63,10 +63,12 @@ class LoweredLimit(Struct, array_like=True, frozen=True, gc=False):
 
 
 class LowerLimits(Struct, array_like=True, frozen=True, gc=False, tag=470):
-    """Count an outage error of a step against the adaptive limits of its running attempt."""
+    """Count an outage error of a step against the adaptive limits of its running attempt, and with
+    `counts_for_breakers` also against its circuit breakers."""
 
     job_id: Id
     attempt: Count
+    counts_for_breakers: bool = False
 
 
 class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
@@ -137,6 +139,7 @@ class LoweredLimits(KeyedTable[LimitSubject, LoweredLimit]):
 RESOURCE_TYPE = ResourceType(
     name="lowered limit",
     level=LEVEL_17,
+    later={LEVEL_18: ("LowerLimits.counts_for_breakers",)},
     counts_as="definitions",
     tables=(LoweredLimits,),
     commands=(LowerLimits,),

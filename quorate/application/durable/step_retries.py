@@ -129,11 +129,11 @@ class StepRetries(msgspec.Struct):
             self.failed_on = earlier.merged(FailedOn((worker_id,), is_last))
 
     def excuse(self, error: Exception) -> None:
-        """Takes back the count of the latest try, which an adaptive limit has excused."""
+        """Takes back the count of the latest try, which the cluster has excused."""
         self._count -= 1
         self._context.log(
-            f"step {names.format_key(self._key)} ran above an adaptive concurrency limit, so its "
-            f"{type_name(error)} uses no retry"
+            f"step {names.format_key(self._key)} met an open circuit breaker or ran above an "
+            f"adaptive concurrency limit, so its {type_name(error)} uses no retry"
         )
 
 

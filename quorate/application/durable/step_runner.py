@@ -131,7 +131,7 @@ class StepRunner:
                             move = replace(move, known=KEYLESS_RESULT)
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
-                    if not self._context.max_retries:
+                    if step.kind == "value" or not self._context.max_retries:
                         move = self._note_progress(step, move)
                     await function.send_move(move, step)
                     if not self._context.has_saved_step:
@@ -179,8 +179,8 @@ class StepRunner:
         return DurableRequest("completed", step.key, Raw(text), began, seconds, known=known)
 
     def _note_progress(self, step: OpenCall, move: DurableRequest) -> DurableRequest:
-        """Lets a job without retries resume after this step. A time or random value is no progress,
-        which the cluster learns from the returned move."""
+        """Lets a job without retries resume after this step. A time or random value is no progress
+        and closes no circuit breaker, which the cluster learns from the returned move."""
         if step.kind != "value" and not self._has_begun_clean_up:
             self._context._note_resume_point()
         elif step.kind == "value" and move.known == NO_KEY_READ:

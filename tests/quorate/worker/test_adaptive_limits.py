@@ -280,22 +280,6 @@ async def test_the_last_try_is_free_too_but_not_at_a_limit_of_one(
 
 
 @simulation()
-async def test_a_breaker_ignores_the_steps_that_lower_the_limit(cluster: ObservedCluster) -> None:
-    async def fail() -> None:
-        raise ConnectionError
-
-    @cluster.app.task(name="call", max_retries=1)
-    async def call(ctx: Context) -> None:
-        await ctx.run("request", fail)
-
-    await cluster.app.client.task_names.change("call", concurrency=5, adaptive=True, breaker=1)
-    await cluster.start_worker()
-    assert await statuses([await call.submit()]) == ["failed"]
-    view = await cluster.app.client.task_names.get("call")
-    assert (view.current_concurrency, view.breaker_opened_at) == (1, None)
-
-
-@simulation()
 async def test_a_function_that_sleeps_after_its_step_raises_the_limit(
     cluster: ObservedCluster,
 ) -> None:

@@ -80,7 +80,10 @@ class BlockedLines:
         if limits is None:
             return COUNT_MAX
         is_entered = head[0] % 1 > 0
-        room, subject, opens_ms = limits.for_lane(line.key, is_entered=is_entered)
+        if line.passes_breakers:
+            room, subject, opens_ms = limits.for_clean_up(line.key)
+        else:
+            room, subject, opens_ms = limits.for_lane(line.key, is_entered=is_entered)
         if subject is not None:
             cause: Cause = (RESUMING, *subject) if is_entered else subject
             self._lane_limits[cause] = line.key, subject, is_entered
@@ -104,7 +107,10 @@ class BlockedLines:
         limits = self._ready.headroom
         if limits is None or line.row is None:
             return COUNT_MAX
-        room, subject, opens_ms = limits.for_row(line.key, line.row)
+        if line.passes_breakers:
+            room, subject, opens_ms = limits.for_clean_up(line.key, line.row.asks)
+        else:
+            room, subject, opens_ms = limits.for_row(line.key, line.row)
         if subject is None:
             return room
         for usage in line.row.places:

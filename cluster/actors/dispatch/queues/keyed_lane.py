@@ -32,6 +32,9 @@ STALE_MIN = 1_024
 SHORT_LINE_MAX = 8  # entries
 MOVED_AT_ONCE = 250  # Jobs that one call moves from the FIFO to the lines of their keys.
 
+# Tells the lines of a lane apart: their keys, which are in a tuple for a `CleanUpLine`.
+LineIdentity = KeyRow | tuple[KeyRow | None] | None
+
 
 def key_value(row: KeyRow | None, name: str) -> str:
     """Return a job's value for the key `name`, or "" if it has none."""
@@ -56,6 +59,10 @@ class KeyLine(Line):
         self.row = row
         self.share_value = key_value(row, keyed.fair_by) if keyed.fair_by else ""
         self._jobs: Lane | tuple[QueueEntry, ...] = ()
+
+    @property
+    def identity(self) -> LineIdentity:
+        return self.row
 
     def as_lane(self) -> Lane:
         if isinstance(self._jobs, Lane):
@@ -136,6 +143,29 @@ class KeyLine(Line):
         return len(jobs) if isinstance(jobs, Lane) else sum([entry.live for entry in jobs])
 
 
+class CleanUpLine(KeyLine):
+    """The functions of a lane that have the same keys, or none, and only run undos or clean-up.
+    They go ahead of new jobs in every order of their queue, and pass open circuit breakers."""
+
+    __slots__ = ()
+    passes_breakers = True
+
+    def __init__(self, keyed: KeyedLane, row: KeyRow | None) -> None:
+        super().__init__(keyed, row)
+        self._jobs = Lane(*keyed.key)
+
+    @property
+    def identity(self) -> LineIdentity:
+        return (self.row,)
+
+    def reorder(self) -> None:
+        """The queue's order does not apply."""
+
+    def add(self, entry: QueueEntry) -> None:
+        self.unpack().add_resuming(entry)
+        self.keyed.context.changed.append(self)
+
+
 class KeyedLane:
     """The ready jobs of one queue and task that have keys, or the worker requirements `wants`."""
 
@@ -153,7 +183,7 @@ class KeyedLane:
         self.fifo.keyed = self
         self.fifo.wants = wants
         self.fifo.news = context.changed
-        self._lines: dict[KeyRow | None, KeyLine] = {}
+        self._lines: dict[LineIdentity, KeyLine] = {}
         self._stale = 0
         self._stale_max = STALE_MIN
 
@@ -185,6 +215,10 @@ class KeyedLane:
                 self._add_to_lines(to_queue_entry(entry))
         else:
             self.fifo.add_all(priority, entries)
+
+    def add_clean_up(self, row: KeyRow | None, entry: QueueEntry) -> None:
+        line = CleanUpLine(self, row)
+        self._lines.setdefault(line.identity, line).add(entry)
 
     def _add_to_lines(self, entry: QueueEntry) -> None:
         for row, part in entry.parts(self.context.keys_by_job.get):
@@ -274,9 +308,10 @@ class KeyedLane:
         if isinstance(line, KeyLine):
             jobs = line.take(head[0], bound, count)
             if limits is not None:
-                limits.reserve(self.key, jobs, line.row.asks if line.row is not None else ())
+                asks = line.row.asks if line.row is not None else ()
+                limits.reserve(self.key, jobs, asks, passes_breakers=line.passes_breakers)
             if not line:
-                del self._lines[line.row]
+                del self._lines[line.identity]
         elif limits is None:
             jobs = line.take(head[0], bound, count)
         else:
@@ -325,7 +360,7 @@ class KeyedLane:
         for line in list(self._lines.values()):
             line.compact()
             if not line:
-                del self._lines[line.row]
+                del self._lines[line.identity]
         self._stale_max = max(STALE_MIN, sum(map(len, self._lines.values())) // 2)
 
     def compact(self) -> int:

@@ -20,9 +20,11 @@ from cluster.machine.jobs.assignment_limit_checks import (
     key_limit_checks,
     limit_checks,
     running_with_key,
+    without_breakers,
 )
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, KeyUsages, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
+from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.declared_limits import NO_LIMITS
 from cluster.machine.limits.table import MS_NS, LimitSubject, is_scoped
 from cluster.machine.state import State
@@ -32,6 +34,10 @@ LaneKey = tuple[str, str]
 # How many jobs can start. If none can, also the limit and when it reopens (0: when a job ends).
 Room = tuple[int, LimitSubject | None, int]
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.
+
+
+def _for_clean_up(checks: list[LimitCheck]) -> list[LimitCheck]:
+    return [check.without_rate_cost() for check in without_breakers(checks)]
 
 
 class Headroom:
@@ -81,7 +87,16 @@ class Headroom:
         checks = self._lane_demands(lane, head[0] % 1 > 0) if self.restricts(lane) else []
         if (row := tables.job_keys.jobs.get(head[2])) is not None:
             checks += key_limit_checks(tables, self.with_scoped(lane, row.asks))
+        if tables.breakers.open and passes_breakers(self._state(), head[2]):
+            return without_breakers(checks)
         return checks
+
+    def for_clean_up(self, lane: LaneKey, asks: SubjectCosts | None = None) -> Room:
+        """Return the room for a `CleanUpLine` under the limits of its lane, or else of its keys."""
+        tables = self._state().tables
+        if asks is None:
+            return self._for_all(_for_clean_up(limit_checks(tables, lane)))
+        return self._for_all(_for_clean_up(key_limit_checks(tables, self.with_scoped(lane, asks))))
 
     def room_for_new(self, lane: LaneKey) -> int:
         """Return how many new jobs of this lane the limits let start now. Always 0 if the queue
@@ -292,12 +307,15 @@ class Headroom:
         asks: SubjectCosts = (),
         *,
         is_entered: bool = False,
+        passes_breakers: bool = False,
     ) -> None:
         """Reserve capacity for jobs that were taken and will be assigned."""
         tables = self._state().tables
         job_demands = self._lane_demands(lane, is_entered)
         if asks:
             job_demands += key_limit_checks(tables, self.with_scoped(lane, asks))
+        if passes_breakers:
+            job_demands = _for_clean_up(job_demands)
         if job_demands:
             self._reserve(ids_of(jobs), job_demands)
 

@@ -46,6 +46,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     surely_none_in,
     to_queue_entry,
 )
+from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
@@ -180,6 +181,7 @@ class ReadyQueues:
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
+        self._passes_breakers: Callable[[int], bool] = lambda job_id: False
         self.context = LaneContext()
         self.blocked = BlockedLines(self)
         self.claims = Claims(self)
@@ -198,6 +200,7 @@ class ReadyQueues:
     def watch(self, state: State, headroom: Headroom) -> None:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
+        self._passes_breakers = partial(passes_breakers, state)
         self.context.headroom = headroom
         self.context.keys_by_job = self._keys.jobs
         self._refresh_limits()
@@ -306,6 +309,7 @@ class ReadyQueues:
             self._lanes, self._lanes_max = new._lanes, new._lanes_max
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
             self._placed, self._functions = new._placed, new._functions
+            self._passes_breakers = new._passes_breakers
             self._arrivals.clear()
             self._held.clear()
             new.context.headroom = self.context.headroom
@@ -324,6 +328,7 @@ class ReadyQueues:
     def _fill(self, state: State) -> None:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
+        self._passes_breakers = partial(passes_breakers, state)
         self.context.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
             self._add(entries)
@@ -412,12 +417,22 @@ class ReadyQueues:
     def _add_if_resuming(self, entry: NewlyReadyEntry) -> bool:
         """Add a resuming durable function ahead of new jobs, and return whether that was done.
         Functions with keys, or in a queue with its own order, get no such preference."""
+        if entry.attempt and self._add_if_cleaning_up(entry):
+            return True
         if (
             self._functions.is_suspended(entry.id, entry.attempt)
             and entry.id not in self._keys.jobs
         ):
             return self._lane(entry.spec_row.lane).add_resuming(to_queue_entry(entry))
         return False
+
+    def _add_if_cleaning_up(self, entry: NewlyReadyEntry) -> bool:
+        if entry.state != READY or not self._passes_breakers(entry.id):
+            return False
+        row = self._keys.jobs.get(entry.id)
+        lane = self._keyed_lane(entry.spec_row.lane, None if row is None else row.wants)
+        lane.add_clean_up(row, to_queue_entry(entry))
+        return True
 
     def _add_if_urgent(self, entry: NewlyReadyEntry) -> bool:
         """On a full node, the children of running jobs get the top priority. Add such an entry
@@ -669,6 +684,8 @@ class ReadyQueues:
         self.accounts.settle([job.id for job in jobs], 0)
         levels: dict[tuple[tuple[str, str], int], list[Job]] = {}
         for job in jobs:
+            if job.attempt and self._add_if_cleaning_up(job):
+                continue
             row = self._keys.jobs.get(job.id) if self._keys.jobs else None
             if job.state == READY and row is not None:
                 lane = self._keyed_lane(job.spec_row.lane, row.wants)

@@ -92,6 +92,8 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Yie
         free_retry_ms = command.free_retries_ms[count - 1] if command.free_retries_ms else 0
         if is_open and not command.is_final and not starts_only_once(state, job):
             run_at_ms = circuit_breakers.deferred_until_ms(state, job)
+            if command.not_before_ms:
+                run_at_ms = max(run_at_ms, command.not_before_ms[count - 1])
         elif free_retry_ms and _has_free_retry(state, job):
             run_at_ms = max(free_retry_ms, state.now_ms)
         else:
