@@ -46,6 +46,7 @@ HOOKS = {
     "outbox.submit_sync": "quorate.contrib.outbox:submit_sync",
     "after_commit.submit": "quorate.contrib.outbox.after_commit:submit",
     "after_commit.submit_sync": "quorate.contrib.outbox.after_commit:submit_sync",
+    "after_commit.stand_in_for_outbox": "quorate.contrib.outbox.after_commit:stand_in_for_outbox",
     "outbox.relay": "quorate.contrib.outbox:Relay",
     "schedules.import": "quorate.contrib.importers.cli.schedules_import_command:add",
     "metrics.serve": "quorate.contrib.integrations.prometheus:serve",

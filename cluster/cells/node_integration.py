@@ -578,6 +578,10 @@ class CellRuntime:
             return {HOME: self.ages_s()[self.name]}
         return self.ages_s()
 
+    def cells_below(self, level: int) -> list[str]:
+        """Return the cells that have not reported this feature level to `home`'s leader."""
+        return [] if self.publisher is None else self.publisher.cells_below(level)
+
     def differences_of(self, cell: str) -> str:
         """Return the pauses and secrets for which a cell is unconfirmed, or ""."""
         return "" if cell == self.name and self.is_confirmed else self._differences.get(cell, "")

@@ -14,7 +14,7 @@ from ..clients.job_request_builder import JobRequest, job_request
 from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError
-from .computed_limit_keys import require_fixed
+from .computed_limit_keys import options_for_later
 from .lost_result_types import check_payload
 from .option_validation import require_no_outbox
 from .tasks import Task
@@ -162,7 +162,7 @@ def _workflow_step(
         if previous is UNSET:
             request = link.request(UNSET, {})
         else:
-            request = job_request(link.name, UNSET, require_fixed(link.options, link.name))
+            request = job_request(link.name, UNSET, options_for_later(link))
             arguments = link.signature().handed(previous)
             request.payload = msgspec.Raw(
                 msgspec.json.encode(previous if arguments is UNSET else arguments)

@@ -12,7 +12,7 @@ from msgspec import UNSET
 from ..clients.job_request_builder import JobRequest, job_request
 from ..errors import TaskDefinitionError
 from ..wire.parsing.app_release_label import ANY
-from .computed_limit_keys import require_fixed
+from .computed_limit_keys import options_for_later
 
 if TYPE_CHECKING:
     from .static_task_types import TaskOptions
@@ -81,7 +81,7 @@ class Undoable:
         undo."""
         if self.undo_task is None:
             return None
-        options = require_fixed(self.undo_task.options, self.undo_task.name)
+        options = options_for_later(self.undo_task)
         # The undo may run long after the current release is gone.
         options = {**options, "release": ANY}
         return job_request(self.undo_task.name, UNSET, options)._without_contract()

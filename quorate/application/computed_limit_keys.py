@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from .arguments.argument_keys import Argument
+
+if TYPE_CHECKING:
+    from .tasks import Task
 
 COMPUTED = ("keys", "costs")
 Values = Mapping[str, Any]
@@ -30,14 +33,42 @@ def require_mapping(options: Values, name: str) -> Values:
     return values
 
 
-def require_fixed(options: Values, task: str) -> Values:
+def require_fixed(options: Values, task: str) -> None:
     """Rejects computed keys and costs, for a job whose arguments are not known in advance."""
-    if is_computed(options):
-        raise TaskDefinitionError(
-            f"{task} is a step of a workflow, so its limit keys (keys=) and their rate-limit "
-            "costs (costs=) must be fixed values, not functions"
-        )
-    return options
+    for option in COMPUTED:
+        for key, value in require_mapping(options, option).items():
+            if isinstance(value, Argument):
+                raise TaskDefinitionError(
+                    f"{task} is a step or an undo, so the cluster reads keys[{key!r}] as the task "
+                    f"declares it. Put {value!r} and the key's cost in the task's decorator"
+                )
+            if callable(value):
+                advice = "a fixed value or an Argument" if option == "keys" else "a number"
+                raise TaskDefinitionError(
+                    f"{task} is a step or an undo, so no function can compute its "
+                    f"{option}[{key!r}]. Give {advice}"
+                )
+
+
+def options_for_later(task: Task[Any]) -> Values:
+    """Returns the options of a step or an undo. They lack the keys that the task declares with
+    `Argument`, which the cluster adds with their costs. Raises like `require_fixed`."""
+    options = task.options
+    if not is_computed(options):
+        return options
+    declared = task.app.tasks.get(task.name, task).options
+    declared_keys = {} if task.framework_call is not None else require_mapping(declared, "keys")
+    keys, costs = ({**require_mapping(options, option)} for option in COMPUTED)
+    for key, value in declared_keys.items():
+        cost = costs.get(key, 1)
+        has_declared_cost = cost == require_mapping(declared, "costs").get(key, 1)
+        if isinstance(value, Argument) and value.has_path_of(keys.get(key)) and has_declared_cost:
+            del keys[key]
+            if not callable(cost):
+                costs.pop(key, None)
+    fixed = {**options, "keys": keys, "costs": costs}
+    require_fixed(fixed, task.name)
+    return fixed
 
 
 def compute_keys(options: Values, arguments: Values, task: str) -> dict[str, Any]:

@@ -3,7 +3,8 @@
 A type checker cannot add keywords to a function's signature. So there is one overload for each
 option, in which the other keywords are checked only at runtime. A call without options is checked
 against the function itself. No value satisfies the last overload, which exists so that mypy does
-not list all overloads in its error.
+not list all overloads in its error. The overloads with `| ArgumentOf` accept no further call. They
+resemble a wrong call enough that mypy picks them, and names the wrong argument.
 """
 
 from __future__ import annotations
@@ -37,6 +38,11 @@ if TYPE_CHECKING:
     class ArgumentOf(Protocol[F_co]):
         """The parameter type of the last, catch-all overload of `SubmitCall`, which keeps mypy's
         error short. No value satisfies it, because `__sizeof__` never returns a function."""
+
+        def __sizeof__(self) -> F_co: ...  # type: ignore[override]
+
+    class ValidKeyword(Protocol[F_co]):
+        """Like `ArgumentOf`, for a keyword that is unknown or has the wrong type."""
 
         def __sizeof__(self) -> F_co: ...  # type: ignore[override]
 
@@ -305,6 +311,88 @@ if TYPE_CHECKING:
         def __call__(self: One[A, X], a: A = ..., /, *, outbox: object, **c: Any) -> X: ...
         @overload
         def __call__(self: Two[A, B, X], a: A, b: B, /, *d: Any, outbox: object, **c: Any) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A], Any], X],
+            a: A | ArgumentOf[F_co],
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A], Any], X],
+            a: A | ArgumentOf[F_co],
+            /,
+            **options: ValidKeyword[F_co],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            /,
+            **options: ValidKeyword[F_co],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, Context], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, Context], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            /,
+            **options: ValidKeyword[F_co],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, C], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            c: C | ArgumentOf[F_co],
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, C], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            c: C | ArgumentOf[F_co],
+            /,
+            **options: ValidKeyword[F_co],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, C, Context], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            c: C | ArgumentOf[F_co],
+            /,
+            **options: Unpack[SubmitOptions],
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: SubmitCall[Callable[[A, B, C, Context], Any], X],
+            a: A | ArgumentOf[F_co],
+            b: B | ArgumentOf[F_co],
+            c: C | ArgumentOf[F_co],
+            /,
+            **options: ValidKeyword[F_co],
+        ) -> X: ...
         @overload
         def __call__(self: SubmitCall[F, X], a: ArgumentOf[F], /, *b: Any, **c: Any) -> X: ...
         def __call__(self, *args: Any, **kwargs: Any) -> Any: ...  # type: ignore[misc]

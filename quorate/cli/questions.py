@@ -30,6 +30,7 @@ def add(verbs: Subparsers) -> None:
     answer.add_argument(
         "value", help='the answer as JSON, e.g. true, 5, {"ok": true}; a string needs no quotes'
     )
+    answer.add_argument("--name", default="", help="the person for whom you answer")
 
 
 async def run_list(client: Client, args: Namespace) -> Printer:
@@ -40,7 +41,8 @@ async def run_list(client: Client, args: Namespace) -> Printer:
 async def run_answer(client: Client, args: Namespace) -> Printer:
     """Runs `quorate questions answer`."""
     question = await client.questions.get(args.id)
-    view = await client.questions.answer(args.id, _parse_answer(args.value, question.schema))
+    value = _parse_answer(args.value, question.schema)
+    view = await client.questions.answer(args.id, value, name=args.name)
     return text_printer(f"question {view.id} is answered", view)
 
 

@@ -95,7 +95,9 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         """Yields status changes, progress and log lines live, until the job ends."""
         return self.client.jobs.events(self.id)
 
-    def stream(self, *, step: Name | None = None, only_new: bool = False) -> Stream[R]:
+    def stream(
+        self, *, step: Name | None = None, only_new: bool = False, after: str | None = None
+    ) -> Stream[R]:
         """Streams the values that the job passes to `ctx.send`, each once and in order.
 
         Use it as `async for piece in job.stream()`. The loop ends with the job, and raises like
@@ -107,8 +109,13 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         Args:
             step: Yield only the values that this step sends.
             only_new: Skip the values that were sent before this call.
+            after: The `position` of an earlier stream of this job. The stream continues there,
+                and yields every later `Restart`. None and an empty string mean no position.
+
+        Raises:
+            ValueError: `after` is not a position.
         """
-        return Stream(self, self.client.transport, step, only_new=only_new)
+        return Stream(self, self.client.transport, step, only_new=only_new, after=after)
 
     async def send(
         self, payload: Any = None, *, topic: str = "default", idempotency_key: str | None = None

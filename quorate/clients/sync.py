@@ -424,9 +424,12 @@ class SyncHandle(Generic[R]):
         """Yields status changes, progress and log lines live, until the job ends."""
         return _iterate_blocking(self._handle.events(), self._thread.run)
 
-    def stream(self, *, step: Name | None = None, only_new: bool = False) -> SyncStream[R]:
+    def stream(
+        self, *, step: Name | None = None, only_new: bool = False, after: str | None = None
+    ) -> SyncStream[R]:
         """Streams the values that the job passes to `ctx.send`; see `Handle.stream`."""
-        return SyncStream(self._handle.stream(step=step, only_new=only_new), self._thread)
+        stream = self._handle.stream(step=step, only_new=only_new, after=after)
+        return SyncStream(stream, self._thread)
 
     def send(
         self, payload: Any = None, *, topic: str = "default", idempotency_key: str | None = None
@@ -506,6 +509,17 @@ class SyncStream(Generic[R]):
 
     def __iter__(self) -> Iterator[Any]:
         return _iterate_blocking(aiter(self._stream), self._thread.run)
+
+    @property
+    def step(self) -> Any:
+        """The name of the step or call that sent the last piece, or None outside of steps."""
+        return self._stream.step
+
+    @property
+    def position(self) -> str | None:
+        """The position of the last piece, `Restart` or `Gap`, for `job.stream(after=...)`. It is
+        a short text that fits into a URL or an event's id, or None at the start."""
+        return self._stream.position
 
     @property
     def result(self) -> R:

@@ -88,7 +88,7 @@ async def run_task(
 
     Args:
         task: The task to run.
-        payload: The job's payload.
+        payload: The job's payload. Pass several arguments as one dict, by their names.
         context: A `ContextStub` that records the task's logs, progress and steps.
         steps: Mocked results by step name. These steps do not run. If a result is an exception,
             the step raises it.
@@ -102,7 +102,7 @@ async def run_task(
         PayloadInvalid: The payload does not match the task's parameters.
         AssertionError: The function did not use an entry of `steps`, `events` or `answers`.
     """
-    stub = context or ContextStub(name=task.name)
+    stub = _stub_for(task, context)
     script = stub.recorder.script = StepScript(steps or {}, answers or {})
     for event in _event_pairs(events):
         stub.store.send(*event)
@@ -139,7 +139,7 @@ async def survives_interruptions(
     """
     from .durable_interruption_check import InterruptionCheck
 
-    stub, script = context or ContextStub(name=task.name), StepScript(steps or {}, answers or {})
+    stub, script = _stub_for(task, context), StepScript(steps or {}, answers or {})
     outcome = await InterruptionCheck(task, _encode_payload(task, payload), stub, script).survive(
         _event_pairs(events)
     )
@@ -147,6 +147,18 @@ async def survives_interruptions(
     if outcome.error is not None:
         raise outcome.error
     return _read(task, outcome.value)
+
+
+def _stub_for(task: Task[Any], context: object) -> ContextStub:
+    if context is None:
+        return ContextStub(name=task.name)
+    if not isinstance(context, ContextStub):
+        arguments = ", ".join(f'"{name}": ...' for name in task.signature().names)
+        raise TypeError(
+            f"the argument after the payload must be a ContextStub, not {type(context).__name__}. "
+            f"Pass the arguments of {task.name} as one dict: {{{arguments}}}"
+        )
+    return context
 
 
 def _encode_payload(task: Task[Any], payload: Any) -> bytes:

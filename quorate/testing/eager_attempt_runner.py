@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from ..wire.frames.from_node import Assignment
     from ..wire.questions import Asked
     from .eager_mailbox import NodeMailbox
+    from .eager_streams import RecordedStream
 
 POSTPONED_MAX = 100  # After this many postponements, the job is assumed to wait forever.
 PARKED_MS = 86_400_000  # The delay of a job that has reached POSTPONED_MAX.
@@ -158,7 +159,9 @@ class Run:
         run_call: Callable[[Run, PreparedCall], Awaitable[Any]],
         mailbox: NodeMailbox,
         public_id_secret: str,
+        stream: RecordedStream,
     ) -> None:
+        self.stream = stream
         self.assignment = assignment  # The assignment of the latest attempt.
         self._task = task
         self._public_id_secret = public_id_secret
@@ -278,6 +281,8 @@ class Run:
         context._stops_for_result = job.fit is not None and job.fit.stops_for_result
         context.public_ids = self._public_id_secret or context.public_ids
         context.recorder.running_task = self._task
+        context.recorder.stream = self.stream
+        self.stream.attempt = job.attempt
         context.recorder.non_retryable = self._task.non_retryable
         self._store.mailbox = self._mailbox
         self._store.shard_fault = self.shard_fault
@@ -306,8 +311,8 @@ class Run:
         """The open questions of the function, by the number of their wait."""
         return {} if self._is_dead_letter else self._store.questions
 
-    def answer(self, number: int, value: msgspec.Raw) -> None:
-        self._store.answer(number, value)
+    def answer(self, number: int, value: msgspec.Raw, by: str) -> None:
+        self._store.answer(number, value, by)
         self.is_away = False
 
     @property

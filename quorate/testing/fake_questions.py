@@ -52,8 +52,9 @@ def _answer(runs: Iterable[Run], question: QuestionView, body: bytes) -> Questio
     if (mismatch := find_schema_violation(schema, msgspec.json.decode(request.value))) is not None:
         raise ValidationError(f"the answer's value{mismatch.pointer} is invalid: {mismatch.text}")
     run = next(run for run in runs if str(run.assignment.job_id) == question.job_id)
-    run.answer(int(question.id.rpartition("-")[2]), request.value)
-    return msgspec.structs.replace(question, status="answered", answered_by="test")
+    by = f"{name}, by test" if (name := request.name.strip()) else "test"
+    run.answer(int(question.id.rpartition("-")[2]), request.value, by)
+    return msgspec.structs.replace(question, status="answered", answered_by=by)
 
 
 def _json(value: Any) -> Response:

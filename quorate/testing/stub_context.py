@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from ..application.durable.function_attempt import Function
     from ..application.durable.task_scope import Branch
+    from .eager_streams import RecordedStream
     from .memory_mailbox import MemoryMailbox
     from .memory_step_store import MemoryStepStore
     from .mocked_steps import StepScript
@@ -51,6 +52,7 @@ class RecordingPort:
         self.checkpoints: list[bytes] = []
         self.used: dict[str, int] = {}  # The reported cost, by key.
         self.pieces: list[Any] = []
+        self.stream: RecordedStream | None = None  # It is set if readers can follow the job.
         self.submitted: list[str] = []  # Descriptions of the submissions between steps.
         # The loop that serves calls from threads.
         self.event_loop: asyncio.AbstractEventLoop | None = None
@@ -80,7 +82,12 @@ class RecordingPort:
     def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         if text is not None:
             self.pieces.append(msgspec.json.decode(text))
+        if self.stream is not None:
+            self.stream.put(step, text)
         return DONE
+
+    def sending_of(self, context: Context) -> RecordedStream | None:
+        return self.stream
 
     def report_used(self, context: Context, name: str, amount: int) -> None:
         self.used[name] = amount

@@ -34,7 +34,8 @@ class InitRequest(Request):
 class KeyRequest(Request):
     """Creates an API key. `queues` restricts it to those queues. `payloads` says whether it may
     read payloads, outputs and logs; the role sets the default. `tenant` confines it to a tenant's
-    namespace. A tenant's admin creates keys for that tenant."""
+    namespace. A tenant's admin creates keys for that tenant. `answers` lets it list and answer
+    questions, which otherwise needs the role operator."""
 
     role: Role
     name: PrintableLabel
@@ -42,6 +43,7 @@ class KeyRequest(Request):
     queues: Annotated[list[PrintableLabel], Meta(max_length=QUEUES_MAX)] = []
     payloads: bool | None = None
     expires_seconds: Annotated[float, Meta(gt=0, le=LONG_SECONDS)] | None = None
+    answers: bool = False
 
 
 class RotateRequest(Request):
@@ -79,7 +81,7 @@ class AccessView(Answer):
 class KeyView(Answer):
     """An API key, without its secret. An empty `queues` means all queues. `old_secret_until` is
     when the secret from before the last rotation expires. `last_used_from` is the network address
-    of the last request with this key."""
+    of the last request with this key. `answers` says whether it may answer questions."""
 
     id: str
     name: str
@@ -94,6 +96,7 @@ class KeyView(Answer):
     old_secret_until: Time | None = None
     last_used_at: Time | None = None
     last_used_from: str | None = None
+    answers: bool = False
 
 
 class FurtherKey(KeyView, kw_only=True):

@@ -28,7 +28,7 @@ class Asked(Request):
 
 
 class AnswerRequest(Request):
-    """The answer to a question. A person who answers through a link may give a `name`."""
+    """The answer to a question. `name` is the person who has given it."""
 
     value: Annotated[
         Raw, Meta(description="The answer, which must have the type that the question expects.")

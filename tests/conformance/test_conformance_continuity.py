@@ -402,6 +402,7 @@ UNUSED: dict[str, str] = {
         ("cell_identity", "cells", "cell_clusters", "placements", "shard_map", "shard_change"),
         "It needs cells; see tests/cells.",
     ),
+    "streamed_calls": "It holds no work. test_streamed_calls follows it to a new leader.",
     "erasures": "It holds no work. test_erased_jobs follows it through a snapshot.",
     **dict.fromkeys(("scrub_requests", "cleaned_stores"), "It holds no work; see test_scrubs."),
     "splits": "Only a split writes it, which is one of the disturbances.",

@@ -156,6 +156,7 @@ NOT_FILLED: dict[str, str] = {
     "erasures": "Only admins add rows, and the oldest rows are evicted.",
     "scrub_requests": "It has one row.",
     "cleaned_stores": "It refuses nothing, and the oldest rows are evicted.",
+    "streamed_calls": "It refuses nothing, and evicts only the rows of finished jobs.",
     "streamed_jobs": "It refuses nothing, and evicts only the rows of finished jobs.",
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
     **dict.fromkeys(("cell_identity", "cells", "cell_clusters", "placements", "splits"), OF_ADMINS),

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from machine_values import Move, later, spec_of
+from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine import feature_level_support
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.durable.step_journal import AdvanceFunctions, Call, Function, Wait
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -34,7 +36,7 @@ def calling(state: State, m: Move) -> c.Command | None:
         )  # fmt: skip
         keys = KeySet((JobKey("k", "v"),)) if m.d % 4 == 0 else None
         wait = Wait(job.attempt * 100 + number, b'"c%d"' % number)
-        calls.append(
-            Call(job.id, job.attempt, number, wait, [group], keys, undo if m.b % 4 else None)
-        )
+        call = Call(job.id, job.attempt, number, wait, [group], keys, undo if m.b % 4 else None)
+        streams = state.level >= LEVEL_18 and m.c % 2
+        calls.append(replace(call, streams_after=0) if streams else call)
     return AdvanceFunctions(0, [*calls])

@@ -7,13 +7,16 @@ as a gap.
 
 A new leader accepts no chunks of earlier attempts, but records how many each attempt sent. So a
 reader that has all of them continues without a gap.
+
+The chunks of a called job that streams to its caller's readers stay for as long as the caller's.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import msgspec
 from msgspec import DecodeError, Raw, Struct, json
@@ -22,6 +25,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.streaming_attempts import StreamingAttempts
 from cluster.machine.durable.step_journal import COMPLETED, FAILED, Function
+from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.state import State
@@ -43,11 +47,39 @@ YOUNG_S = 15.0  # For this long after an election, workers may still be resendin
 
 ChunkPosition = tuple[int, int]  # (attempt, chunk number). (2, 0) is just before attempt 2.
 STREAM_START = (0, 0)
+STREAM_END = (1 << 62, 0)
 # A job id, or (job id, worker id, attempt) for a finished job, where the sender cannot be verified.
 StreamKey = int | tuple[int, int, int]
 
 _decode_many = msgspec.json.Decoder(list[Raw]).decode
 _encode = msgspec.json.encode
+
+
+class EventFormat(NamedTuple):
+    """Formats the events of one job for one reader. An event's id is a chunk position between
+    `id_prefix` and `id_suffix`. `call` is the name under which the reader's job has called this
+    job, and is empty for the reader's own job."""
+
+    id_prefix: bytes = b"p"
+    id_suffix: bytes = b""
+    call: bytes = b""
+
+    def id_of(self, place: ChunkPosition) -> bytes:
+        return b"%b%d.%d%b" % (self.id_prefix, *place, self.id_suffix)
+
+    def step_field(self, step: bytes) -> bytes:
+        name = b"[%b,%b]" % (self.call, step) if self.call and step else self.call or step
+        return b'"step":%b' % name if name else b""
+
+    def move(self, place: ChunkPosition) -> bytes:
+        """Return a bare id, which is no event, but which the reader remembers."""
+        return b"id: %b\n\n" % self.id_of(place)
+
+    def gap(self, place: ChunkPosition, missing: int | None = None) -> bytes:
+        return _event(b"gap", self.id_of(place), b'{"pieces":%b}' % _encode(missing))
+
+    def restart(self, place: ChunkPosition, step: bytes) -> bytes:
+        return _event(b"restart", self.id_of(place), b"{%b}" % self.step_field(step))
 
 
 class StreamSegment(Struct):
@@ -88,11 +120,8 @@ class BufferedStream:
         self._parts: list[StreamSegment] = []
         self._steps: set[bytes] = set()  # The steps with chunks that no restart has voided.
         self._last_numbers: dict[int, int] = {}  # the last number of each attempt
-        self._cached_range: tuple[ChunkPosition, bytes, ChunkPosition] = (
-            STREAM_START,
-            b"",
-            STREAM_START,
-        )
+        self._cached_request: object = None
+        self._cached_end = STREAM_START
         self._text = b""
 
     def add(self, item: PiecesItem, interrupted: Sequence[bytes] = ()) -> None:
@@ -166,57 +195,58 @@ class BufferedStream:
             del part.texts[:count]
             part.first += count
 
+    @property
+    def steps(self) -> Collection[bytes]:
+        """The steps with chunks that no restart has voided."""
+        return self._steps
+
     def events_after(
-        self, position: ChunkPosition, id_suffix: bytes
+        self, position: ChunkPosition, form: EventFormat, until: ChunkPosition = STREAM_END
     ) -> tuple[bytes, ChunkPosition]:
-        """Return the server-sent events after `position`, and the reader's new position.
-        `id_suffix` is appended to each event id."""
+        """Return the server-sent events after `position` and up to `until`, and the reader's new
+        position."""
         if position >= self.last:
             return b"", position
-        if self._cached_range[:2] != (position, id_suffix) or self._cached_range[2] != self.last:
+        if self._cached_request != (position, form, until) or self._cached_end != self.last:
             events = bytearray()
-            reached = self._append_events(events, position, id_suffix)
-            self._text, self._cached_range = bytes(events), (position, id_suffix, reached)
-        return self._text, self._cached_range[2]
+            self._cached_end = self._append_events(events, position, form, until)
+            self._cached_request = position, form, until
+            self._text = bytes(events)
+        return self._text, self._cached_end
 
     def _append_events(
-        self, events: bytearray, position: ChunkPosition, id_suffix: bytes
+        self, events: bytearray, position: ChunkPosition, form: EventFormat, until: ChunkPosition
     ) -> ChunkPosition:
         start_index = len(self._parts)
         while start_index and self._parts[start_index - 1].last > position:
             start_index -= 1
         for part in self._parts[start_index:]:
-            if len(events) > SEND_BYTES:
-                return position
             attempt, first = part.attempt, part.first
+            if len(events) > SEND_BYTES or (attempt, first) > until:
+                return position
             skipped = max(position[1] + 1 - first, 0) if attempt == position[0] else 0
             if not self._follows(position, (attempt, first + skipped)):
                 is_known = attempt == position[0] or (attempt == 1 and position == STREAM_START)
                 missing = first - position[1] - 1 if is_known else None
-                id_ = b"p%d.%d%b" % (attempt, first - 1, id_suffix)
-                events += _event(b"gap", id_, b'{"pieces":%b}' % _encode(missing))
-            step = b"" if not part.step else b',"step":%b' % part.step
+                events += form.gap((attempt, first - 1), missing)
             if part.restarts:
                 for name in part.interrupted:  # A reader that resumes here gets all of them again.
-                    id_ = b"p%d.%d%b" % (attempt, first - 1, id_suffix)
-                    events += _event(b"restart", id_, b'{"step":%b}' % name)
+                    events += form.restart((attempt, first - 1), name)
                 if part.step is not None:
-                    id_ = b"p%d.%d%b" % (attempt, first, id_suffix)
-                    events += _event(b"restart", id_, b"{%b}" % step[1:])
+                    events += form.restart((attempt, first), part.step)
                 position = attempt, first
                 continue
+            field = form.step_field(part.step or b"")
+            step = b"," + field if field else b""
             for number, text in enumerate(part.texts[skipped:], first + skipped):
-                events += b'event: piece\nid: p%d.%d%b\ndata: {"value":%b%b}\n\n' % (
-                    attempt, number, id_suffix, text, step,
-                )  # fmt: skip
                 position = attempt, number
-                if len(events) > SEND_BYTES:
+                events += _event(b"piece", form.id_of(position), b'{"value":%b%b}' % (text, step))
+                if len(events) > SEND_BYTES or position >= until:
                     return position
-        # The attempt has ended. A bare id is no event, but the reader remembers it.
-        if position < self.last:
+        if position < self.last:  # The attempt has ended.
             if position != (self.last_attempt, self.last_chunk_number(self.last_attempt)):
-                events += _event(b"gap", b"p%d.%d%b" % (*self.last, id_suffix), b'{"pieces":null}')
-            events += b"id: p%d.%d%b\n\n" % (*self.last, id_suffix)
+                events += form.gap(self.last)
+            events += form.move(self.last)
         return self.last
 
     def _follows(self, position: ChunkPosition, following: ChunkPosition) -> bool:
@@ -291,6 +321,7 @@ class StreamBuffers:
             self._size += stream.size - before
             if item.job_id in self._readers:
                 self._updated_jobs.add(item.job_id)
+            self._updated_jobs.update(filter(self.has_reader, self._callers_of(item.job_id)))
         if self._size > (bytes_max := min(ALL_BYTES_MAX, self._allowed_bytes())):
             self._make_room(bytes_max)
         if self._updated_jobs and self._timer is None:
@@ -405,11 +436,22 @@ class StreamBuffers:
     # -- following the state ---------------------------------------------------------------------
 
     def _schedule_expiry(self, key: StreamKey) -> None:
-        asyncio.get_running_loop().call_later(RETENTION_S, self._forget_ended, key)
+        had_caller = isinstance(key, int) and bool(self._callers_of(key))
+        asyncio.get_running_loop().call_later(RETENTION_S, self._forget_ended, key, had_caller)
 
-    def _forget_ended(self, key: StreamKey) -> None:
-        if key not in self._raft.state.tables.jobs:  # Otherwise the job was retried.
+    def _forget_ended(self, key: StreamKey, had_caller: bool) -> None:
+        jobs = self._raft.state.tables.jobs
+        if key in jobs or key not in self._streams:  # The job was retried, or has lost its room.
+            return
+        callers = self._callers_of(key if isinstance(key, int) else key[0])
+        has_caller = any(caller in jobs for caller in callers)
+        if has_caller or had_caller:
+            asyncio.get_running_loop().call_later(RETENTION_S, self._forget_ended, key, has_caller)
+        else:
             self._forget(key)
+
+    def _callers_of(self, job_id: int) -> Collection[int]:
+        return self._raft.state.tables[StreamedCalls].callers_of(job_id)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if self._streams or self._readers:

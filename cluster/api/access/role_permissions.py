@@ -7,14 +7,16 @@ from typing import Literal, NamedTuple
 
 from cluster.machine.access.role_types import Role
 
-AccessRight = Literal["open", "read", "payloads", "submit", "work", "operate", "admin", "node"]
+AccessRight = Literal[
+    "open", "read", "payloads", "submit", "work", "answer", "operate", "admin", "node"
+]
 
 ROLES: dict[Role, frozenset[AccessRight]] = {
     "viewer": frozenset(("read",)),
     "submitter": frozenset(("read", "submit")),
     "worker": frozenset(("read", "submit", "work")),
-    "operator": frozenset(("read", "submit", "operate")),
-    "admin": frozenset(("read", "submit", "work", "operate", "admin", "node")),
+    "operator": frozenset(("read", "submit", "answer", "operate")),
+    "admin": frozenset(("read", "submit", "work", "answer", "operate", "admin", "node")),
 }
 # Whether a key of this role sees payloads, outputs and logs by default.
 SEES_PAYLOADS: dict[Role, bool] = {
@@ -58,6 +60,8 @@ class RequiredPermission(NamedTuple):
             return "Needs no key."
         roles = [role for role, rights in ROLES.items() if rights.intersection(self.rights)]
         also = ", and the right to see payloads" * self.payloads
+        if "answer" in self.rights:
+            also += ", or a key from `quorate access create --answers`"
         return f"Needs a key of role {' or '.join(roles)}{also}."
 
 
@@ -81,6 +85,7 @@ DEFINE_TENANT = RequiredPermission(("operate", "work"), by_tenant=True)
 # Like DEFINE_TENANT, within the key's queues.
 DEFINE_QUEUE = RequiredPermission(("operate", "work"), by_queue=True)
 OPERATE_QUEUE = RequiredPermission(("operate",), by_queue=True)
+ANSWER_QUEUE = RequiredPermission(("answer",), by_queue=True)
 ADMIN = RequiredPermission(("admin",))
 ADMIN_TENANT = RequiredPermission(("admin",), by_queue=True)
 NODE = RequiredPermission(

@@ -157,7 +157,7 @@ def parse_worker_id(text: str) -> int:
 async def find_job(services: Services, job_id: int) -> JobView:
     """Finds a job in the state or the history. Raises unknown_job, also if the caller may not see
     the job's queue."""
-    view = await _find(services, job_id)
+    view = await find_job_in_any_queue(services, job_id)
     if not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     return view
@@ -181,7 +181,8 @@ async def require_visible(services: Services, job_id: int) -> None:
         await find_job(services, job_id)
 
 
-async def _find(services: Services, job_id: int) -> JobView:
+async def find_job_in_any_queue(services: Services, job_id: int) -> JobView:
+    """Like `find_job`, but checks no permissions."""
     if services.registry.completions.defers_job(job_id):
         await services.waiters.finished(job_id, DEFERRED_COMMIT_S)
     view = views.job(services.raft.state, job_id)

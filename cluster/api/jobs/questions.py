@@ -1,7 +1,7 @@
 """/v1/questions: lists and answers the questions that durable functions ask people.
 
-A question can be seen and answered by operators of its queue, and without an API key by anyone who
-has its link.
+A question can be seen and answered by operators of its queue, by keys that were created with
+`answers`, and without an API key by anyone who has its link.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.access.role_permissions import OPEN, OPERATE_QUEUE
+from cluster.api.access.role_permissions import ANSWER_QUEUE, OPEN
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, problem_from_rejection
@@ -32,7 +32,13 @@ from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
 from cluster.machine.command_results import Rejected
-from cluster.machine.durable.questions import ANSWERED, AnswerQuestion, Question, questions
+from cluster.machine.durable.questions import (
+    ANSWERED,
+    BY_CHARACTERS_MAX,
+    AnswerQuestion,
+    Question,
+    questions,
+)
 from quorate.wire import questions as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
@@ -114,7 +120,7 @@ class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     job_id: Annotated[str | None, Meta(description="Only questions asked by this job.")] = None
 
 
-@routes.add("GET", "/v1/questions", "List the open questions, oldest first", need=OPERATE_QUEUE)
+@routes.add("GET", "/v1/questions", "List the open questions, oldest first", need=ANSWER_QUEUE)
 async def list_questions(call: ApiRequest[None, QuestionsQuery]) -> Page[wire.QuestionView]:
     state, query, principal = call.services.raft.state, call.query, PRINCIPAL.get()
     table, slicer = questions(state), TimeSlicer(call.services.clock)
@@ -159,7 +165,7 @@ def _find(call: ApiRequest[Any, Any]) -> Question:
     return row
 
 
-@routes.add("GET", "/v1/questions/{question_id}", "Show a question", need=OPERATE_QUEUE)
+@routes.add("GET", "/v1/questions/{question_id}", "Show a question", need=ANSWER_QUEUE)
 async def get_question(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
     return _question_view(_find(call))
 
@@ -168,7 +174,7 @@ async def get_question(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
     "POST",
     "/v1/questions/{question_id}/answer",
     "Answer a question, once",
-    need=OPERATE_QUEUE,
+    need=ANSWER_QUEUE,
     problems=("unknown_question", "answered", "question_over", "validation"),
 )
 async def answer_question(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.QuestionView:
@@ -182,7 +188,11 @@ async def answer_question(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.Q
 async def _answer_question(
     call: ApiRequest[wire.AnswerRequest, Any], row: Question, by: str
 ) -> wire.QuestionView:
+    """`by` describes the key or link. The answer records it after the person's name, which the
+    cluster cannot verify."""
     services, value = call.services, bytes(call.body.value)
+    if name := call.body.name.strip():
+        by = f"{name}, by {by}"[:BY_CHARACTERS_MAX]
     _require_open(services, row)
     if len(value) > wire.ANSWER_BYTES_MAX:
         message = f"an answer has at most {wire.ANSWER_BYTES_MAX} bytes, not {len(value)}"
@@ -257,14 +267,10 @@ async def get_linked(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
 )  # fmt: skip
 async def answer_linked(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The link needs no API key and accepts only one answer."""
-    services, row, name = call.services, _question_of_link(call), call.body.name.strip()
+    services, row = call.services, _question_of_link(call)
     tenant = services.data_keys.owner_of(row.to)
     prefix = "" if tenant == NO_TENANT else f"{tenant}."
     link_description = f"the link sent to {row.to.removeprefix(prefix)}"
     if views.access_activation(services.raft.state) is not None:  # else there is no audit trail
         SIGNER.set(f"{link_description} ({prefix}link)")
-    return _without_private_fields(
-        await _answer_question(
-            call, row, f"{name}, by {link_description}" if name else link_description
-        )
-    )
+    return _without_private_fields(await _answer_question(call, row, link_description))

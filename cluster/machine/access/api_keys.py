@@ -63,6 +63,7 @@ class Key(Struct, array_like=True, frozen=True, gc=False):
     old_until_ms: Ms = 0
     tenant: Annotated[str, Meta(pattern=r"^([a-z0-9][a-z0-9_-]{0,39})?$")] = ""
     is_session: bool = False  # issued in exchange for a single sign-on token
+    may_answer: bool = False  # It may answer questions, whatever its role.
 
     @property
     def is_lasting_admin(self) -> bool:
@@ -336,6 +337,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
         "payloads": row.sees_payloads,
         "expires_ms": row.expires_ms,
         "old_until_ms": row.old_until_ms,
+        **({"answers": True} if row.may_answer else {}),
     }
 
 
@@ -353,7 +355,7 @@ RESOURCE_TYPE = ResourceType(
     tables=(Openings, Keys),
     later={
         LEVEL_16: ("AddKey.sessions_max",),
-        LEVEL_18: ("AddKey.is_once", "Opening.added_once"),
+        LEVEL_18: ("AddKey.is_once", "Opening.added_once", "Key.may_answer"),
     },
     audited={
         OpenAccess: "ask for keys",

@@ -33,7 +33,8 @@ ROW_BYTES = 1_000  # overhead of a question, in addition to its texts
 ENDED_MAX = 10_000  # ended questions that are kept
 ANSWERED, OVER = "answered", "over"
 
-Name = Annotated[str, Meta(max_length=250)]
+BY_CHARACTERS_MAX = 250
+Name = Annotated[str, Meta(max_length=BY_CHARACTERS_MAX)]
 Text = Annotated[str, Meta(max_length=100_000)]  # leaves room for the growth from encryption
 
 

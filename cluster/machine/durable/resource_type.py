@@ -20,6 +20,7 @@ from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions
+from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import (
     AwaitedTopics,
@@ -83,11 +84,20 @@ RESOURCE_TYPE = ResourceType(
             "PastEvent.sent_by",
             "Begin.trim",
         ),
-        LEVEL_18: (FailedSteps, "Leave.failed_tries"),
+        LEVEL_18: (FailedSteps, "Leave.failed_tries", StreamedCalls, "Call.streams_after"),
     },
     counts_as="steps",
     counted_apart={PastEvents: "events", Backlogs: "events", AwaitedTopics: "events"},
-    tables=(Functions, PastEvents, Callers, Backlogs, AwaitedTopics, Declarations, FailedSteps),
+    tables=(
+        Functions,
+        PastEvents,
+        Callers,
+        Backlogs,
+        AwaitedTopics,
+        Declarations,
+        FailedSteps,
+        StreamedCalls,
+    ),
     commands=(AdvanceFunctions, AcceptChanges),
     reducers=("durable.step_and_wait_reducers",),
     forget=_delete_tenant_rows,

@@ -50,6 +50,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import is_lasting, is_random, seed_journal
+from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import Functions
 from cluster.machine.durable.wakeups import durable_functions, end_wait, next_event, take_event
 from cluster.machine.effects import Effects
@@ -387,7 +388,15 @@ def _apply_control_move(
         return 0
     if rejection := _check_limits(table, row, move.wait.size, state.level):
         return rejection
-    return call_child(state, job, row, move, effects)
+    return _call(state, job, row, move, effects)
+
+
+def _call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:
+    rejection = call_child(state, job, row, move, effects)
+    if move.streams_after is not None and not rejection and (wait := row.wait(move.wait.number)):
+        after = job.attempt, move.streams_after
+        state.tables[StreamedCalls].add(state, job.id, job.spec_row.spec.queue, wait, after)
+    return rejection
 
 
 def _open_wait(

@@ -476,7 +476,9 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     `undo` compensates for the job if the function fails permanently. `end` is the outcome of a
     finished job that has the same unique key and exists only in the history. From level 15 on,
     `other_names` has the `stable_name` of each name that the call has had in other releases, and
-    `must_finish` keeps the job from being cancelled once it has begun.
+    `must_finish` keeps the job from being cancelled once it has begun. From level 18 on,
+    `streams_after` passes the job's chunks to the caller's readers, after the chunk with that
+    number of the caller's attempt.
     """
 
     wait: Wait
@@ -487,6 +489,7 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     notes: NoteText = b""
     other_names: tuple[StepValueBytes, ...] = ()
     must_finish: bool = False
+    streams_after: Count | None = None
 
 
 class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):

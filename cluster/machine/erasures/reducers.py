@@ -13,6 +13,7 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.broker_records import DeleteRecords, delete_records
 from cluster.machine.command_results import DONE, CreatedId, Rejected, Result
 from cluster.machine.durable.questions import questions
+from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.effects import Effects
 from cluster.machine.erasures.obstacles import is_unfinished
 from cluster.machine.erasures.resource_type import (
@@ -77,6 +78,7 @@ def _erase_jobs(state: State, command: EraseWork) -> Yielding[None]:
         if (letter := delete_dead_letter(state, job_id)) is not None:
             notify_purged(state, job_id, letter.job.payload)
         tables.callers.drop(job_id)
+        tables[StreamedCalls].drop(job_id)
         if (mailbox := tables.mailboxes.by_job.get(job_id)) is not None:
             tables.mailboxes.drop(mailbox)
         free_unique(state, command.cache_keys.get(job_id, ""), job_id)

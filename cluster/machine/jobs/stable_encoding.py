@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from cluster.machine.access.api_keys import AddKey
+from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.alerts.table import DescribeIncident, Incident, MoveIncident
 from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
 from cluster.machine.applications.tables import Outline, Owned, TaskCode, Version
@@ -117,6 +117,8 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     TaskCode: "queue parameters options",
     StoreVersion: "row",
     AddKey: "key",
+    Key: "id digest role name queues sees_payloads expires_ms created_ms made_by old_digest "
+    "old_until_ms tenant is_session",
     step_journal.Record: "name kind value began at_ms took_ms attempt event event_number",
     Message: "id topic payload expects_reply sent_ms received_ms replied_ms reply is_rejected",
     SendMessage: "job_id queue topic payload expects_reply request_key fingerprint request_ttl_ms "

@@ -25,6 +25,7 @@ from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.checkins import Checkins
 from cluster.machine.commands import DeleteSchedule
 from cluster.machine.durable.questions import Questions
+from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import (
     AwaitedTopics,
@@ -107,6 +108,10 @@ class TenantRemoval:
         for caller in [*tables.callers.rows()]:
             if self._removes_jobs((caller.job_id, *caller.calls)):
                 tables.callers.drop(caller.job_id)
+            yield
+        for streaming in [*tables[StreamedCalls].rows()]:
+            if self._is_removed(streaming.queue):
+                tables[StreamedCalls].drop(streaming.job_id)
             yield
         for mailbox in [*tables.mailboxes.by_job.values()]:
             if self._is_removed(queue_of(tables, mailbox.job_id) or mailbox.queue):
@@ -287,7 +292,7 @@ class TenantRemoval:
 # The steps of a removal in their order, each with the snapshot sections from which it deletes.
 REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] = {
     TenantRemoval.unique_keys: ("uniques",),
-    TenantRemoval.links: ("dependents", "callbacks", "callers", "mailboxes"),
+    TenantRemoval.links: ("dependents", "callbacks", "callers", "streamed_calls", "mailboxes"),
     TenantRemoval.workflows: ("workflows", "item_results"),
     TenantRemoval.jobs: (
         *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),

@@ -34,6 +34,9 @@ class Argument:
     def __repr__(self) -> str:
         return f"Argument({'.'.join(self._names)!r})"
 
+    def has_path_of(self, other: object) -> bool:
+        return isinstance(other, Argument) and other._names == self._names
+
     def __call__(self, arguments: Mapping[str, Any]) -> str | None:
         """Returns the key for these arguments, or None if they have no value at the path."""
         from ...wire.key_paths import key_in

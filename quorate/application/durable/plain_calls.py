@@ -172,6 +172,11 @@ that closes its mailbox and then empties it leaves no message behind."""
 not the keys."""
         ...
 
+    def streaming(self) -> AbstractContextManager[None]:
+        """Passes the pieces of the jobs that `ctx.call` starts inside a block to the readers of
+this job's stream, as in `with ctx.streaming():`. The name of the call is their step."""
+        ...
+
     def part(self, *names_: Name) -> AbstractContextManager[None]:
         """Prefixes the names of all steps in a block: `with ctx.part("invoice", 7):`."""
         ...

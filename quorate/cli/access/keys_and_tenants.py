@@ -35,6 +35,7 @@ COLUMNS = (
     "tenant",
     "queues",
     "payloads",
+    "answers",
     "expires_at",
     "expired",
     "last_used_at",
@@ -102,6 +103,11 @@ def add(verbs: Subparsers) -> None:
             "whether the API key may see payloads, outputs and logs (default: no for viewers "
             "and operators)"
         ),
+    )
+    create.add_argument(
+        "--answers",
+        action="store_true",
+        help="let the API key list and answer questions, which otherwise needs the role operator",
     )
     add_client_command(
         verbs, "tenants", run_tenants, "list the tenants with their quotas and usage"
@@ -206,6 +212,7 @@ def run_create(args: Namespace) -> int:
             tenant=args.tenant,
             queues=queues,
             payloads=sees_payloads,
+            answers=args.answers,
             expires=args.expires,
         ),
     )

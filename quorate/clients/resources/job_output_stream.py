@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import msgspec
 
 from ...wire import decoders
+from ...wire.parsing.stream_positions import StreamPosition
 from ..current_job import waiting_for_others
 from ..response_types import JobView
 from ..stranded_waits import awaiting, job_lacks_worker
@@ -49,14 +50,26 @@ class Stream(Generic[R]):
     interrupted, for example by Unavailable, the next loop resumes at the same position."""
 
     def __init__(
-        self, handle: Handle[R], transport: Transport, step: Name | None, *, only_new: bool
+        self,
+        handle: Handle[R],
+        transport: Transport,
+        step: Name | None,
+        *,
+        only_new: bool,
+        after: str | None = None,
     ) -> None:
+        if after and StreamPosition.parse(after) is None:
+            raise ValueError(f"`after` must be the `position` of a stream, not {after!r:.100}")
         self._handle = handle
         self._transport = transport
         self._query = "?pieces=new" if only_new else ""
         self._step_filter = None if step is None else msgspec.json.encode(step)
         self._received_steps: set[bytes] = set()  # The steps whose values the reader has received.
+        self._is_resumed = bool(after)  # The reader may have values of any step.
+        self._last_step = b""
+        self._position = after or None
         self._cursor = EventCursor()
+        self._cursor.last_id = after or ""
         self._finished_job: JobView | None = None
         self._result: list[R] = []
 
@@ -69,25 +82,39 @@ class Stream(Generic[R]):
                     ):
                         if kind == "end":
                             self._finished_job = decoders.decode(data, type=JobView, strict=False)
-                        elif kind == "gap":
-                            yield _read_gap(data)
-                        elif kind in ("piece", "restart"):
+                        elif kind in ("piece", "restart", "gap"):
                             for item in self._read(kind, data):
+                                self._position = self._cursor.last_id.partition("-")[0]
                                 yield item
         if self._finished_job is not None:
             self._result = [await self._handle.result_in(self._finished_job)]
 
     def _read(self, kind: str, data: bytes) -> Iterator[Any]:
+        if kind == "gap":
+            yield _read_gap(data)
+            return
         chunk = _read_chunk(data)
         step = bytes(chunk.step)
         if self._step_filter not in (None, step):
             return
         if kind == "piece":
             self._received_steps.add(step)
+            self._last_step = step
             yield chunk.value
-        elif step in self._received_steps:  # Otherwise the reader has nothing to discard.
+        elif self._is_resumed or step in self._received_steps:  # Else there is nothing to discard.
             self._received_steps.discard(step)
             yield Restart(_decode_step_name(step))
+
+    @property
+    def step(self) -> Any:
+        """The name of the step or call that sent the last piece, or None outside of steps."""
+        return _decode_step_name(self._last_step)
+
+    @property
+    def position(self) -> str | None:
+        """The position of the last piece, `Restart` or `Gap`, for `job.stream(after=...)`. It is
+        a short text that fits into a URL or an event's id, or None at the start."""
+        return self._position
 
     @property
     def result(self) -> R:

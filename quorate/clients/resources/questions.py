@@ -43,13 +43,18 @@ class Questions(Listable[QuestionView], Readable[QuestionView]):
         found = self.iterate(to=to, job_id=job_id, consistency=consistency)
         return [view async for view in found]
 
-    async def answer(self, question_id: str, value: Any) -> QuestionView:
+    async def answer(self, question_id: str, value: Any, *, name: str = "") -> QuestionView:
         """Answers a question, which resumes the function that asked it.
 
+        Args:
+            name: The person for whom you answer, in at most 100 characters. The answer's `by`
+                is then this name, followed by that of the API key.
+
         Raises:
+            AccessDenied: The key is no operator's, and was created without `--answers`.
             ValidationError: The value does not have the expected type.
             Conflict: The question was already answered.
         """
-        body = AnswerRequest(msgspec.Raw(payloads.encode_payload(self._with_items(value))))
+        body = AnswerRequest(msgspec.Raw(payloads.encode_payload(self._with_items(value))), name)
         path = self._item_path(question_id, "answer")
         return await self._request(QuestionView, "POST", path, body, replayable=False)

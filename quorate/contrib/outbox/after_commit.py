@@ -51,6 +51,24 @@ def submit_sync(
     return [without_loop_thread(handle) for handle in handles]
 
 
+def stand_in_for_outbox(connection: Any) -> Target | None:
+    """Returns the commit that a test follows in place of this outbox, or None if it cannot. Begins
+    a session's transaction, as the insert into the outbox would."""
+    if isinstance(connection, str):
+        return (connection, None) if "django.db" in sys.modules else None
+    if "sqlalchemy" not in sys.modules:
+        return None
+    from .find_sqlalchemy_bind import outbox_bind
+    from .sqlalchemy_commits import session_of
+
+    session, _ = session_of(connection)
+    if session is None:
+        return None
+    if not session.in_transaction():
+        session.begin()
+    return connection, outbox_bind(session)
+
+
 def _hold(app: Scheduler, requests: Sequence[JobRequest], target: Target) -> bool | Future[bool]:
     """Returns whether the jobs wait for a commit, or a future if another thread decides that."""
     if not requests:

@@ -37,18 +37,25 @@ def executor_of(given: Any) -> Any:
     session: Any = given() if isinstance(given, scoped_session) else given
     if not isinstance(session, Session):
         return session
+    if (bind := outbox_bind(session)) is None:
+        return session
+    if FLUSHES_ALWAYS and session.autoflush and not session._flushing:
+        session.flush()
+    return session.connection(bind_arguments={"bind": bind})
+
+
+def outbox_bind(session: Session) -> Any:
+    """Returns the bind of the outbox's database, or None if the session needs no choice."""
     # The attribute is private before SQLAlchemy 2.1.
     binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
     is_routing = type(session).get_bind is not Session.get_bind
     is_sharded = hasattr(session, "execute_chooser")  # which chooses the shard for any statement
     if is_sharded or (not binds and not is_routing):
-        return session
+        return None
     bind = _declared_bind(binds)
     if bind is None:
         bind = _routed_bind(session) if is_routing else _only_bind(session, binds)
-    if FLUSHES_ALWAYS and session.autoflush and not session._flushing:
-        session.flush()
-    return session.connection(bind_arguments={"bind": bind})
+    return bind
 
 
 def _declared_bind(binds: dict[Any, Any]) -> Any:

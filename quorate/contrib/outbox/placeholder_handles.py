@@ -41,7 +41,9 @@ class Written(Handle[R]):
     wait = result = reading = cast("Callable[..., Any]", _refuse)
     cancel = send = request = cast("Callable[..., Any]", _refuse)
 
-    def stream(self, *, step: object = None, only_new: bool = False) -> NoReturn:
+    def stream(
+        self, *, step: object = None, only_new: bool = False, after: object = None
+    ) -> NoReturn:
         self._refuse()
 
 

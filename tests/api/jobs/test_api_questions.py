@@ -168,3 +168,46 @@ async def test_events_and_channels_belong_to_the_jobs_tenant_on_a_shared_worker(
         assert sent.json["delivered"] == count
     (ended, _) = (await tenants.get("cluster", f"/v1/jobs/{job_id}/steps"))["items"]
     assert (ended["event"], ended["result"]) == ("paid:7", "red")
+
+
+async def test_a_key_can_be_allowed_to_answer_and_names_the_person(tenants: Tenants) -> None:
+    job_id = await ask(tenants, "red", "Refund?", "Again?")
+    await ask(tenants, "blue", "Go on?")
+    tenants.keys["web"] = await tenants.key("red", role="submitter")
+    refused = await tenants("web", "GET", "/v1/questions")
+    assert (refused.code, "--answers" in refused.json["detail"]) == ("forbidden", True)
+    tenants.keys["web"] = await tenants.key("red", role="viewer", answers=True)
+    first, second = (await tenants.get("web", "/v1/questions"))["items"]
+    body = {"value": True, "name": "ann"}
+    answered = await tenants("web", "POST", f"/v1/questions/{first['id']}/answer", body)
+    assert answered.json["answered_by"].startswith("ann, by k (")
+    for path in (f"/v1/jobs/{job_id}/cancel", "/v1/queues/mail/purge"):
+        assert (await tenants("web", "POST", path, {})).code == "forbidden"
+    keys = (await tenants.get("red", "/v1/keys"))["items"]
+    assert {key["role"]: key["answers"] for key in keys} == {
+        "admin": True,
+        "submitter": False,
+        "viewer": True,
+    }
+    tenants.keys["other"] = await tenants.key("red", role="viewer", answers=True, queues=["sms"])
+    unseen = await tenants("other", "POST", f"/v1/questions/{second['id']}/answer", body)
+    assert unseen.code == "unknown_question"
+
+
+async def test_a_streamed_call_of_an_encrypted_tenant(tenants: Tenants) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red/encryption", {})
+    job_id = (await tenants("red", "POST", "/v1/jobs", {"name": "t", "queue": "mail"})).json["id"]
+    await (await tenants.api.worker(slots=1, queues=("red.mail",))).take()
+    call = {"job": {"name": "t", "queue": "models"}, "stream": True}
+    move = {"job_id": job_id, "attempt": 1, "number": 1, "kind": "call", "wait": 1}
+    await tenants("red", "POST", "/v1/steps", {"moves": [{**move, "name": SECRET, "value": call}]})
+    await (await tenants.api.worker(slots=1, queues=("red.models",))).take()
+    called = f"/v1/jobs/{int(job_id) + 1}"
+    await tenants("red", "PUT", f"{called}/pieces", {"attempt": 1, "pieces": ["token"]})
+    assert SECRET.encode() not in b"".join(dump(tenants.api.node.raft.state))
+    await tenants("red", "PUT", f"{called}/complete", {"attempt": 1})
+    await tenants("red", "PUT", f"/v1/jobs/{job_id}/complete", {"attempt": 1})
+    tenants.keys["reader"] = await tenants.key("red", role="submitter", queues=["mail"])
+    events = await tenants("reader", "GET", f"/v1/jobs/{job_id}/events")
+    assert f'data: {{"value":"token","step":"{SECRET}"}}'.encode() in events.raw
+    assert (await tenants("reader", "GET", f"{called}/events")).code == "unknown_job"

@@ -306,8 +306,6 @@ async def test_what_functions_send_and_submit() -> None:
             NotDurable, match=r"test_testing.py:\d+ in careless submits 'book' outside"
         ):
             await survives_interruptions(careless)
-        with pytest.raises(QuorateError, match="does not support streams: use `local_node`"):
-            assert not [piece async for piece in (await book.submit("read")).stream()]
 
 
 async def _submit_book() -> str:

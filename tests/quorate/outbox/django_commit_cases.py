@@ -76,6 +76,16 @@ def ledger(jobs: SubmittedJobs, caplog: pytest.LogCaptureFixture) -> Callable[[]
     return read
 
 
+def test_the_kit_follows_the_alias_of_an_outbox(ledger: Any) -> None:
+    with transaction.atomic():
+        confirm.submit_sync(0, outbox="default")
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        confirm.submit_sync(1, outbox="default")
+        assert ledger() == ([], 0)
+    assert ledger() == ([1], 0)
+
+
 def test_a_manual_savepoint_discards_the_jobs_since_its_creation(ledger: Any) -> None:
     with transaction.atomic():
         before_any_job = transaction.savepoint()

@@ -17,6 +17,7 @@ from chaos.live.processes import ROOT
 from quorate import PayloadInvalid, QuorateError, Scheduler
 from quorate.contrib.outbox.placeholder_handles import NotSubmitted
 from quorate.errors import Conflict
+from quorate.outbox import outbox_table
 from quorate.testing import SubmittedJobs, submitted
 
 sqlalchemy = pytest.importorskip("sqlalchemy")
@@ -208,3 +209,38 @@ def test_the_ends_of_a_django_transaction(
     cases = Path(__file__).with_name("django_commit_cases.py")
     command = [sys.executable, "-m", "pytest", "--tb=short", cases]
     subprocess.run(command, cwd=ROOT, env=env, check=True)
+
+
+def test_the_kit_follows_the_session_of_an_outbox(jobs: SubmittedJobs, session: Any) -> None:
+    for end in (session.rollback, session.commit):  # The submission begins the transaction.
+        confirm.submit_sync(1, outbox=session)
+        confirm.submit_many_sync([2], outbox=session)
+        app.submit_sync("elsewhere", 3, outbox=session)
+        app.submit_many_sync([confirm.job(4)], outbox=session)
+        assert jobs == []
+        end()
+    assert payloads(jobs) == [1, 2, 3, 4]
+
+
+async def test_the_kit_follows_the_outbox_of_an_async_session(jobs: SubmittedJobs) -> None:
+    extension = pytest.importorskip("sqlalchemy.ext.asyncio")
+    engine = extension.create_async_engine("sqlite+aiosqlite://")
+    async with extension.AsyncSession(engine) as session:
+        for end in (session.rollback, session.commit):
+            await confirm.submit(1, outbox=session)
+            await app.submit("elsewhere", 2, outbox=session)
+            await app.submit_many([confirm.job(3)], outbox=session)
+            assert jobs == []
+            await end()
+    await engine.dispose()
+    assert payloads(jobs) == [1, 2, 3]
+
+
+def test_the_kit_finds_the_outbox_among_several_databases(jobs: SubmittedJobs) -> None:
+    own, other = (sqlalchemy.create_engine("sqlite://") for _ in range(2))
+    tables = outbox_table(sqlalchemy.MetaData()), sqlalchemy.Table("other", sqlalchemy.MetaData())
+    with orm.Session(binds=dict(zip(tables, (own, other), strict=True))) as session:
+        confirm.submit_sync(1, outbox=session)
+        assert jobs == []
+        session.commit()
+    assert payloads(jobs) == [1]
