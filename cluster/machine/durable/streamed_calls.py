@@ -83,7 +83,7 @@ class StreamedCalls(KeyedTable[int, StreamingCaller]):
         if (row := self._rows.pop(job_id, None)) is None:
             return
         self._calls_count -= len(row.calls)
-        for called_id in {call.job_id for call in row.calls}:
+        for called_id in dict.fromkeys(call.job_id for call in row.calls):
             self._callers[called_id].remove(job_id)
             if not self._callers[called_id]:
                 del self._callers[called_id]

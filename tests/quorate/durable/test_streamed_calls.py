@@ -9,7 +9,17 @@ from typing import Any
 import pytest
 
 from cluster.machine.durable import streamed_calls
-from quorate import BeginAgain, Context, Gap, Handle, JobCancelled, Restart, RetryLater
+from quorate import (
+    BeginAgain,
+    Context,
+    Gap,
+    Handle,
+    JobCancelled,
+    JobFailed,
+    NonRetryable,
+    Restart,
+    RetryLater,
+)
 from quorate.wire.parsing.stream_positions import OPEN_CALLS_MAX
 from tests.quorate.observed_nodes import ObservedCluster, simulation
 
@@ -186,6 +196,36 @@ async def test_a_new_reader_joins_a_call_that_is_then_cancelled(cluster: Observe
     await job.cancel()
     with pytest.raises(JobCancelled):
         await anext(items)
+
+
+@simulation()
+async def test_a_reader_resumes_after_a_retry_by_hand(cluster: ObservedCluster) -> None:
+    @cluster.app.task(max_retries=0)
+    async def model(ctx: Context) -> None:
+        await ctx.send(len(runs))
+        runs.append(None)
+        await asyncio.sleep(1)
+        if len(runs) == 1:
+            raise NonRetryable("no")
+
+    @cluster.app.task(max_retries=0)
+    async def agent(ctx: Context) -> None:
+        with ctx.streaming():
+            await ctx.call("answer", model)
+
+    runs: list[None] = []
+    await cluster.start_worker()
+    job = await agent.submit()
+    page = Page()
+    with pytest.raises(JobFailed):
+        await page.follow(job)
+    assert page.shown == {"answer": [0]}
+    await cluster.app.client.jobs.retry(job.id)
+    for each in (page, Page()):
+        await each.follow(job)
+        assert each.shown == {"answer": [1]}
+    assert (await cluster.app.client.jobs.erase([job.id], descendants=True)).complete
+    assert not cluster.leader.raft.state.tables[streamed_calls.StreamedCalls]
 
 
 @pytest.mark.parametrize("position", ["end", "7", "p1", "p1.2_3_4", "p1.2\r\nHost: other"])
