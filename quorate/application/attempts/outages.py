@@ -22,7 +22,8 @@ GROUP_DEPTH_MAX = 3
 class ClassifiedError(Exception):
     """An error whose cause was examined elsewhere, such as in another process.
 
-    With `keeps_backoff`, its `retry_after_seconds` is a minimum, as a `Retry-After` header is."""
+    With `is_outage`, circuit breakers and adaptive limits count it. With `keeps_backoff`, its
+    `retry_after_seconds` is a minimum, as a `Retry-After` header is."""
 
     is_outage = False
     keeps_backoff = False

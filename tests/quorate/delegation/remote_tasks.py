@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from email.message import Message
+from urllib.error import HTTPError
 
 import msgspec
 
@@ -38,3 +40,10 @@ def steps(ctx: Context) -> None:
 @app.task(kind="container", runs_in=PLACE)
 def breaks(number: int) -> None:
     raise ZeroDivisionError(f"{number} / 0")
+
+
+@app.task(kind="container", runs_in=PLACE)
+def is_refused() -> None:
+    headers = Message()
+    headers["Retry-After"] = "20"
+    raise HTTPError("/", 429, "Too Many Requests", headers, None)

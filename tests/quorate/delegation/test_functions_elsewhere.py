@@ -15,8 +15,10 @@ import remote_tasks
 from docker_server import DockerServer, docker_at
 
 from quorate import RetryLater, Scheduler, TaskDefinitionError
+from quorate.application.attempts.exception_reports import requested_delay
 from quorate.contrib.engines.containers.task_payload import ContainerRules
 from quorate.executors import Tools, executors_for
+from quorate.extend import ClassifiedError
 from quorate.testing import ContextStub, run_task
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -86,6 +88,14 @@ async def test_the_exception_of_a_function_reaches_the_worker(
         await played(docker, name, payload, ContextStub(name=name))
     if told == "3 / 0":
         assert type(failed.value).__name__ == "ZeroDivisionError"
+
+
+@pytest.mark.real
+async def test_an_outage_and_its_retry_after_reach_the_worker(docker: DockerServer) -> None:
+    with pytest.raises(ClassifiedError) as failed:
+        await played(docker, "is_refused", b"", ContextStub(name="is_refused"))
+    assert failed.value.is_outage
+    assert requested_delay(failed.value) == (20_000, True)
 
 
 async def test_the_test_kit_runs_a_container_task_locally() -> None:

@@ -9,7 +9,12 @@ from typing import Any
 import pytest
 
 from quorate import NonRetryable, Scheduler
-from quorate.application.attempts.exception_reports import is_retry_later, retry_after_ms
+from quorate.application.attempts.exception_reports import (
+    is_retry_later,
+    requested_delay,
+    retry_after_ms,
+)
+from quorate.application.attempts.outages import OutageRule
 from quorate.executors import Tools, process_pool
 from quorate.executors import process_messages as wire
 from quorate.executors.base import ProcessCrashed
@@ -125,6 +130,15 @@ async def test_the_error_of_a_process_keeps_its_retry_decision(
     error = raised.value
     assert (error.error_type, isinstance(error, NonRetryable)) == ("KeyError", not retryable)
     assert (retry_after_ms(error), is_retry_later(error)) == (delay_ms, postpones)
+
+
+async def test_the_error_of_a_process_keeps_its_outage_and_retry_after(tools: Tools) -> None:
+    failed = wire.Failed("HTTPError", "429", True, "", 20_000, is_outage=True, keeps_backoff=True)
+    await scripted(tools, failed)
+    with pytest.raises(RemoteError) as raised:
+        await ProcessFunction(work, tools).start(b"", ContextStub)
+    assert OutageRule().matches(raised.value)
+    assert requested_delay(raised.value) == (20_000, True)
 
 
 async def test_a_process_that_exits_fails_its_job_and_leaves_the_pool(tools: Tools) -> None:
