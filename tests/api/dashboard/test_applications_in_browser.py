@@ -93,7 +93,7 @@ async def test_applications_are_hidden_unless_there_is_one_that_the_key_may_read
         await at.open("#queues", key=viewer.key)
         await entry.click()
         await at.sees("Failure rate")
-        assert await at.page.get_by_role("button", name="Pin…").count() == 0
+        await expect(at.page.get_by_role("button", name="Pin…")).to_be_disabled()
         await at.open(key=scoped.key)
         await at.sees("Needs attention")
         await at.settles()

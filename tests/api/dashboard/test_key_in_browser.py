@@ -53,7 +53,8 @@ async def test_a_deep_link_survives_single_sign_on() -> None:
         first = await anybody.access.init()
 
         async def known(route: Any) -> None:
-            await route.fulfill(json={"sign_on": ["corp"]})
+            access = await (await route.fetch()).json()
+            await route.fulfill(json={**access, "sign_on": ["corp"]})
 
         async def issuer(route: Any) -> None:
             await route.fulfill(status=302, headers={"Location": f"/#key={first.key}"})
@@ -63,5 +64,6 @@ async def test_a_deep_link_survives_single_sign_on() -> None:
         await at.open("#schedules?schedule=backup")
         await at.click("corp", "link")
         await at.page.wait_for_url("**/#schedules?schedule=backup")
-        await at.page.locator("[name=key]").wait_for(state="detached")
+        await expect(at.page.get_by_label("Signed in as")).to_contain_text("admin")
+        await at.page.unroute_all(behavior="ignoreErrors")
         await expect(at.page.locator("nav [aria-current]")).to_have_text("Schedules")

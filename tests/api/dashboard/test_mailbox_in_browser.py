@@ -37,7 +37,7 @@ async def test_people_see_a_mailbox_and_send_a_message() -> None:
             await at.page.locator("dialog [name=topic]").fill("prompt")
             await at.page.locator("dialog [name=payload]").fill("no quotes")
             await at.click("Send")
-            await at.sees("The message is not JSON")
+            await at.sees("This is not valid JSON")
             await at.picture("send a message")
             await at.page.locator("dialog [name=payload]").fill('{"n": 9007199254740993}')
             await at.click("Send")

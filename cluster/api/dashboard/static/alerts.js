@@ -1,10 +1,12 @@
 // The Alerts screen: alert rules, notification channels and recent incidents.
-import { useState } from "./hooks.js";
-import { change } from "./api.js";
+import { Action, Dialog, done } from "./actions.js";
+import { Fields, useForm } from "./fields.js";
 import { count, duration, jobs, percent } from "./format.js";
 import { html } from "./html.js";
+import { changedFields, isSameJson } from "./json.js";
 import { usePoll } from "./live.js";
-import { Choice, Dialog, Given, Line, Time, link } from "./parts.js";
+import { Given, Time, link } from "./parts.js";
+import { routes } from "./routes.js";
 
 const SCOPES = ["schedule", "task", "queue"];
 const clockOf = (seconds) => new Date(Number(seconds) * 1000).toISOString().slice(11, 16);
@@ -30,98 +32,138 @@ const WATCHES = {
 };
 const KINDS = { webhook: "Webhook", slack: "Slack", pagerduty: "PagerDuty", email: "E-mail" };
 
-/** Sends a test message and shows the result beside the button. */
-function Test({ channel }) {
-  const [said, set] = useState(null);
-  const send = async () => {
-    set({ detail: "…" });
-    try {
-      set(await change("POST", `/v1/channels/${encodeURIComponent(channel.name)}/test`, {}));
-    } catch (error) {
-      set({ detail: error.message });
-    }
-    document.dispatchEvent(new Event("look")); // Refresh the channel's state.
-  };
-  return html`${said && html`<span class=${said.delivered ? "soft" : "status failed"} role="status">${said.detail}</span> `}
-    <button onClick=${send}>Test</button>`;
+async function testChannel(run) {
+  const { delivered, detail } = await run.send();
+  if (!delivered) throw new Error(`The test message was not delivered: ${detail}`);
+  return done(`The test message was delivered: ${detail}`);
 }
 
 const scopeOf = (alert) => [...SCOPES, "checkin", "problem"].find((name) => alert[name]) || "";
 
-function EditAlert({ close, channels, alert }) {
-  const [fields, set] = useState(alert
-    ? { ...alert, by: alert.watch === "deadline" ? clockOf(alert.limit) : "07:00", scope: scopeOf(alert), subject: alert[scopeOf(alert)] || "", notify: alert.notify[0] || "" }
-    : { name: "", watch: "failures", limit: "1", by: "07:00", scope: "schedule", subject: "*", notify: channels[0]?.name || "", note: "" });
-  const isDeadline = fields.watch === "deadline";
-  const scopes = WATCHES[fields.watch][1];
-  const act = () => {
-    const [, ...others] = alert?.notify || [];
-    // Settings that this form does not show are kept.
-    const kept = alert && { for_seconds: alert.for_seconds, quiet_seconds: alert.quiet_seconds, escalation: alert.escalation,
-      window_seconds: fields.watch === alert.watch ? alert.window_seconds : null };
-    return change("PUT", `/v1/alerts/${encodeURIComponent(fields.name)}`, {
-      ...kept, watch: fields.watch, limit: isDeadline ? secondsOf(fields.by) : Number(fields.limit), note: fields.note,
-      ...(fields.scope && { [fields.scope]: fields.scope === "problem" ? "*" : fields.subject }),
-      notify: [...new Set([fields.notify, ...others].filter(Boolean))],
-    });
-  };
-  const choose = (watch) => set({ ...fields, watch, scope: WATCHES[watch][1].includes(fields.scope) ? fields.scope : WATCHES[watch][1][0] });
-  return html`<${Dialog} title=${alert ? `Alert ${alert.name}` : "New alert"} verb=${alert ? "Set" : "Create"} act=${act} close=${close} isReady=${fields.name && (isDeadline ? fields.by : fields.limit)}>
-    ${!alert && html`<${Line} title="Name" name="name" fields=${fields} set=${set} />`}
-    <${Choice} title="When" name="watch" value=${fields.watch} onChoose=${choose}
-      options=${Object.entries(WATCHES).map(([key, [text]]) => [key, `… ${text}`])} />
-    ${isDeadline ? html`<${Line} title="Time in the schedule's zone" name="by" type="time" fields=${fields} set=${set} />`
-      : html`<${Line} title="Threshold" name="limit" type="number" min="0" step="any" fields=${fields} set=${set} />`}
-    <${Choice} title="Scope" name="scope" value=${fields.scope} onChoose=${(scope) => set({ ...fields, scope })}
-      options=${scopes.map((each) => [each, each === "problem" ? "each problem" : each || "the cluster"])} />
-    ${fields.scope && fields.scope !== "problem" && html`<${Line} title=${`Name of the ${fields.scope}`} name="subject" placeholder="* checks each one separately" fields=${fields} set=${set} />`}
-    <${Choice} title="Notify" name="notify" value=${fields.notify} onChoose=${(notify) => set({ ...fields, notify })}
-      options=${[...channels.map((each) => [each.name, each.name]), ["", "nobody"]]} />
-    <${Line} title="What to do" name="note" maxlength="2000" fields=${fields} set=${set} /><//>`;
+const NAME = { title: "Name", kind: "name", isRequired: true };
+const NEW_ALERT = { watch: "failures", limit: 1, schedule: "*", note: "" };
+const SCOPE_TEXTS = { "": "the cluster", problem: "each problem" };
+
+/** Offers the alert's present channels, each single channel, and nobody. */
+function notifyOptions(channels, present) {
+  const lists = channels.map((each) => [each.name]);
+  if (present.length && !lists.some((list) => isSameJson(list, present))) lists.unshift(present);
+  return [...lists.map((list) => [list, list.join(", ")]), [[], "nobody"]];
 }
 
-function NewChannel({ close }) {
-  const [fields, set] = useState({ name: "", kind: "slack", url: "", secret: "", sender: "", receivers: "" });
-  const isMail = fields.kind === "email";
-  const act = () => {
-    const given = { kind: fields.kind };
-    for (const name of ["url", "secret", "sender"]) if (fields[name]) given[name] = fields[name];
-    if (fields.receivers) given.receivers = fields.receivers.split(",").map((each) => each.trim());
-    return change("PUT", `/v1/channels/${encodeURIComponent(fields.name)}`, given);
+function alertFields(alert, channels) {
+  const scope = scopeOf(alert);
+  const notify = alert.notify ?? channels.slice(0, 1).map((each) => each.name);
+  return {
+    name: !alert.name && NAME,
+    watch: {
+      title: "When",
+      kind: "choice",
+      options: Object.entries(WATCHES).map(([key, [text]]) => [key, `… ${text}`]),
+      initial: alert.watch,
+    },
+    by: ({ watch }) => watch === "deadline" && {
+      title: "Time in the schedule's zone",
+      kind: "clock",
+      initial: alert.watch === "deadline" ? clockOf(alert.limit) : "07:00",
+      isRequired: true,
+      pointer: "/limit",
+    },
+    limit: ({ watch }) => watch !== "deadline" && {
+      title: "Threshold",
+      kind: "number",
+      initial: alert.limit,
+      isRequired: true,
+    },
+    scope: ({ watch }) => ({
+      title: "Scope",
+      kind: "choice",
+      options: WATCHES[watch][1].map((each) => [each, SCOPE_TEXTS[each] ?? each]),
+      initial: scope,
+    }),
+    subject: (values) => !Object.hasOwn(SCOPE_TEXTS, values.scope) && {
+      title: `Name of the ${values.scope}`,
+      kind: "name",
+      initial: alert[scope],
+      isRequired: true,
+      pointer: `/${values.scope}`,
+      attributes: { placeholder: "* checks each one separately" },
+    },
+    notify: {
+      title: "Notify",
+      kind: "choice",
+      options: notifyOptions(channels, notify),
+      initial: notify,
+    },
+    note: { title: "What to do", kind: "text", initial: alert.note, attributes: { maxlength: 2000 } },
   };
-  return html`<${Dialog} title="New channel" verb="Create" act=${act} close=${close} isReady=${Boolean(fields.name)}>
+}
+
+/** Returns the settings of an alert that its form shows. */
+function shownSettings(alert) {
+  const { watch, limit, notify, note } = alert;
+  const scope = scopeOf(alert);
+  return { watch, limit, notify, note, ...(scope && { [scope]: alert[scope] }) };
+}
+
+function EditAlert({ channels, alert = NEW_ALERT }) {
+  const form = useForm(alertFields(alert, channels));
+  const { name = "", by, scope, subject, ...settings } = form.values;
+  const act = (run) => {
+    if (by) {
+      const isSameTime = alert.watch === "deadline" && !("by" in form.changes);
+      settings.limit = isSameTime ? alert.limit : secondsOf(by);
+    }
+    if (scope) settings[scope] = subject ?? alert.problem ?? "*";
+    if (!alert.name) return run.send(settings, { creates: "/name" });
+    const changes = changedFields(shownSettings(alert), settings);
+    if (changes.watch) changes.window_seconds = null; // The window belongs to the old kind.
+    return run.send(changes);
+  };
+  return html`<${Dialog} title=${alert.name ? `Alert ${alert.name}` : "New alert"}
+      verb=${alert.name ? "Set" : "Create"} act=${act}
+      to=${alert.name ? routes.changeAlert(alert.name) : routes.createAlert(name)}>
+    <${Fields} form=${form} /><//>`;
+}
+
+function NewChannel() {
+  const form = useForm({
+    name: NAME,
+    kind: { title: "Kind", kind: "choice", options: Object.entries(KINDS), initial: "slack" },
+    url: ({ kind }) => kind !== "pagerduty" && {
+      title: kind === "email" ? "Server" : "URL",
+      kind: "name",
+      attributes: { placeholder: kind === "email" ? "smtp://user:password@host:587" : "" },
+    },
+    secret: ({ kind }) => ["webhook", "pagerduty"].includes(kind) && {
+      title: kind === "webhook" ? "Signing secret" : "Routing key",
+      kind: "secret",
+    },
+    sender: ({ kind }) => kind === "email" && { title: "From", kind: "name" },
+    receivers: ({ kind }) => kind === "email" && {
+      title: "To",
+      kind: "name",
+      attributes: { placeholder: "separate addresses with commas" },
+    },
+  });
+  const { name = "", ...settings } = form.values;
+  const receivers = settings.receivers?.split(",").map((each) => each.trim());
+  return html`<${Dialog} title="New channel" verb="Create" to=${routes.createChannel(name)}
+      act=${(run) => run.send({ ...settings, receivers }, { creates: "/name" })}>
     <p>URLs and keys are not shown again after saving. You can refer to a stored secret as secret://name.</p>
-    <${Line} title="Name" name="name" fields=${fields} set=${set} />
-    <${Choice} title="Kind" name="kind" value=${fields.kind} options=${Object.entries(KINDS)}
-      onChoose=${(kind) => set({ ...fields, kind, url: "", secret: "", sender: "", receivers: "" })} />
-    ${fields.kind !== "pagerduty" && html`<${Line} title=${isMail ? "Server" : "URL"} name="url" fields=${fields} set=${set}
-      placeholder=${isMail ? "smtp://user:password@host:587" : ""} />`}
-    ${["webhook", "pagerduty"].includes(fields.kind) && html`<${Line} title=${fields.kind === "webhook" ? "Signing secret" : "Routing key"}
-      name="secret" type="password" autocomplete="off" fields=${fields} set=${set} />`}
-    ${isMail && html`<${Line} title="From" name="sender" fields=${fields} set=${set} />
-      <${Line} title="To" name="receivers" placeholder="separate addresses with commas" fields=${fields} set=${set} />`}<//>`;
+    <${Fields} form=${form} /><//>`;
 }
 
-function Delete({ noun, name, close }) {
-  const act = () => change("DELETE", `/v1/${noun}s/${encodeURIComponent(name)}`);
-  return html`<${Dialog} title=${`Delete the ${noun} ${name}?`} verb="Delete" isBad act=${act} close=${close}>
+function Delete({ noun, name }) {
+  return html`<${Dialog} title=${`Delete the ${noun} ${name}?`} verb="Delete" isBad>
     <p>${noun === "alert" ? "Its open incidents end. Only paging channels are notified of that." : "A channel can be deleted only if no alert uses it."}</p><//>`;
 }
 
 /** Shows who has acknowledged an incident, or a button to do so while it is firing. */
 function Acknowledge({ incident }) {
-  const [error, setError] = useState("");
-  const send = async () => {
-    try {
-      await change("POST", `/v1/incidents/${incident.id}/acknowledge`, {});
-    } catch (failure) {
-      setError(failure.message);
-    }
-    document.dispatchEvent(new Event("look")); // Refresh the incidents.
-  };
   if (incident.acknowledged_by) return html`<span class="soft">acknowledged by ${incident.acknowledged_by}</span>`;
   if (!incident.fired_at || incident.over_at) return null;
-  return html`${error && html`<span class="status failed" role="status">${error}</span> `}<button onClick=${send}>Acknowledge</button>`;
+  return html`<${Action} to=${routes.acknowledge(incident.id)}>Acknowledge<//>`;
 }
 
 function Incidents() {
@@ -139,7 +181,6 @@ function Incidents() {
 }
 
 export function Alerts() {
-  const [dialog, open] = useState(null);
   const poll = usePoll("/v1/alerts", 5000);
   const channels = usePoll("/v1/channels", 10_000);
   const known = channels.data?.items || [];
@@ -155,21 +196,27 @@ export function Alerts() {
               <span class="soft"> ${scope ? `${each[scope] === "*" ? "each" : ""} ${scope} ${each[scope] === "*" ? "" : each[scope]}` : ""}</span></td>
             <td class="text wide">${each.notify.join(", ") || html`<span class="soft">nobody</span>`}
               ${each.escalation && html` <span class="soft">then ${each.escalation.notify.join(", ")} after ${duration(each.escalation.after_seconds)}</span>`}</td>
-            <td class="right buttons"><button class="wide" onClick=${() => open({ what: EditAlert, channels: known, alert: each })}>Edit…</button>
-              <button onClick=${() => open({ what: Delete, noun: "alert", name: each.name })}>Delete…</button></td></tr>`;
+            <td class="right buttons">
+              <${Action} class="wide" to=${routes.changeAlert(each.name)} opens=${EditAlert}
+                given=${{ channels: known, alert: each }} disabled=${!channels.data}>Edit…<//>
+              <${Action} to=${routes.deleteAlert(each.name)} opens=${Delete}
+                given=${{ noun: "alert", name: each.name }}>Delete…<//></td></tr>`;
         })}</tbody>
       </table><//>
-    <div class="pages"><button onClick=${() => open({ what: EditAlert, channels: known })}>New alert…</button></div>
+    <div class="pages"><${Action} to=${routes.createAlert()} opens=${EditAlert}
+      given=${{ channels: known }} disabled=${!channels.data}>New alert…<//></div>
     <section class="block"><header><h2>Channels</h2></header>
       <${Given} poll=${channels} empty="No channels yet.">
         <table class="plain">${known.map((each) => html`<tr key=${each.name}>
           <td class="text">${each.name} <span class="soft">${KINDS[each.kind] || each.kind} ${each.server} ${each.receivers.join(", ")}</span>
             ${each.state === "broken" && html` <span class="status failed">broken since <${Time} at=${each.broken_at} /></span> <span class="soft">${each.error}</span>`}
             ${each.state === "untried" && html` <span class="soft">not tried yet</span>`}</td>
-          <td class="right buttons"><${Test} channel=${each} />
-            <button onClick=${() => open({ what: Delete, noun: "channel", name: each.name })}>Delete…</button></td></tr>`)}</table><//>
-      <div class="pages"><button onClick=${() => open({ what: NewChannel })}>New channel…</button></div>
+          <td class="right buttons">
+            <${Action} to=${routes.testChannel(each.name)} act=${testChannel}>Test<//>
+            <${Action} to=${routes.deleteChannel(each.name)} opens=${Delete}
+              given=${{ noun: "channel", name: each.name }}>Delete…<//></td></tr>`)}</table><//>
+      <div class="pages">
+        <${Action} to=${routes.createChannel()} opens=${NewChannel}>New channel…<//></div>
     </section>
-    <${Incidents} />
-    ${dialog && html`<${dialog.what} ...${dialog} close=${() => open(null)} />`}`;
+    <${Incidents} />`;
 }

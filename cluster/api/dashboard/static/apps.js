@@ -1,10 +1,11 @@
 // The Applications screen: the versions of each application, its pin and its declarations.
-import { useState } from "./hooks.js";
-import { change, query } from "./api.js";
+import { Action, Dialog } from "./actions.js";
+import { query } from "./api.js";
 import { count, counted, percent } from "./format.js";
 import { html } from "./html.js";
-import { live, usePoll } from "./live.js";
-import { Dialog, Given, Time, go, link } from "./parts.js";
+import { usePoll } from "./live.js";
+import { Given, Time, go, link } from "./parts.js";
+import { routes } from "./routes.js";
 
 const STATUSES = { current: "completed", live: "running" };
 
@@ -20,21 +21,18 @@ const problemsOf = (app) => [app.problem, ...app.stranded].filter(Boolean);
 export const deployMarks = (apps) => apps.flatMap((app) => app.deploys.map((each) => (
   { ms: Date.parse(each.at), text: `${app.name} ${each.release || each.version}` })));
 
-/** Pins a version, or removes the pin if `version` is the pinned one. */
-function Pin({ app, version, close }) {
-  const path = `/v1/apps/${encodeURIComponent(app.name)}/pin`;
-  if (version.id === app.pinned) {
-    return html`<${Dialog} title=${`Unpin ${app.name}?`} verb="Unpin" act=${() => change("DELETE", path)} close=${close}>
-      <p>The newest version that has a worker becomes current.</p><//>`;
-  }
-  return html`<${Dialog} title=${`Pin ${app.name} to ${version.release || version.id}?`} verb="Pin" close=${close}
-      act=${() => change("PUT", path, { version: version.id })}>
+const Unpin = ({ app }) => html`<${Dialog} title=${`Unpin ${app.name}?`} verb="Unpin">
+  <p>The newest version that has a worker becomes current.</p><//>`;
+
+function Pin({ app, version }) {
+  return html`<${Dialog} title=${`Pin ${app.name} to ${version.release || version.id}?`} verb="Pin"
+      act=${(run) => run.send({ version: version.id })}>
     <p>${version.id === app.current ? "This version stays current" : "This version's schedules, rules and templates take effect now. The version stays current"} until
       you unpin it. Workers of other versions still run the submitted jobs that they can.</p>
     ${!version.workers && html`<p class="warning">This version has no workers. Its scheduled jobs may wait until one starts.</p>`}<//>`;
 }
 
-function Version({ app, version, pin }) {
+function Version({ app, version }) {
   const isPinned = version.id === app.pinned;
   const attempts = version.completed + version.failed;
   return html`<tr>
@@ -45,7 +43,9 @@ function Version({ app, version, pin }) {
     <td class="right wide">${count(version.bound_runs)}</td>
     <td class="right" title=${`${count(version.failed)} of ${counted(attempts, "attempt")} failed`}>${percent(version.failure_rate)}</td>
     <td class="right wide"><${Time} at=${app.deploys.find((each) => each.version === version.id)?.at} /></td>
-    <td class="right buttons">${live.mayOperate && !app.deployed && html`<button onClick=${pin}>${isPinned ? "Unpin…" : "Pin…"}</button>`}</td></tr>`;
+    <td class="right buttons">${!app.deployed && html`<${Action} given=${{ app, version }}
+      to=${(isPinned ? routes.unpinVersion : routes.pinVersion)(app.name)}
+      opens=${isPinned ? Unpin : Pin}>${isPinned ? "Unpin…" : "Pin…"}<//>`}</td></tr>`;
 }
 
 function Declarations({ items }) {
@@ -58,7 +58,6 @@ function Declarations({ items }) {
 }
 
 function App({ app }) {
-  const [chosen, choose] = useState(null); // The dialog keeps the application as it was when the dialog opened.
   return html`<section class="block">
     <header><h2>${app.name}</h2><span class="soft">${counted(app.workers, "worker")}, ${counted(app.unfinished_jobs, "unfinished job")}</span></header>
     ${problemsOf(app).map((text) => html`<p class="trouble">${text}</p>`)}
@@ -66,9 +65,8 @@ function App({ app }) {
       <thead><tr><th>Version</th><th>State</th><th class="right">Workers</th><th class="right wide">Running jobs</th>
         <th class="right wide" title="Workflow runs in progress that this version can continue and the current version cannot">Bound runs</th>
         <th class="right">Failure rate</th><th class="right wide">Last deployed</th><th /></tr></thead>
-      <tbody>${app.versions.map((version) => html`<${Version} key=${version.id} app=${app} version=${version} pin=${() => choose({ app, version })} />`)}</tbody></table>
+      <tbody>${app.versions.map((version) => html`<${Version} key=${version.id} app=${app} version=${version} />`)}</tbody></table>
     ${app.declarations.length > 0 && html`<${Declarations} items=${app.declarations} />`}
-    ${chosen && html`<${Pin} ...${chosen} close=${() => choose(null)} />`}
   </section>`;
 }
 

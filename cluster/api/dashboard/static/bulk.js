@@ -1,166 +1,184 @@
 // Dialogs for bulk operations on jobs. They show the count first, then work in batches and report progress.
-import { useEffect, useMemo, useRef, useState } from "./hooks.js";
-import { change, isTransient, now, read } from "./api.js";
+import { useEffect, useLayoutEffect, useMemo, useState } from "./hooks.js";
+import { Dialog, done } from "./actions.js";
+import { now, read } from "./api.js";
+import { Fields, useForm } from "./fields.js";
 import { bodyOf } from "./filter.js";
-import { count, jobs, pretty } from "./format.js";
+import { count, jobs } from "./format.js";
 import { html } from "./html.js";
-import { usePreview } from "./inputs.js";
-import { Dialog } from "./parts.js";
+import { isObject, isSameJson, writeJson } from "./json.js";
+import { HIDDEN, Trouble } from "./parts.js";
+import { usePreview } from "./previews.js";
 import { RepairPreview, repair } from "./repairs.js";
-
-const TRIES = 6;
-
-/** Retries a request by filter after a transient error. This is safe because processed jobs no longer match. */
-async function withRetries(send, report) {
-  for (let tries = 1; ; tries += 1) {
-    try {
-      return await send();
-    } catch (error) {
-      if (tries === TRIES || !isTransient(error)) throw error;
-      report(`${error.message}; trying again`);
-      await new Promise((done) => setTimeout(done, 1000 * tries));
-    }
-  }
-}
 
 /** Repeats a request until no jobs are left. One request handles at most 10,000 jobs. The number of requests is
  * limited, so new jobs cannot make the loop endless. All requests share one undo record. */
 async function inParts(send, total, report, isByFilter) {
-  let done = 0;
+  let handled = 0;
   let refused = "";
   let undo;
   let cursor;
   for (let left = Math.ceil(total / 10_000) + 1; left > 0; left -= 1) {
-    const answer = await (isByFilter ? withRetries(() => send({ undo, cursor }), report) : send({}));
+    const answer = await send(isByFilter ? { undo, cursor } : {});
     undo ||= answer.undo || undefined;
     cursor = answer.next_cursor || undefined;
     const good = answer.items.filter((item) => item.ok).length;
     refused ||= answer.items.find((item) => !item.ok)?.detail || "";
-    done += good;
-    report(`${count(done)} of ${count(Math.max(total, done))}`);
+    handled += good;
+    report(`${count(handled)} of ${count(Math.max(total, handled))}`);
     if (!answer.more) break;
   }
-  if (!done && refused) throw new Error(refused);
+  if (!handled && refused) throw new Error(refused);
+  return handled;
 }
 
 /** The API refuses an empty filter, so "all jobs" is sent as two filters: pending and running. */
 const kindsOf = (filter) =>
   Object.values(filter).some(Boolean) ? [{ filter: bodyOf(filter) }] : [{ filter: { status: "pending" } }, { filter: { status: "running" } }];
 
-export function Cancel({ ids, filter, total, told, close, onDone }) {
-  const act = async (report) => {
+export function Cancel({ ids, filter, total, told, onDone }) {
+  const act = async (run) => {
+    let cancelled = 0;
     for (const body of ids ? [{ ids }] : kindsOf(filter))
-      await inParts((more) => change("POST", "/v1/jobs/cancel", { ...body, ...more }), total, report, !ids);
+      cancelled += await inParts((more) => run.send({ ...body, ...more }), total, run.report, !ids);
     onDone?.();
+    return done(`Cancelled ${jobs(cancelled)}.`);
   };
-  return html`<${Dialog} title=${`Cancel ${jobs(total)}?`} verb=${`Cancel ${jobs(total)}`} isBad act=${act} close=${close}>
+  return html`<${Dialog} title=${`Cancel ${jobs(total)}?`} verb=${`Cancel ${jobs(total)}`} isBad act=${act}>
     <p>${told} Running jobs are stopped. You can undo this for an hour.</p><//>`;
 }
 
-export function Purge({ ids, filter, total, close, onDone }) {
+export function Purge({ ids, filter, total, onDone }) {
   const until = useMemo(() => new Date(now()).toISOString(), []);
-  const act = async (report) => {
+  const act = async (run) => {
     const body = ids ? { ids } : { filter: { ...bodyOf(filter), before: until } };
-    await inParts((more) => change("POST", "/v1/dlq/purge", { ...body, ...more }), total, report, !ids);
+    const purged = await inParts((more) => run.send({ ...body, ...more }), total, run.report, !ids);
     onDone?.();
+    return done(`Purged ${jobs(purged)}.`);
   };
-  return html`<${Dialog} title=${`Purge ${jobs(total)}?`} verb=${`Purge ${jobs(total)}`} isBad act=${act} close=${close}>
+  return html`<${Dialog} title=${`Purge ${jobs(total)}?`} verb=${`Purge ${jobs(total)}`} isBad act=${act}>
     <p>Purged jobs can no longer be replayed, but they stay in the history. You can undo this for an hour.</p><//>`;
 }
 
 // -- replay, changed or not --------------------------------------------------------------------
-
-const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
 
 /** Returns the merge patch that turns one payload into the other, or null if they are equal. */
 export function difference(before, after) {
   const changes = {};
   for (const key of new Set([...Object.keys(before), ...Object.keys(after)])) {
     const [old, value] = [before[key], after[key]];
-    if (JSON.stringify(old) === JSON.stringify(value)) continue;
+    if (isSameJson(old, value)) continue;
     changes[key] = isObject(old) && isObject(value) ? difference(old, value) : (value ?? null);
   }
   return Object.keys(changes).length ? changes : null;
 }
 
-function edited(text, example) {
-  let value;
-  try {
-    value = JSON.parse(text);
-  } catch (error) {
-    return { error: `This is not valid JSON: ${error.message}` };
-  }
-  if (!example || JSON.stringify(value) === JSON.stringify(example.payload)) return {};
-  if (isObject(value) && isObject(example.payload)) return { merge: difference(example.payload, value) };
-  return { payload: value };
+/** Returns the edit as a whole `payload` or as a `merge` patch. The example is the only job if
+ * `isSingle`. */
+function edited(value, example, isSingle) {
+  if (value === undefined || isSameJson(value, example.payload)) return {};
+  const isMerge = !isSingle && isObject(value) && isObject(example.payload);
+  return isMerge ? { merge: difference(example.payload, value) } : { payload: value };
 }
 
 function Changed({ merge, payload, total }) {
   if (payload !== undefined) return html`<p class="soft">${total > 1 ? "All jobs get this payload." : "The job gets this payload."}</p>`;
   if (!merge) return html`<p class="soft">Edit a field. Only your changes are applied to ${total > 1 ? "each job" : "the job"}.</p>`;
-  return html`<p>Changes in ${total > 1 ? "each job" : "the job"}: ${Object.entries(merge).map(([name, value]) => html`<code class="change">${name}${value === null ? " is removed" : `: ${JSON.stringify(value)}`}</code>`)}</p>`;
+  return html`<p>Changes in ${total > 1 ? "each job" : "the job"}: ${Object.entries(merge).map(([name, value]) => html`<code class="change">${name}${value === null ? " is removed" : `: ${writeJson(value)}`}</code>`)}</p>`;
 }
 
-/** Returns the steps of a preview that a repair can start from. They stay while another preview is refused. */
-function useStepNames(preview) {
-  const names = useRef([]);
+/** Returns the steps of a preview that a repair can start from. */
+function stepNames(preview) {
   const work = preview?.work || [];
   const own = work.filter((each) => each.job_id === work[0].job_id && ["step", "call"].includes(each.kind));
-  if (own.length && !names.current.length) names.current = [...new Set(own.map((each) => each.name))];
-  return names.current;
+  return [...new Set(own.map((each) => each.name))];
 }
 
-/** The choices for a durable function: where it starts, and what becomes of its saved steps. */
-function StepChoices({ names, choices, set, isChanged, isRefused }) {
-  const box = (name, text) => html`<label><input type="checkbox" name=${name} checked=${choices[name]}
-    onChange=${(event) => set({ ...choices, [name]: event.target.checked })} /> ${text}</label>`;
-  return html`<label class="line">Start <select name="from_step" value=${choices.from} onChange=${(event) => set({ ...choices, from: event.target.value })}>
-      <option value="">${isChanged && !choices.keep_steps ? "at the beginning" : "where it has failed"}</option>
-      ${names.map((name) => html`<option value=${name}>from ${name}</option>`)}</select></label>
-    ${!choices.from && isChanged && box("keep_steps", "Keep the completed steps")}
-    ${!choices.from && (isRefused || choices.repeat) && box("repeat", "Repeat the failed and undone steps")}`;
+/** The fields for a durable function: where it starts, and what becomes of its saved steps. */
+function stepFields(names, isChanged, mayRepeat) {
+  const start = isChanged ? "at the beginning, or after the kept steps" : "where it has failed";
+  return {
+    from_step: {
+      title: "Start",
+      kind: "choice",
+      options: [["", start], ...names.map((name) => [name, `from ${name}`])],
+      initial: "",
+    },
+    keep_steps: (values) => !values.from_step && isChanged && {
+      title: "Keep the completed steps",
+      kind: "switch",
+    },
+    repeat: (values) => !values.from_step && mayRepeat && {
+      title: "Repeat the failed and undone steps",
+      kind: "switch",
+    },
+  };
 }
 
 /** Replays failed jobs. One job's payload serves as an example: edits to it are applied to all jobs, and each job
  * keeps the rest of its own payload. */
-export function Replay({ ids, filter, total, exampleId, close, onDone }) {
-  const [example, setExample] = useState(null);
-  const [text, setText] = useState("");
-  const [queue, setQueue] = useState("");
-  const [choices, setChoices] = useState({ from: "", keep_steps: false, repeat: false });
+export function Replay({ to, ids, filter, total, exampleId, onDone }) {
+  const [{ example, error }, setLoaded] = useState({});
+  // What the previews have shown. It stays while a later preview is refused.
+  const [steps, setSteps] = useState({ names: [], wasRefused: false });
   const until = useMemo(() => new Date(now()).toISOString(), []);
-  const area = useRef(null);
-  useEffect(() => area.current?.focus(), [example]);
   useEffect(() => {
-    read(`/v1/jobs/${exampleId}`).then((job) => {
-      setExample(job);
-      setText(pretty(job.payload));
-    }, () => {});
+    read(`/v1/jobs/${exampleId}`).then(
+      (job) => setLoaded({ example: job }),
+      (problem) => setLoaded({ error: problem }),
+    );
   }, []);
-  const { error, merge, payload } = text ? edited(text, example) : {};
-  const body = ids ? { ids } : { filter: { ...bodyOf(filter), before: until } };
-  if (merge) body.payload_merge = merge;
-  if (payload !== undefined) body.payload = payload;
-  if (queue) body.queue = queue;
+  const isEditable = Boolean(example) && !example.isHidden;
+  const form = useForm({
+    payload: isEditable && {
+      title: "Payload",
+      hint: total > 1 && `of job ${example.id}, as an example`,
+      kind: "json",
+      initial: example.payload,
+      isRequired: true,
+    },
+    queue: {
+      title: "Queue",
+      kind: "name",
+      attributes: { placeholder: total > 1 ? "unchanged" : example?.queue },
+    },
+  });
+  const { merge, payload } = edited(form.values.payload, example, ids?.length === 1);
   const isChanged = Boolean(merge) || payload !== undefined;
-  if (choices.from) body.from_step = choices.from;
-  if (!choices.from && choices.keep_steps && isChanged) body.keep_steps = true;
-  if (!choices.from && choices.repeat) body.failed_steps = "repeat";
-  const dryRun = usePreview("/v1/dlq/replay", !error && { ...body, dry_run: true }).data;
-  const refused = dryRun?.items.find((item) => item.preview);
-  const names = useStepNames(dryRun?.preview?.work.length ? dryRun.preview : refused?.preview);
-  const act = async (report) => {
-    await inParts((more) => repair("/v1/dlq/replay", { ...body, ...more }), total, report, !ids);
-    onDone?.();
+  const hasSteps = steps.names.length > 0;
+  const choices = useForm(hasSteps ? stepFields(steps.names, isChanged, steps.wasRefused) : {});
+  const body = {
+    ...(ids ? { ids } : { filter: { ...bodyOf(filter), before: until } }),
+    payload,
+    payload_merge: merge || undefined,
+    queue: form.values.queue,
+    from_step: choices.values.from_step || undefined,
+    keep_steps: choices.values.keep_steps || undefined,
+    failed_steps: choices.values.repeat ? "repeat" : undefined,
   };
-  return html`<${Dialog} title=${`Replay ${jobs(total)}`} verb=${`Replay ${jobs(total)}`} act=${act} close=${close} isReady=${!error}>
-    ${example && html`<label>Payload${total > 1 && html` <span class="soft">of job ${example.id}, as an example</span>`}
-      <textarea ref=${area} name="payload" spellcheck="false" rows=${Math.min(14, text.split("\n").length + 1)}
-        value=${text} onInput=${(event) => setText(event.target.value)} /></label>
-      ${error ? html`<p class="trouble" role="alert">${error}</p>` : html`<${Changed} merge=${merge} payload=${payload} total=${total} />`}
-      <label class="line">Queue <input name="queue" value=${queue} placeholder=${total > 1 ? "unchanged" : example.queue}
-        onInput=${(event) => setQueue(event.target.value.trim())} /></label>`}
-    ${names.length > 0 && !example?.isHidden && html`<${StepChoices} names=${names} choices=${choices} set=${setChoices} isChanged=${isChanged} isRefused=${Boolean(refused)} />`}
+  const dryRun = usePreview(to, form.isValid && body).data;
+  const refused = dryRun?.items.find((item) => item.preview);
+  useLayoutEffect(() => {
+    const shown = stepNames(dryRun?.preview?.work.length ? dryRun.preview : refused?.preview);
+    setSteps({
+      names: hasSteps ? steps.names : shown,
+      wasRefused: steps.wasRefused || Boolean(refused),
+    });
+  }, [dryRun]);
+  const act = async (run) => {
+    const send = (more) => repair(run, { ...body, ...more });
+    const replayed = await inParts(send, total, run.report, !ids);
+    onDone?.();
+    return done(`Replayed ${jobs(replayed)}.`);
+  };
+  return html`<${Dialog} title=${`Replay ${jobs(total)}`} verb=${`Replay ${jobs(total)}`} act=${act}>
+    <${Trouble} error=${error} />
+    ${example?.isHidden && html`<p class="soft">${HIDDEN} The payloads stay as they are.</p>`}
+    <${Fields} form=${form} names=${["payload"]} />
+    ${isEditable && form.isValid
+      && html`<${Changed} merge=${merge} payload=${payload} total=${total} />`}
+    <${Fields} form=${form} names=${["queue"]} />
+    <${Fields} form=${choices} />
     <${RepairPreview} preview=${dryRun?.preview} />
     ${refused && html`<p class="warning">The cluster refuses ${jobs(dryRun.preview.refused)}, such as job ${refused.id}:</p>
       <${RepairPreview} preview=${refused.preview} />`}

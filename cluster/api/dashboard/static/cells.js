@@ -1,15 +1,17 @@
 // The choice of a cell, the list of all cells, and the other cells' problems. They are shown only if the cluster has cells.
-import { chooseCell, chosenCell } from "./api.js";
+import { chosenCell } from "./api.js";
+import { Picker } from "./controls.js";
 import { count } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
+import { chooseCell } from "./session.js";
 
 const useCells = () => usePoll("/v1/cells", 5000).data?.items || [];
 
 export function CellChoice() {
   const names = new Set([...useCells().map((cell) => cell.name), chosenCell() || "home"]);
-  return html`<select aria-label="Cell" value=${chosenCell() || "home"} onChange=${(event) => chooseCell(event.target.value)}>
-    ${[...names].map((name) => html`<option key=${name} value=${name}>Cell ${name}</option>`)}</select>`;
+  return html`<${Picker} label="Cell" value=${chosenCell() || "home"} choose=${chooseCell}
+    options=${[...names].map((name) => [name, `Cell ${name}`])} />`;
 }
 
 const PROBLEMS_POLL_MS = 10_000;

@@ -1,12 +1,14 @@
 // The Cluster screen: nodes, releases, worker pools and workers.
-import { useState } from "./hooks.js";
-import { change, query } from "./api.js";
+import { Action, Dialog } from "./actions.js";
+import { query } from "./api.js";
 import { Cells } from "./cells.js";
 import { count, duration, inLine } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
 import { runTime } from "./jobs.js";
-import { Dialog, Empty, Given, Time, go, onRowKey } from "./parts.js";
+import { usePoll } from "./live.js";
+import { Empty, Given, Time, go, onRowKey } from "./parts.js";
+import { routes } from "./routes.js";
+import { hasCells, isScoped } from "./session.js";
 
 /** Shows how far a standby region is behind: the lag of the slowest member that its majority needs. */
 function Standby({ region, cluster }) {
@@ -18,11 +20,13 @@ function Standby({ region, cluster }) {
     connected, ${lease ? `lease of ${lease} s` : "no lease"}.</p>`;
 }
 
+const Transfer = ({ nodeId }) => html`<${Dialog} title=${`Make ${nodeId} the leader?`}
+    verb="Transfer leadership" act=${(run) => run.send({ to: nodeId })}>
+  <p>Running jobs continue. New jobs are delayed briefly.</p><//>`;
+
 function Nodes({ cluster }) {
-  const [target, lead] = useState(null);
   const told = usePoll("/v1/cluster", 2000, "leader").data || cluster;
   if (!told) return null;
-  const act = () => change("POST", "/v1/cluster/transfer", { to: target });
   const behind = (member) => (member.match_index == null ? null : Math.max(0, told.commit_index - member.match_index));
   return html`<section class="block"><header><h2>Nodes</h2><span class="soft">term ${told.term}, feature level ${told.feature_level.level}</span></header>
     <table class="list">
@@ -35,11 +39,10 @@ function Nodes({ cluster }) {
         <td class="right">${count(behind(member))}</td>
         <td class="right wide soft">${member.version}</td>
         <td class="right buttons">${told.leader_id && member.role !== "leader" && member.connected && member.standing === "voter" &&
-          html`<button onClick=${() => lead(member.id)}>Make leader…</button>`}</td></tr>`)}</tbody></table>
+          html`<${Action} to=${routes.transferLeadership()} opens=${Transfer}
+            given=${{ nodeId: member.id }}>Make leader…<//>`}</td></tr>`)}</tbody></table>
     ${told.regions?.standby.map((region) => html`<${Standby} key=${region} region=${region} cluster=${told} />`)}
     ${told.warnings.map((text) => html`<p class="trouble">${text}</p>`)}
-    ${target && html`<${Dialog} title=${`Make ${target} the leader?`} verb="Transfer leadership" act=${act} close=${() => lead(null)}>
-      <p>Running jobs continue. New jobs are delayed briefly.</p><//>`}
   </section>`;
 }
 
@@ -117,11 +120,18 @@ function Pools() {
       <td class="text soft wide">${each.why}</td></tr>`)}</tbody></table></section>`;
 }
 
+const Drain = ({ worker }) => html`<${Dialog} title=${`Drain ${worker.name || worker.id}?`}
+    verb="Drain">
+  <p>The worker finishes its running jobs, takes no new jobs, and then exits.</p><//>`;
+
+const NO_WORKER = "No worker is registered, so nothing runs. Start one with quorate worker.";
+const NO_VISIBLE_WORKER = "This key cannot see workers that also serve other queues than its own. " +
+  "Such workers may be running its jobs.";
+
 function Workers({ fields }) {
-  const [leaving, drain] = useState(null);
   const poll = usePoll(`/v1/workers?${query({ limit: 100, cursor: fields.from })}`, 2000, "leader");
   return html`<section class="block"><header><h2>Workers</h2></header>
-    <${Given} poll=${poll} empty="No worker is registered, so nothing runs. Start one with quorate worker.">
+    <${Given} poll=${poll} empty=${isScoped() ? NO_VISIBLE_WORKER : NO_WORKER}>
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th>Worker</th><th>Slots</th><th class="wide">Queues and labels</th><th class="right">Last seen</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((worker) => html`<tr key=${worker.id} tabindex="0" aria-expanded=${fields.worker === worker.id}
@@ -132,14 +142,12 @@ function Workers({ fields }) {
           <td><${Slots} worker=${worker} /> ${count(worker.running)}<span class="soft"> / ${count(worker.slots)}</span></td>
           <td class="text soft wide">${[worker.queues.join(", "), ...Object.entries(worker.labels).map((label) => label.join("="))].join(" · ")}</td>
           <td class="right"><${Time} at=${worker.last_seen_at} /></td>
-          <td class="right buttons"><button disabled=${worker.status !== "active"} onClick=${() => drain(worker)}>Drain…</button></td></tr>
+          <td class="right buttons"><${Action} to=${routes.drainWorker(worker.id)} opens=${Drain}
+            given=${{ worker }} disabled=${worker.status !== "active"}>Drain…<//></td></tr>
           ${fields.worker === worker.id && html`<${Busy} key=${`${worker.id}+`} worker=${worker} />`}`)}</tbody>
       </table><//>
     <div class="pages">${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}</div>
-    ${leaving && html`<${Dialog} title=${`Drain ${leaving.name || leaving.id}?`} verb="Drain" close=${() => drain(null)}
-      act=${() => change("POST", `/v1/workers/${leaving.id}/drain`, {})}>
-      <p>The worker finishes its running jobs, takes no new jobs, and then exits.</p><//>`}
   </section>`;
 }
 
-export const Cluster = ({ cluster, fields, live }) => html`${live.hasCells && html`<${Cells} />`}<${Nodes} cluster=${cluster} /><${Releases} /><${Pools} /><${Workers} fields=${fields} /><${Storage} storage=${cluster?.storage} />`;
+export const Cluster = ({ cluster, fields }) => html`${hasCells() && html`<${Cells} />`}<${Nodes} cluster=${cluster} /><${Releases} /><${Pools} /><${Workers} fields=${fields} /><${Storage} storage=${cluster?.storage} />`;

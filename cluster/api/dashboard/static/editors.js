@@ -1,62 +1,85 @@
 // The forms that submit a job and that create or edit a schedule.
-import { useEffect, useState } from "./hooks.js";
-import { change, readLocal } from "./api.js";
+import { useEffect, useLayoutEffect, useRef, useState } from "./hooks.js";
+import { Dialog, done, review } from "./actions.js";
+import { read } from "./api.js";
 import { useApps } from "./apps.js";
-import { pretty, zonedTime } from "./format.js";
+import { FieldError, Fields, useForm } from "./fields.js";
+import { zonedTime } from "./format.js";
 import { html } from "./html.js";
-import { JsonArea, Preview, Select, Suggestions, jsonOf, numberOf, optionsOf, usePostOnce, usePreview } from "./inputs.js";
+import { changedFields } from "./json.js";
 import { usePoll } from "./live.js";
-import { Parameters, textsOf, valuesOf } from "./parameters.js";
-import { Dialog, Line, Trouble, go, schedulePath } from "./parts.js";
+import { useParameters } from "./parameters.js";
+import { Trouble, go, link, schedulePath } from "./parts.js";
+import { Preview, usePreview } from "./previews.js";
+import { previews } from "./routes.js";
 
-const LABELS = {
-  id: "Id", name: "Task", queue: "Queue", payload: "Payload", priority: "Priority", run_at: "Start at", unique_key: "Unique key",
-  options: "Other options", schedule: "Cron", every_seconds: "Every", timezone: "Time zone", template: "Template",
-  parameters: "Parameter", workflow: "Workflow",
-};
+export const PRIORITY = { title: "Priority", kind: "integer", min: 1, max: 10 };
 
-function TaskFields({ fields, set, isHidden }) {
-  const names = (path) => usePoll(path, 0).data?.items.map((each) => each.name).filter((name) => name !== "*") || [];
-  const tasks = [...names("/v1/tasks?limit=200"), ...names("/v1/jobs?limit=50&preview=1")];
-  return html`<${Line} title="Task" name="name" required list="tasks" autocomplete="off" fields=${fields} set=${set} />
-    <${Suggestions} id="tasks" values=${tasks} />
-    <${Line} title="Queue" name="queue" list="queues" autocomplete="off" placeholder="the task's default" fields=${fields} set=${set} />
-    <${Suggestions} id="queues" values=${names("/v1/queues?limit=200")} />
-    ${!isHidden && html`<${JsonArea} title="Payload" name="payload" placeholder='{"to": "ada@example.com"}' fields=${fields} set=${set} />`}`;
+function useNames(path) {
+  const names = usePoll(path, 0).data?.items.map((each) => each.name) || [];
+  return names.filter((name) => name !== "*");
 }
 
-const OtherOptions = (given) => html`<${JsonArea} title="Other options" hint="JSON, as in the HTTP API" name="options" ...${given} />`;
+/** Returns the fields that describe a job, filled in from a stored schedule if there is one. */
+function useTaskFields(stored = {}) {
+  const tasks = [...useNames("/v1/tasks?limit=200"), ...useNames("/v1/jobs?limit=50&preview=1")];
+  return {
+    name: { title: "Task", kind: "name", initial: stored.name, isRequired: true, suggestions: tasks },
+    queue: {
+      title: "Queue",
+      kind: "name",
+      initial: stored.queue,
+      suggestions: useNames("/v1/queues?limit=200"),
+      attributes: { placeholder: "the task's default" },
+    },
+    payload: !stored.isHidden && {
+      title: "Payload",
+      hint: "JSON",
+      kind: "json",
+      initial: stored.payload ?? undefined,
+      attributes: { placeholder: '{"to": "ada@example.com"}' },
+    },
+  };
+}
+
+const otherOptions = (placeholder) => ({
+  title: "Other options",
+  hint: "JSON, as in the HTTP API",
+  kind: "object",
+  attributes: { placeholder },
+});
 
 // -- jobs --------------------------------------------------------------------------------------
 
-export function SubmitJob({ close }) {
-  const [fields, set] = useState({ name: "", queue: "", payload: "", priority: "", run_at: "", unique_key: "", options: "" });
-  const post = usePostOnce();
-  const act = async (report) => {
-    const job = await post("/v1/jobs", {
-      name: fields.name.trim(),
-      queue: fields.queue.trim() || undefined,
-      payload: jsonOf(fields.payload, "payload"),
-      priority: numberOf(fields.priority),
-      run_at: fields.run_at ? new Date(fields.run_at).toISOString() : undefined,
-      unique_key: fields.unique_key || undefined,
-      ...optionsOf(fields.options),
-    }, report);
-    go({ job: job.job_id });
+/** The outcome of a submission whose key belongs to earlier work. */
+export const keyTaken = (noun, id, address) => review(html`<a href=${address}>
+  ${noun[0].toUpperCase()}${noun.slice(1)} ${id}</a> already has this key; nothing was started.`);
+
+export function SubmitJob() {
+  const form = useForm({
+    ...useTaskFields(),
+    priority: { ...PRIORITY, attributes: { placeholder: "1 to 10" } },
+    run_at: { title: "Start at", kind: "moment" },
+    unique_key: { title: "Unique key", kind: "name" },
+    options: otherOptions('{"max_retries": 5, "tags": ["manual"]}'),
+  });
+  const act = async (run) => {
+    const { options, ...request } = form.values;
+    const { job_id: job, isCreated } = await run.send({ ...request, ...options });
+    if (!isCreated) return keyTaken("job", job, link("jobs", { job }));
+    go({ job });
+    return done(`Submitted job ${job}.`);
   };
-  const bound = { fields, set };
-  return html`<${Dialog} title="Submit a job" verb="Submit" act=${act} close=${close} labels=${LABELS}>
-    <${TaskFields} ...${bound} />
+  return html`<${Dialog} title="Submit a job" verb="Submit" act=${act}>
+    <${Fields} form=${form} names=${["name", "queue", "payload"]} />
     <details><summary>More options</summary>
-      <${Line} title="Priority" name="priority" type="number" placeholder="1 to 10" ...${bound} />
-      <${Line} title="Start at" name="run_at" type="datetime-local" ...${bound} />
-      <${Line} title="Unique key" name="unique_key" ...${bound} />
-      <${OtherOptions} placeholder='{"max_retries": 5, "tags": ["manual"]}' ...${bound} /></details><//>`;
+      <${Fields} form=${form} names=${["priority", "run_at", "unique_key", "options"]} />
+    </details><//>`;
 }
 
 // -- schedules ---------------------------------------------------------------------------------
 
-const UNITS = [["86400", "days"], ["3600", "hours"], ["60", "minutes"], ["1", "seconds"]];
+const UNITS = [[86_400, "days"], [3600, "hours"], [60, "minutes"], [1, "seconds"]];
 const STARTS = [["job", "A job"], ["template", "A workflow template"], ["workflow", "A workflow, written as JSON"]];
 const OVERLAPS = [
   ["skip", "Skip the new run"], ["buffer_one", "Queue one run"], ["buffer_all", "Queue all runs"], ["allow_all", "Run both"],
@@ -72,46 +95,106 @@ const AUTOMATIC = ["run_date", "nominal_at", "interval_start", "interval_end", "
 const PREVIEWED = 5;
 
 const picked = (source, names) => Object.fromEntries(names.filter((name) => source[name] != null).map((name) => [name, source[name]]));
-const textOf = (value) => (value == null ? "" : pretty(value));
 
-/** Returns the initial contents of the form for a stored schedule, or for a new one. */
-function fieldsOf(stored) {
+/** Returns the initial values of the form for a stored schedule, or for a new one. */
+function initialValues(stored) {
   const seconds = stored.every_seconds || 3600;
   const [unit] = UNITS.find(([size]) => seconds % size === 0) || UNITS.at(-1);
   return {
-    id: stored.id || "",
+    ...picked(stored, ["name", "queue", "payload", "template", "workflow", "schedule"]),
     starts: stored.template ? "template" : stored.starts || "job",
-    name: stored.name || "",
-    queue: stored.queue || "",
-    payload: textOf(stored.exact?.payload),
-    template: stored.template || "",
-    workflow: textOf(stored.exact?.workflow),
     trigger: stored.every_seconds ? "interval" : stored.at || stored.any_of ? "stored" : "cron",
-    schedule: stored.schedule || "",
-    every_seconds: String(seconds / unit),
+    every_seconds: seconds / unit,
     unit,
     timezone: stored.timezone || Intl.DateTimeFormat().resolvedOptions().timeZone,
     overlap: stored.overlap || "skip",
     catchup: stored.catchup || "one",
-    options: "",
   };
 }
 
-function timingOf(fields) {
-  const trigger = { cron: { schedule: fields.schedule.trim() }, interval: { every_seconds: fields.every_seconds * fields.unit } };
-  return { ...trigger[fields.trigger], timezone: fields.timezone.trim(), overlap: fields.overlap, catchup: fields.catchup };
+/** Returns the fields that say what a schedule starts. */
+function workFields(stored, initial, taskFields, templates) {
+  const isA = (kind, field) => (values) => (values.starts ?? initial.starts) === kind && field;
+  const names = new Set([initial.template, ...templates.map((each) => each.name)].filter(Boolean));
+  return {
+    id: !stored.id && {
+      title: "Id",
+      kind: "name",
+      isRequired: true,
+      attributes: { placeholder: "nightly-report" },
+    },
+    starts: !stored.id && { title: "Starts", kind: "choice", options: STARTS, initial: "job" },
+    name: isA("job", taskFields.name),
+    queue: isA("job", taskFields.queue),
+    payload: isA("job", taskFields.payload),
+    template: isA("template", {
+      title: "Template",
+      kind: "choice",
+      options: [...names].map((name) => [name, name]),
+      initial: initial.template,
+      isRequired: true,
+    }),
+    workflow: isA("workflow", !stored.isHidden && {
+      title: "Workflow",
+      hint: "JSON",
+      kind: "object",
+      initial: initial.workflow,
+      isRequired: true,
+      attributes: { placeholder: '{"name": "etl", "steps": [{"id": "load", "name": "load"}]}' },
+    }),
+  };
 }
 
-function workOf(fields) {
-  if (fields.starts === "template") return { template: fields.template };
-  if (fields.starts === "workflow") return { workflow: jsonOf(fields.workflow, "workflow") };
-  return { name: fields.name.trim(), queue: fields.queue.trim() || undefined, payload: jsonOf(fields.payload, "payload") };
+/** Returns the fields that say when a schedule runs. */
+function timingFields(initial) {
+  const triggers = [["cron", "A cron expression"], ["interval", "A fixed interval"]];
+  if (initial.trigger === "stored") triggers.push(["stored", "The stored times or triggers"]);
+  return {
+    trigger: { title: "When", kind: "choice", options: triggers, initial: initial.trigger },
+    schedule: ({ trigger }) => trigger === "cron" && {
+      title: "Cron",
+      kind: "name",
+      initial: initial.schedule,
+      isRequired: true,
+      attributes: { placeholder: "0 2 * * *" },
+    },
+    every_seconds: ({ trigger }) => trigger === "interval" && {
+      title: "Every",
+      kind: "number",
+      initial: initial.every_seconds,
+      isRequired: true,
+    },
+    unit: ({ trigger }) => trigger === "interval" && {
+      title: "Unit",
+      kind: "choice",
+      options: UNITS,
+      initial: initial.unit,
+    },
+    timezone: {
+      title: "Time zone",
+      kind: "name",
+      initial: initial.timezone,
+      isRequired: true,
+      suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
+    },
+  };
 }
 
-/** Returns the body of a PATCH: the fields that differ, with null for those that were emptied. */
-const changesOf = (before, after) => Object.fromEntries(Object.entries(after)
-  .filter(([name, value]) => JSON.stringify(value) !== JSON.stringify(before[name]))
-  .map(([name, value]) => [name, value ?? null]));
+function timingOf(values) {
+  const triggers = {
+    cron: { schedule: values.schedule },
+    interval: { every_seconds: Number(values.every_seconds) * values.unit },
+  };
+  return { ...triggers[values.trigger], ...picked(values, ["timezone", "overlap", "catchup"]) };
+}
+
+/** Returns the changes of the timing. A new trigger replaces the old one, which needs no null. */
+function changedTiming(initial, values) {
+  const changes = changedFields(timingOf(initial), timingOf(values));
+  return picked(changes, Object.keys(changes));
+}
+
+const WORK = ["name", "queue", "payload", "template", "workflow"];
 
 /** Returns the parameters that the form asks for. Dates and times are text fields, so that they can hold placeholders. */
 const askedParameters = (template, stored) => Object.fromEntries(Object.entries(template?.parameters || {})
@@ -122,20 +205,19 @@ const askedParameters = (template, stored) => Object.fromEntries(Object.entries(
     ...(Object.hasOwn(stored, name) && { default: stored[name] }),
   }]));
 
-/** Returns the path and body of the request that previews the form. A diff is exact for a stored schedule, but it needs
- * the right to see payloads. */
-function previewRequest(stored, fields, initial) {
-  let options = {};
-  try {
-    options = optionsOf(fields.options);
-  } catch {
-    // The error is reported when the form is submitted.
+/** Returns the arguments of `usePreview` for the form. A diff is exact for a stored schedule, but it
+ * needs the right to see payloads. */
+function previewRequest(stored, initial, { values, fields }) {
+  if (["schedule", "every_seconds", "timezone"].some((name) => fields.get(name)?.fault)) return [];
+  const ownTiming = stored.id ? changedTiming(initial, values) : timingOf(values);
+  const timing = { ...ownTiming, ...values.options };
+  if (stored.id && !stored.isHidden) {
+    return [previews.changedSchedule(stored.id), timing, `count=${PREVIEWED}`];
   }
-  const timing = { ...(stored.id ? changesOf(timingOf(initial), timingOf(fields)) : timingOf(fields)), ...options };
-  if (fields.trigger === "cron" && !fields.schedule.trim()) return ["", null];
-  if (stored.id && !stored.isHidden) return [`${schedulePath(stored.id)}/diff?count=${PREVIEWED}`, timing];
-  const kept = picked(stored, TRIGGER.some((name) => name in timing) ? TIMING : [...TIMING, ...TRIGGER]);
-  return ["/v1/schedules/preview", { ...kept, ...timing, id: fields.id.trim() || undefined, count: PREVIEWED, omitted: true }];
+  const hasNewTrigger = TRIGGER.some((name) => name in timing);
+  const kept = picked(stored, hasNewTrigger ? TIMING : [...TIMING, ...TRIGGER]);
+  const id = stored.id || values.id;
+  return [previews.newSchedule(), { ...kept, ...timing, id, count: PREVIEWED, omitted: true }];
 }
 
 function NextRuns({ data }) {
@@ -160,79 +242,101 @@ function Declared({ schedule }) {
   return path && html`<p class="warning">This schedule is declared in the code of ${path}. The next worker that starts will revert your changes, so make them in the code too.</p>`;
 }
 
-function ScheduleForm({ stored, close }) {
-  const [initial] = useState(() => fieldsOf(stored));
-  const [fields, set] = useState(initial);
-  const [typed, type] = useState(new Map());
-  const post = usePostOnce();
-  const templates = usePoll(fields.starts === "template" ? "/v1/templates?limit=500" : "", 0);
+async function createSchedule(run, request) {
+  try {
+    go({ schedule: (await run.send(request)).id });
+  } catch (error) {
+    if (error.code !== "conflict") throw error;
+    const existing = await read(schedulePath(request.id)).catch(() => null);
+    if (!existing) throw error;
+    throw new FieldError("/id", "This already exists. Choose another id, or edit that schedule.");
+  }
+}
+
+/** Saves changes unless the schedule is newer than `seen.current`. Then the user may save again. */
+async function saveSchedule(run, seen, changes) {
+  try {
+    await run.send(changes, { headers: { "If-Match": `"${seen.current.version}"` } });
+  } catch (error) {
+    if (error.code !== "version_mismatch") throw error;
+    const before = seen.current;
+    seen.current = await read(schedulePath(before.id), undefined, "leader");
+    const theirs = Object.keys(changedFields(before, seen.current));
+    const conflicts = theirs.filter((name) => name in changes);
+    const replaced = conflicts.length ? ` That replaces their ${conflicts.join(", ")}.` : "";
+    throw new Error("Somebody has changed this schedule meanwhile, so nothing was saved. " +
+      `Save again to apply your changes to the new version.${replaced}`, { cause: error });
+  }
+}
+
+function ScheduleForm({ stored }) {
+  const initial = initialValues(stored);
+  const seen = useRef(stored);
+  const templates = usePoll(!stored.id || stored.template ? "/v1/templates?limit=500" : "", 0);
   const usable = templates.data?.items.filter((each) => each.kind === "workflow") || [];
-  const isSameTemplate = fields.template === initial.template;
-  const storedParameters = (isSameTemplate && stored.exact?.parameters) || {};
-  const parameters = askedParameters(usable.find((each) => each.name === fields.template), storedParameters);
-  const texts = textsOf(parameters, typed);
-  const preview = usePreview(...previewRequest(stored, fields, initial));
-  const act = async (report) => {
-    const [wanted, more] = [{ ...workOf(fields), ...timingOf(fields) }, optionsOf(fields.options)];
-    if (fields.starts === "template" && (typed.size || !isSameTemplate)) {
-      const { values, wrong } = valuesOf(parameters, texts);
-      for (const [name, message] of wrong) throw Object.assign(new Error(message), { pointer: `/parameters/${name}` });
-      wanted.parameters = { ...picked(storedParameters, AUTOMATIC), ...values };
-    }
-    if (stored.id) {
-      const changes = { ...changesOf({ ...workOf(initial), ...timingOf(initial) }, wanted), ...more };
-      return change("PATCH", schedulePath(stored.id), changes, { "If-Match": `"${stored.version}"` });
-    }
-    const created = await post("/v1/schedules", { id: fields.id.trim(), ...wanted, ...more }, report);
-    return go({ schedule: created.id });
+  const work = workFields(stored, initial, useTaskFields(stored), usable);
+  const timing = timingFields(initial);
+  const more = {
+    overlap: {
+      title: "If runs overlap",
+      kind: "choice",
+      options: OVERLAPS,
+      initial: initial.overlap,
+    },
+    catchup: { title: "Missed runs", kind: "choice", options: CATCHUPS, initial: initial.catchup },
+    options: otherOptions('{"calendars": ["holidays"], "jitter_seconds": 60}'),
   };
-  const bound = { fields, set };
-  const triggers = [["cron", "A cron expression"], ["interval", "A fixed interval"]];
-  if (initial.trigger === "stored") triggers.push(["stored", "The stored times or triggers"]);
-  const names = new Set([initial.template, ...usable.map((each) => each.name)]);
-  return html`<${Dialog} title=${stored.id ? `Edit schedule ${stored.id}` : "New schedule"} verb=${stored.id ? "Save changes" : "Create schedule"}
-      act=${act} close=${close} labels=${LABELS} isWide>
+  const form = useForm({ ...work, ...timing, ...more });
+  const { values } = form;
+  const isSameTemplate = values.template === initial.template;
+  const storedParameters = (isSameTemplate && stored.parameters) || {};
+  const template = stored.isHidden ? null : usable.find((each) => each.name === values.template);
+  const parameters = useParameters(askedParameters(template, storedParameters));
+  useLayoutEffect(parameters.reset, [values.template]);
+  const preview = usePreview(...previewRequest(stored, initial, form));
+  const act = (run) => {
+    const request = { ...values.options };
+    if (template && (!isSameTemplate || Object.keys(parameters.changes).length)) {
+      request.parameters ??= { ...picked(storedParameters, AUTOMATIC), ...parameters.values };
+    }
+    if (!stored.id) {
+      const whole = { ...picked(values, ["id", ...WORK]), ...timingOf(values), ...request };
+      return createSchedule(run, whole);
+    }
+    const changedWork = Object.entries(form.changes).filter(([name]) => WORK.includes(name));
+    const changes = { ...Object.fromEntries(changedWork), ...changedTiming(initial, values) };
+    return saveSchedule(run, seen, { ...changes, ...request });
+  };
+  return html`<${Dialog} title=${stored.id ? `Edit schedule ${stored.id}` : "New schedule"}
+      verb=${stored.id ? "Save changes" : "Create schedule"} act=${act} isWide>
     ${stored.id && html`<${Declared} schedule=${stored} />`}
     <div class="two"><div>
-      ${!stored.id && html`<${Line} title="Id" name="id" required placeholder="nightly-report" autocomplete="off" ...${bound} />
-        <${Select} title="Starts" name="starts" options=${STARTS} ...${bound} />`}
-      ${fields.starts === "job" && html`<${TaskFields} isHidden=${stored.isHidden} ...${bound} />`}
-      ${fields.starts === "template" && html`<${Select} title="Template" name="template" options=${[...names].map((name) => [name, name || "…"])}
-          fields=${fields} set=${(next) => { set(next); type(new Map()); }} />
-        <${Trouble} error=${templates.error} />
-        ${!stored.isHidden && html`<${Parameters} parameters=${parameters} texts=${texts} wrong=${new Map()}
-          set=${(name, value) => type(new Map(typed).set(name, value))} />`}`}
-      ${fields.starts === "workflow" && !stored.isHidden && html`<${JsonArea} title="Workflow" name="workflow" required
-        placeholder='{"name": "etl", "steps": [{"id": "load", "name": "load"}]}' ...${bound} />`}
+      <${Fields} form=${form} names=${Object.keys(work)} />
+      ${form.fields.has("template") && html`<${Trouble} error=${templates.error} />`}
+      <${Fields} form=${parameters} />
       ${stored.isHidden && html`<p class="soft">This key may not see payloads. They stay as they are.</p>`}
       <details><summary>More options</summary>
-        <${Select} title="If runs overlap" name="overlap" options=${OVERLAPS} ...${bound} />
-        <${Select} title="Missed runs" name="catchup" options=${CATCHUPS} ...${bound} />
-        <${OtherOptions} placeholder='{"calendars": ["holidays"], "jitter_seconds": 60}' ...${bound} /></details>
+        <${Fields} form=${form} names=${Object.keys(more)} /></details>
     </div><div>
-      <${Select} title="When" name="trigger" options=${triggers} ...${bound} />
-      ${fields.trigger === "cron" && html`<${Line} title="Cron" name="schedule" required placeholder="0 2 * * *" autocomplete="off" ...${bound} />`}
-      ${fields.trigger === "interval" && html`<${Line} title="Every" name="every_seconds" type="number" step="any" required ...${bound} />
-        <${Select} title="Unit" name="unit" options=${UNITS} ...${bound} />`}
-      <${Line} title="Time zone" name="timezone" required list="zones" autocomplete="off" ...${bound} />
-      <${Suggestions} id="zones" values=${["UTC", ...Intl.supportedValuesOf("timeZone")]} />
-      <${Preview} title="Next runs" preview=${preview} labels=${LABELS} hint="Enter a cron expression to see the next runs.">
+      <${Fields} form=${form} names=${Object.keys(timing)} />
+      <${Preview} title="Next runs" preview=${preview} form=${form}
+          hint="Say when the schedule runs to see its next runs.">
         ${(data) => html`<${NextRuns} data=${data} />`}<//>
     </div></div><//>`;
 }
 
-/** Creates a schedule, or edits the one with this id. The form is filled from one version of the schedule, and saving
- * fails if somebody else has changed the schedule since. */
-export function EditSchedule({ id, close }) {
-  const [loaded, set] = useState(id ? {} : { stored: {} });
+export const NewSchedule = () => html`<${ScheduleForm} stored=${{}} />`;
+
+/** The form is filled from one version of the schedule, which it reads when it opens. */
+export function EditSchedule({ id }) {
+  const [{ stored, error }, setLoaded] = useState({});
   useEffect(() => {
-    if (!id) return;
-    readLocal(schedulePath(id), undefined, true).then(
-      ({ text, isHidden }) => set({ stored: { ...JSON.parse(text), exact: jsonOf(text), isHidden } }),
-      (error) => set({ error }),
+    read(schedulePath(id), undefined, "leader").then(
+      (schedule) => setLoaded({ stored: schedule }),
+      (problem) => setLoaded({ error: problem }),
     );
   }, []);
-  if (loaded.stored) return html`<${ScheduleForm} stored=${loaded.stored} close=${close} />`;
-  return loaded.error && html`<${Dialog} title=${`Edit schedule ${id}`} verb="Save changes" isReady=${false} close=${close}>
-    <${Trouble} error=${loaded.error} /><//>`;
+  if (stored) return html`<${ScheduleForm} stored=${stored} />`;
+  return error && html`<${Dialog} title=${`Edit schedule ${id}`} verb="Save changes"
+    isReady=${false}><${Trouble} error=${error} /><//>`;
 }

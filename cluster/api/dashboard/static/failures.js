@@ -1,31 +1,31 @@
 // The Failures screen: dead letters grouped by cause, so that a cause can be fixed and its jobs replayed.
-import { useState } from "./hooks.js";
+import { Action } from "./actions.js";
 import { query } from "./api.js";
 import { Purge, Replay } from "./bulk.js";
 import { count, jobs, payloadLine } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Given, Time, go, link, onRowKey } from "./parts.js";
+import { routes } from "./routes.js";
 
 const whose = (group) => group.tenant && html`<span class="soft">${group.tenant}</span> `;
 
 function Opened({ group }) {
-  const [dialog, open] = useState("");
   const poll = usePoll(`/v1/dlq?${query({ group: group.group, limit: 8, preview: 500 })}`, 4000);
-  const common = { filter: { group: group.group }, total: group.count, close: () => open("") };
+  const common = { filter: { group: group.group }, total: group.count };
   return html`<tr class="opened"><td colspan="5">
     <pre tabindex="0">${group.error_type}${group.example && `: ${group.example}`}</pre>
     <div class="buttons">
-      <button class="main" onClick=${() => open("replay")}>Fix and replay ${jobs(group.count)}…</button>
-      <button onClick=${() => open("purge")}>Purge these jobs</button>
+      <${Action} class="main" to=${routes.replayJobs()} opens=${Replay}
+        given=${{ ...common, exampleId: group.newest_job_id }}>
+        Fix and replay ${jobs(group.count)}…<//>
+      <${Action} to=${routes.purgeJobs()} opens=${Purge} given=${common}>Purge these jobs<//>
       <a href=${link("jobs", { status: "failed", filter: `group:${group.group}` })}>Show all</a>
     </div>
     <table class="plain">${poll.data?.items.map((job) => html`<tr key=${job.id}>
       <td><button class="link" onClick=${() => go({ job: job.id })}>${job.id}</button></td>
       <td class="text soft">${payloadLine(job.payload)}</td>
       <td class="right soft"><${Time} at=${job.finished_at} /></td></tr>`)}</table>
-    ${dialog === "replay" && html`<${Replay} ...${common} exampleId=${group.newest_job_id} />`}
-    ${dialog === "purge" && html`<${Purge} ...${common} />`}
   </td></tr>`;
 }
 

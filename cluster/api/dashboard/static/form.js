@@ -1,11 +1,12 @@
-// Builds the form for a question's answer from its JSON Schema, and reads the form back as JSON. The inputs are
-// uncontrolled, so re-rendering the page keeps what was typed.
+// Builds the fields for a question's answer from its JSON Schema, and reads them back as JSON.
 import { useRef, useState } from "./hooks.js";
+import { LoneField, valuesIn } from "./fields.js";
 import { ago, dayTime, moment } from "./format.js";
 import { html } from "./html.js";
+import { writeJson } from "./json.js";
 
 const PLACE_MAX = 200; // A type may contain itself. Deeper parts are entered as JSON.
-const INPUT_TYPES = { date: "date", "date-time": "datetime-local" };
+const FORMAT_KINDS = { date: "date", "date-time": "moment" };
 const EXAMPLES = { decimal: "12.50", duration: "PT1H", time: "09:30:00", uuid: "UUID" };
 
 const plain = (root, part) => {
@@ -19,13 +20,10 @@ const choicesOf = (part) => (part.type === "boolean" ? [true, false] : part.enum
 const fieldsOf = (part, place) => (place.length < PLACE_MAX && part.type === "object" && part.properties ? Object.entries(part.properties) : null);
 const isList = (part, place) => place.length < PLACE_MAX && part.type === "array" && Boolean(part.items) && !part.prefixItems;
 const below = (place, name) => `${place}/${name}`;
-const shown = (choice) => (typeof choice === "string" ? choice : choice === true ? "yes" : choice === false ? "no" : JSON.stringify(choice));
+const shown = (choice) => (typeof choice === "string" ? choice : choice === true ? "yes" : choice === false ? "no" : writeJson(choice));
 const defaultOf = (schema, part) => schema.default ?? part.default;
 /** A checkbox cannot be left unanswered, so only a boolean with a default gets one. */
 const isCheckbox = (schema, part) => part.type === "boolean" && !part.isNullable && typeof defaultOf(schema, part) === "boolean";
-
-/** Formats a time for an input of the type datetime-local. */
-const localTime = (time) => new Date(Date.parse(time) - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 
 /** Items that people add and remove. Each keeps its key, and with it what was typed. */
 function Items({ root, schema, about, place, given, least = 0, most = Infinity, add = "Add" }) {
@@ -35,8 +33,27 @@ function Items({ root, schema, about, place, given, least = 0, most = Infinity, 
   return html`<fieldset name=${place} data-items=${keys.join(" ")}><legend>${about}</legend>
     ${keys.map((key, position) => html`<div class="item" key=${key}>
       <${Field} root=${root} schema=${schema} name=${most === 1 ? "" : `Item ${position + 1}`} place=${below(place, key)} value=${given[key]} isNeeded />
-      ${keys.length > least && html`<button type="button" class="quiet" onClick=${() => set(keys.filter((each) => each !== key))}>Remove</button>`}</div>`)}
-    ${keys.length < most && html`<button type="button" onClick=${() => set([...keys, next.current++])}>${add}</button>`}</fieldset>`;
+      ${keys.length > least && html`<button class="quiet" onClick=${() => set(keys.filter((each) => each !== key))}>Remove</button>`}</div>`)}
+    ${keys.length < most && html`<button onClick=${() => set([...keys, next.current++])}>${add}</button>`}</fieldset>`;
+}
+
+/** Returns what distinguishes the field for a value that is neither a list nor has fields. */
+function kindOf(schema, part, place) {
+  if (isCheckbox(schema, part)) return { kind: "switch" };
+  const options = choicesOf(part)?.map((each) => [each, shown(each)]);
+  if (options) return { kind: "choice", options, isOptional: true };
+  if (part.type === "integer" || part.type === "number") {
+    return { kind: part.type, min: part.minimum, max: part.maximum };
+  }
+  if (part.type !== "string") return { kind: "json", note: "JSON" };
+  if (!part.format) {
+    return { kind: "text", rows: place ? 1 : 3, attributes: { maxlength: part.maxLength } };
+  }
+  return {
+    kind: FORMAT_KINDS[part.format] || "name",
+    note: part.format === "date-time" && Intl.DateTimeFormat().resolvedOptions().timeZone,
+    attributes: { placeholder: EXAMPLES[part.format] },
+  };
 }
 
 function Field({ root, schema, name, place, value, isNeeded }) {
@@ -57,39 +74,24 @@ function Field({ root, schema, name, place, value, isNeeded }) {
     return html`<${Items} root=${root} schema=${part.items} about=${about} place=${place} given=${given || []}
       least=${isRequired ? part.minItems : 0} most=${part.maxItems} />`;
   }
-  if (isCheckbox(schema, part)) {
-    return html`<label><input type="checkbox" name=${place} defaultChecked=${given} /> ${about}</label>`;
-  }
-  const choices = choicesOf(part);
-  if (choices) {
-    return html`<label>${about}<select name=${place} required=${isRequired}>
-      <option value="">…</option>
-      ${choices.map((each) => html`<option value=${JSON.stringify(each)} selected=${each === given}>${shown(each)}</option>`)}</select></label>`;
-  }
-  if (part.type === "integer" || part.type === "number") {
-    return html`<label>${about}<input type="number" name=${place} required=${isRequired} defaultValue=${given}
-      step=${part.type === "integer" ? 1 : "any"} min=${part.minimum} max=${part.maximum} /></label>`;
-  }
-  if (part.type === "string" && part.format) {
-    const isMoment = part.format === "date-time";
-    return html`<label>${about}${isMoment && html` <span class="soft">${Intl.DateTimeFormat().resolvedOptions().timeZone}</span>`}<input
-      type=${INPUT_TYPES[part.format] || "text"} name=${place} required=${isRequired} step="any" placeholder=${EXAMPLES[part.format]}
-      defaultValue=${isMoment && given ? localTime(given) : given} /></label>`;
-  }
-  if (part.type === "string") {
-    return html`<label>${about}<textarea name=${place} rows=${place ? 1 : 3} required=${isRequired && part.minLength > 0}
-      maxlength=${part.maxLength} defaultValue=${given} /></label>`;
-  }
-  return html`<label>${about} <span class="soft">JSON</span><textarea name=${place} rows="4" required=${isRequired}
-    defaultValue=${given === undefined ? "" : JSON.stringify(given)} /></label>`;
+  const { note, ...spec } = kindOf(schema, part, place);
+  // Left empty, a field with a default would silently get that default.
+  const needsValue = isRequired || (given !== undefined && !part.isNullable);
+  const mayBeEmpty = spec.kind === "text" && !part.minLength;
+  return html`<${LoneField} name=${place} pointer=${`/value${place}`} title=${name || "Answer"}
+    hint=${[part.description, note].filter(Boolean).join(" · ")} initial=${given}
+    isRequired=${needsValue && !mayBeEmpty} isOptional=${!needsValue} ...${spec} />`;
 }
 
-export const Form = ({ schema }) => html`<${Field} root=${schema} schema=${schema} place="" isNeeded />`;
+export const AnswerFields = ({ schema }) =>
+  html`<${Field} root=${schema} schema=${schema} place="" isNeeded />`;
 
-/** Reads the answer from the form in `box`. Empty optional fields are left out. */
+/** Reads the answer from the fields in `box`. Empty optional fields are left out. */
 export function answerIn(box, schema) {
-  const inputs = Object.fromEntries([...box.querySelectorAll("input, select, textarea, fieldset")].map((each) => [each.name, each]));
-  const itemsAt = (place, item) => inputs[place].dataset.items.split(" ").filter(Boolean).map((key) => read(item, below(place, key), true));
+  const values = valuesIn(box);
+  const lists = new Map([...box.querySelectorAll("fieldset")].map((each) => [each.name, each]));
+  const itemsAt = (place, item) => lists.get(place).dataset.items.split(" ").filter(Boolean)
+    .map((key) => read(item, below(place, key), true));
   const read = (from, place, isNeeded) => {
     const part = plain(schema, from);
     // An empty field means null if the default is something else, because that was removed.
@@ -104,18 +106,7 @@ export function answerIn(box, schema) {
       const items = itemsAt(place, part.items);
       return items.length || (!part.isNullable && (isNeeded || defaultOf(from, part))) ? items : nothing;
     }
-    const input = inputs[place];
-    if (input.type === "checkbox") return input.checked;
-    const text = input.value;
-    const isText = part.type === "string" && !choicesOf(part);
-    if (!text) return isText && isNeeded && !part.isNullable ? text : nothing;
-    if (input.type === "datetime-local") return new Date(text).toISOString();
-    if (input.type === "number") return Number(text);
-    try {
-      return isText ? text : JSON.parse(text);
-    } catch {
-      throw new Error(`${place.slice(1) || "the answer"}: this is not valid JSON`);
-    }
+    return values.get(place) === undefined ? nothing : values.get(place);
   };
   const value = read(schema, "", true);
   if (value === undefined) throw new Error("Fill in an answer first.");
@@ -124,9 +115,3 @@ export function answerIn(box, schema) {
 
 /** Shows the deadline for answering a question. */
 export const Deadline = ({ at }) => at && html`<p class="soft">Answer by <time datetime=${at} title=${moment(at)}>${dayTime(at)}</time> (${ago(at)}).</p>`;
-
-/** Prefixes an API error with the field that it refers to. */
-export function placed(problem) {
-  const field = problem.pointer?.replace(/^\/value\/?/, "");
-  return field ? new Error(`${field}: ${problem.message}`) : problem;
-}

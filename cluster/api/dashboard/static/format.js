@@ -1,5 +1,6 @@
 // Formats numbers, times and durations for display.
 import { now } from "./api.js";
+import { parseJson, writeJson } from "./json.js";
 
 const whole = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 const short = new Intl.NumberFormat("en-US", { notation: "compact", maximumFractionDigits: 1 });
@@ -69,16 +70,16 @@ export const dateIn = (time, timeZone) => minuteIn(time, timeZone).slice(0, 10);
 export const zonedTime = (local) =>
   `${day.format(new Date(`${local.slice(0, 10)}T12:00`))} ${local.slice(0, 4)}, ${local.slice(11, 19).replace(/:00$/, "")} UTC${local.match(/[+-]\d\d:\d\d/)[0].replace("+00:00", "")}`;
 /** Formats a value on one line. In lists, the API sends a long payload as a shortened string. */
-export const inLine = (value) => (value == null ? "" : typeof value === "string" ? value : JSON.stringify(value));
+export const inLine = (value) => (value == null ? "" : typeof value === "string" ? value : writeJson(value));
 
 /** Returns the arguments of a Celery task as its sender described them, or "" for any other payload. A shortened payload may have lost them. */
 export function celeryArguments(payload) {
   const text = inLine(payload);
   if (!text.startsWith('{"envelope":') && !payload?.envelope) return "";
-  const described = (name) => JSON.parse(new RegExp(`"${name}":("(?:[^"\\\\]|\\\\.)*")`).exec(text)?.[1] ?? '""');
+  const described = (name) => parseJson(new RegExp(`"${name}":("(?:[^"\\\\]|\\\\.)*")`).exec(text)?.[1] ?? '""');
   const headers = payload.envelope?.headers ?? { argsrepr: described("argsrepr"), kwargsrepr: described("kwargsrepr") };
   return [headers.argsrepr, headers.kwargsrepr].filter((each) => each && each !== "{}").join(" ");
 }
 /** Describes a job's payload on one line. */
 export const payloadLine = (payload) => celeryArguments(payload) || inLine(payload);
-export const pretty = (value) => JSON.stringify(value, null, 2);
+export const pretty = (value) => writeJson(value, 2);

@@ -1,11 +1,14 @@
 // The grid of a schedule: one column for each interval of its ledger, and one row for each step.
 import { useLayoutEffect, useMemo, useRef, useState } from "./hooks.js";
+import { Action, openDialog } from "./actions.js";
 import { now, query } from "./api.js";
-import { between, count, duration, minuteIn } from "./format.js";
+import { DateFilter, Picker, QuickSearch } from "./controls.js";
+import { between, count, dateIn, duration, minuteIn } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Action, Chips, Given, Trouble, go, link, schedulePath } from "./parts.js";
+import { Chips, Given, Trouble, go, link, schedulePath } from "./parts.js";
 import { Backfill, Backfills, Rerun, RerunStale, Skip } from "./rerun.js";
+import { routes } from "./routes.js";
 
 const STATUSES = ["running", "completed", "failed", "cancelled", "missing", "late", "stale"];
 const MARKS = { skipped: "accepted", partial: "partial", stale: "stale" }; // with their classes
@@ -83,7 +86,19 @@ function onGridKey(event) {
   event.preventDefault();
 }
 
-function Table({ columns, steps, chosenRun, chosenStep, rerunFrom, backfill }) {
+/** Returns the dates that neighbouring runs cover, given the oldest first. */
+function rangeOf(runs, timezone) {
+  const [first] = runs;
+  const from = first.is_range ? dateIn(first.interval_start, timezone) : first.date;
+  return { from, to: runs.at(-1).date };
+}
+
+/** `rerun` has the properties of the dialog that reruns dates. */
+function Table({ columns, steps, chosenRun, chosenStep, schedule, rerun }) {
+  const backfill = (runs) => openDialog(Backfill, routes.backfill(schedule.id), {
+    schedule,
+    range: rangeOf(runs, schedule.timezone),
+  });
   // A run that was rerun days later lasted for days. Its bar is cut off, so that the others remain comparable.
   const durations = columns.filter(({ run }) => hasRun(run)).map((each) => each.seconds).sort((a, b) => a - b);
   const longest = Math.min(durations.at(-1) ?? 0, OUTLIER * durations[durations.length >> 1] || Infinity);
@@ -103,7 +118,8 @@ function Table({ columns, steps, chosenRun, chosenStep, rerunFrom, backfill }) {
           <i class=${cellClass(run)} style=${{ height: `${14 + (longest ? 36 * Math.min(seconds / longest, 1) : 0)}px` }}>${run.status === "failed" ? "" : KINDS[run.kind]}</i><span class=${run.is_late ? "late" : ""}>${label}</span></button></th>`;
       })}</tr></thead>
     <tbody>${steps.map((step) => html`<tr data-row key=${step} class=${step === chosenStep ? "chosen" : ""}>
-      <th scope="row"><${Action} class="link" tabindex="-1" title=${`Rerun from ${step}`} onClick=${() => rerunFrom(step)}>${step}<//></th>
+      <th scope="row"><${Action} class="link" tabindex="-1" title=${`Rerun from ${step}`}
+        to=${routes.rerunDates(schedule.id)} opens=${Rerun} given=${{ ...rerun, step }}>${step}<//></th>
       ${columns.map(({ run, name }, index) => {
         const status = !hasRun(run) ? run.status : run.steps && Object.hasOwn(run.steps, step) ? run.steps[step] : "";
         const about = `${step}, ${name}: ${status}${hasRun(run) ? "" : `, ${run.text}`}`;
@@ -114,7 +130,8 @@ function Table({ columns, steps, chosenRun, chosenStep, rerunFrom, backfill }) {
 }
 
 /** Lists why dates have not succeeded or are stale. Neighbours with the same reason share a line. */
-function Reasons({ runs, timezone, backfill, skip }) {
+function Reasons({ runs, schedule }) {
+  const { timezone } = schedule;
   const groups = [];
   const columns = columnsOf(runs, timezone);
   columns.forEach((column, at) => {
@@ -127,12 +144,15 @@ function Reasons({ runs, timezone, backfill, skip }) {
   return groups.length > 0 && html`<ul class="date-reasons" aria-label="Dates that have not succeeded">${groups.map((group) => {
     const [{ run, name }, last] = [group[0], group.at(-1).name];
     const first = run.is_range ? minuteIn(run.interval_start, timezone) : name;
+    const given = { schedule, range: rangeOf(group.map((each) => each.run), timezone) };
     return html`<li key=${run.nominal_at}><i class=${cellClass(run)} /><b>${first === last ? first : `${first} to ${last}`}</b>
       <span>${hasRun(run) ? run.text : `${run.status}: ${run.text}`}${run.is_skipped && " (skipped)"}</span>
       ${run.is_late && html`<span class="status failed">late</span>`}
-      ${!hasRun(run) && run.reason !== "waiting" && html`<${Action} class="link" onClick=${() => backfill(group.map((each) => each.run))}>Run…<//>`}
+      ${!hasRun(run) && run.reason !== "waiting" && html`<${Action} class="link"
+        to=${routes.backfill(schedule.id)} opens=${Backfill} given=${given}>Run…<//>`}
       ${run.is_late && run.status !== "running" && !run.is_queued
-        && html`<${Action} class="link" onClick=${() => skip(group.map((each) => each.run))}>Skip…<//>`}</li>`;
+        && html`<${Action} class="link" to=${routes.skipDates(schedule.id)} opens=${Skip}
+          given=${given}>Skip…<//>`}</li>`;
   })}</ul>`;
 }
 
@@ -143,8 +163,7 @@ const Legend = () => html`<p class="legend soft">
   <span>↺ backfilled</span><span>▸ started by hand</span></p>`;
 
 /** The screen of one schedule's runs. `children` is a function of the schedule that returns further buttons. */
-export function Grid({ id, fields, live, children }) {
-  const [dialog, open] = useState(null);
+export function Grid({ id, fields, children }) {
   const [search, setSearch] = useState("");
   const { data: schedule, error } = usePoll(schedulePath(id), 5000);
   const limit = SIZES.includes(fields.runs) ? fields.runs : SIZES[0];
@@ -155,15 +174,20 @@ export function Grid({ id, fields, live, children }) {
   const matching = steps.filter((step) => step.toLowerCase().includes(search.toLowerCase()));
   const shown = matching.slice(0, Math.floor(CELLS_MAX / Math.max(runs.length, 1)));
   const chosen = fields.workflow || fields.job;
-  const openFor = (view) => ([first, ...rest]) => live.isReadOnly || open({ view, range: {
-    from: first.is_range ? minuteIn(first.interval_start, poll.data.timezone).slice(0, 10) : first.date, to: (rest.at(-1) || first).date } });
-  const backfill = openFor(Backfill);
-  const reasons = useMemo(() => html`<${Reasons} runs=${runs} timezone=${poll.data?.timezone} backfill=${backfill} skip=${openFor(Skip)} />`,
-    [poll.data, live.isReadOnly]);
+  const date = (runs.find((run) => run.workflow_id === chosen) || runs.find(hasRun))?.date;
+  const rerun = { schedule, steps, from: date };
+  const isLoaded = Boolean(schedule) && runs.length > 0;
+  const reasons = useMemo(
+    () => isLoaded && html`<${Reasons} runs=${runs} schedule=${schedule} />`,
+    [poll.data, schedule?.version],
+  );
   // The live counts render this screen twice a second, but the table has thousands of cells.
-  const table = useMemo(() => runs.length > 0 && html`<${Table} columns=${columnsOf(runs.toReversed(), poll.data.timezone)} steps=${shown}
-    chosenRun=${chosen} chosenStep=${chosen && fields.step} rerunFrom=${(step) => open({ view: Rerun, step })} backfill=${backfill} />`,
-  [poll.data, search, chosen, fields.step, live.isReadOnly]);
+  const table = useMemo(
+    () => isLoaded && html`<${Table} columns=${columnsOf(runs.toReversed(), poll.data.timezone)}
+      steps=${shown} chosenRun=${chosen} chosenStep=${chosen && fields.step} schedule=${schedule}
+      rerun=${rerun} />`,
+    [poll.data, search, chosen, fields.step, schedule?.version],
+  );
   const box = useRef(null);
   useLayoutEffect(() => {
     // The panel of the chosen run narrows the grid. Keep that run's column in sight.
@@ -171,24 +195,27 @@ export function Grid({ id, fields, live, children }) {
     if (!column) return;
     const [cell, names, frame] = [column, column.parentElement.cells[0], box.current].map((each) => each.getBoundingClientRect());
     if (cell.left < names.right || cell.right > frame.right) box.current.scrollBy({ left: cell.left - (names.right + frame.right) / 2 });
-  }, [runs.length > 0, chosen]);
+  }, [isLoaded, chosen]);
   const filter = (changes) => go({ ...changes, from: "" });
-  const date = (runs.find((run) => run.workflow_id === chosen) || runs.find(hasRun))?.date;
   return html`<div class="runs">
     <header><h2><a href=${link("schedules")}>Schedules</a> / ${id}</h2>
       ${schedule && html`<div class="buttons">
-        <${Action} class="main" onClick=${() => open({ view: Backfill })}>Backfill…<//>
-        ${runs.some((run) => run.is_stale) && html`<${Action} onClick=${() => open({ view: RerunStale })}>Rerun stale dates…<//>`}
-        ${steps.length > 0 && html`<${Action} onClick=${() => open({ view: Rerun })}>Rerun dates…<//>`}${children(schedule)}</div>`}</header>
+        <${Action} class="main" to=${routes.backfill(id)} opens=${Backfill}
+          given=${{ schedule }}>Backfill…<//>
+        ${runs.some((run) => run.is_stale) && html`<${Action} to=${routes.rerunStale(id)}
+          opens=${RerunStale} given=${{ schedule }}>Rerun stale dates…<//>`}
+        ${steps.length > 0 && html`<${Action} to=${routes.rerunDates(id)} opens=${Rerun}
+          given=${rerun}>Rerun dates…<//>`}${children(schedule)}</div>`}</header>
     ${schedule ? html`<p class="under">${schedule.explanation} ${schedule.paused && html`<span class="status held">paused</span>`}</p>
       <${Backfills} schedule=${schedule} />` : !poll.error && html`<${Trouble} error=${error} />`}
     <div class="filters">
       <${Chips} values=${STATUSES} chosen=${fields.status} choose=${(status) => filter({ status })} />
-      <label>Up to <input type="date" name="until" value=${fields.to || ""} onChange=${(event) => filter({ to: event.target.value })} /></label>
-      <select aria-label="Number of runs" value=${limit} onChange=${(event) => filter({ runs: event.target.value })}>
-        ${SIZES.map((size) => html`<option value=${size}>${size} runs</option>`)}</select>
-      ${steps.length > 0 && html`<input data-filter type="search" aria-label="Find a step" placeholder="Find a step" value=${search}
-        onInput=${(event) => setSearch(event.target.value)} />`}
+      <${DateFilter} label="Up to" name="until" date=${fields.to}
+        choose=${(to) => filter({ to })} />
+      <${Picker} label="Number of runs" value=${limit} choose=${(size) => filter({ runs: size })}
+        options=${SIZES.map((size) => [size, `${size} runs`])} />
+      ${steps.length > 0 && html`<${QuickSearch} data-filter label="Find a step"
+        placeholder="Find a step" text=${search} search=${setSearch} />`}
     </div>
     <${Given} poll=${poll} empty=${fields.status || fields.to ? "No run matches." : "This schedule has not run yet. Use Backfill to run it for past dates."}>
       <div class="matrix" ref=${box}>${table}</div>
@@ -198,6 +225,5 @@ export function Grid({ id, fields, live, children }) {
       ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>Older</button>`}
       ${fields.from && html`<button onClick=${() => go({ from: "" })}>Newest</button>`}
     </div>
-    ${dialog && schedule && html`<${dialog.view} schedule=${schedule} steps=${steps} step=${dialog.step} from=${date} range=${dialog.range} close=${() => open(null)} />`}
   </div>`;
 }

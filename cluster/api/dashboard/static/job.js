@@ -1,18 +1,20 @@
 // The panel for one job: why it waits, its timeline, logs, payload and result.
 import { useEffect, useState } from "./hooks.js";
+import { Action, done } from "./actions.js";
 import { now } from "./api.js";
 import { Cancel, Replay } from "./bulk.js";
-import { Change, runNow } from "./change.js";
+import { Change } from "./change.js";
 import { write } from "./filter.js";
 import { between, celeryArguments, duration, money, pointTime, readable } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Cause, Logs } from "./log.js";
 import { Mailbox } from "./mailbox.js";
-import { Asked } from "./questions.js";
 import { Copy, Drawer, Json, Status, Time, Trouble, go, link } from "./parts.js";
-import { Steps } from "./steps.js";
+import { Asked } from "./questions.js";
 import { repair } from "./repairs.js";
+import { routes } from "./routes.js";
+import { Steps } from "./steps.js";
 
 const WORDS = { dead_letter: "failed permanently", retrying: "next attempt", ready: "ready", scheduled: "due", waiting: "resumes" };
 const CLASSES = { passes: "resolves by itself", yours: "you can fix this", operator: "needs an operator" };
@@ -99,9 +101,33 @@ function Payload({ job }) {
   return celeryArguments(job.payload) ? html`<details><summary>Celery message</summary>${shown}</details>` : shown;
 }
 
+async function clone(run) {
+  const copy = await repair(run);
+  go({ job: copy.id });
+}
+
+function JobActions({ job }) {
+  const isPending = job.status === "pending";
+  const isLater = isPending && ["scheduled", "retrying"].includes(job.reason);
+  const selection = { ids: [job.id], total: 1, exampleId: job.id };
+  const runNow = async (run) => {
+    await run.send({ delay_seconds: 0 });
+    return done(`Job ${job.id} is due now.`);
+  };
+  return html`<div class="buttons">
+    ${job.status === "failed" && html`<${Action} class="main" to=${routes.replayJobs()}
+      opens=${Replay} given=${selection}>Replay…<//>`}
+    ${isLater && html`<${Action} class="main" to=${routes.changeJob(job.id)} act=${runNow}>
+      Run now<//>`}
+    ${isPending && html`<${Action} to=${routes.changeJob(job.id)} opens=${Change}
+      given=${{ job }}>Change…<//>`}
+    ${!job.finished_at && html`<${Action} to=${routes.cancelJobs()} opens=${Cancel}
+      given=${selection}>Cancel<//>`}
+    <${Action} to=${routes.cloneJob(job.id)} act=${clone} title="Submit a new job like this one">
+      Clone<//></div>`;
+}
+
 export function Job({ id, close }) {
-  const [dialog, open] = useState("");
-  const [error, setError] = useState(null);
   const [isOver, setOver] = useState(false);
   const poll = usePoll(`/v1/jobs/${encodeURIComponent(id)}`, isOver ? 10_000 : 1000, "leader");
   const job = poll.data;
@@ -109,23 +135,14 @@ export function Job({ id, close }) {
   const events = usePoll(job ? `/v1/jobs/${job.id}/timeline` : "", isOver ? 10_000 : 1000, "leader").data?.events;
   if (!job) return html`<${Drawer} title="Job" close=${close}><h2>Job ${id}</h2><${Trouble} error=${poll.error} /><//>`;
   const isRunning = job.status === "running";
-  const tried = (act) => () => act().then(() => setError(null), setError);
-  const clone = async () => go({ job: (await repair(`/v1/jobs/${job.id}/clone`, {})).id });
-  const isLater = job.status === "pending" && ["scheduled", "retrying"].includes(job.reason);
   return html`<${Drawer} title=${`Job ${job.id}`} close=${close}>
     <h2>${job.name}</h2>
     <p class="under"><${Status} job=${job} /> <span class="soft">job ${job.id}</span> <${Copy} text=${job.id} what="id" /></p>
     ${job.description && html`<p>${job.description}</p>`}
     ${celeryArguments(job.payload) && html`<p><code>${celeryArguments(job.payload)}</code></p>
       <p class="soft">Celery task ${job.metadata?.task_id} <${Copy} text=${job.metadata?.task_id} what="task id" /></p>`}
-    <div class="buttons">
-      ${job.status === "failed" && html`<button class="main" onClick=${() => open("replay")}>Replay…</button>`}
-      ${isLater && html`<button class="main" onClick=${tried(() => runNow(job).then(poll.look))}>Run now</button>`}
-      ${job.status === "pending" && html`<button onClick=${() => open("change")}>Change…</button>`}
-      ${!job.finished_at && html`<button onClick=${() => open("cancel")}>Cancel</button>`}
-      <button onClick=${tried(clone)} title="Submit a new job like this one">Clone</button>
-    </div>
-    <${Trouble} error=${error || poll.error} />
+    <${JobActions} job=${job} />
+    <${Trouble} error=${poll.error} />
     ${!job.finished_at && html`<${Asked} jobId=${job.id} />`}
     <${Why} key=${`${job.status}-why`} job=${job} />
     ${isRunning && job.progress && html`<p class="progress"><progress value=${job.progress.fraction ?? undefined} /> ${job.progress.message}</p>`}
@@ -139,8 +156,5 @@ export function Job({ id, close }) {
     ${job.isHidden ? html`<p class="empty">This key may not see payloads, results and logs.</p>` : html`<${Payload} job=${job} />`}
     ${job.status === "completed" && !job.isHidden && html`<${Json} title="Result" value=${job.output} file=${`job-${job.id}-result.json`} />`}
     <${Facts} job=${job} />
-    ${dialog === "replay" && html`<${Replay} ids=${[job.id]} total=${1} exampleId=${job.id} close=${() => open("")} />`}
-    ${dialog === "change" && html`<${Change} job=${job} close=${() => open("")} />`}
-    ${dialog === "cancel" && html`<${Cancel} ids=${[job.id]} total=${1} told="" close=${() => open("")} />`}
   <//>`;
 }

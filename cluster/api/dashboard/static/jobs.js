@@ -1,13 +1,16 @@
 // The Jobs screen: status chips, a filter box, and bulk actions on matching jobs.
-import { useEffect, useLayoutEffect, useMemo, useState } from "./hooks.js";
+import { useEffect, useMemo, useState } from "./hooks.js";
+import { Action } from "./actions.js";
 import { now, query } from "./api.js";
 import { Cancel, Purge, Replay } from "./bulk.js";
+import { SearchBox, Tick } from "./controls.js";
 import { SubmitJob } from "./editors.js";
 import { FilterError, parse, write } from "./filter.js";
 import { between, brief, count, duration, jobs, payloadLine } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Action, Given, Status, Time, go, onRowKey } from "./parts.js";
+import { Given, Status, Time, go, onRowKey } from "./parts.js";
+import { routes } from "./routes.js";
 import { SearchProgress, useSearch } from "./search.js";
 
 const CHIPS = ["", "pending", "running", "completed", "failed", "cancelled"];
@@ -41,25 +44,11 @@ function useCounts(fields, isWanted = true) {
   return fields.args ? null : data;
 }
 
-export function FilterBox({ text, error, suggest, placeholder }) {
-  const [typed, set] = useState(text || "");
-  // This must run before the next keystroke. A later effect would erase what was typed in between.
-  useLayoutEffect(() => set(text || ""), [text]);
-  const apply = (event) => {
-    event.preventDefault();
-    const { fields, error: isWrong } = read(typed);
-    if (event.type === "submit" && !isWrong) document.activeElement.blur(); // Further keystrokes go to the list.
-    if (fields.id) go({ job: fields.id });
-    else go({ filter: typed.trim(), from: "" });
-  };
-  const begun = typed.slice(0, typed.lastIndexOf(" ") + 1);
-  return html`<form class="filter" role="search" onSubmit=${apply}>
-    <input data-filter type="search" aria-label="Filter" aria-invalid=${Boolean(error)} list="suggestions" autocomplete="off"
-      spellcheck="false" placeholder=${placeholder} value=${typed} onInput=${(event) => set(event.target.value)}
-      onChange=${apply} />
-    <datalist id="suggestions">${(suggest || []).map((each) => html`<option value=${begun + each} />`)}</datalist>
-    ${error && html`<p class="trouble" role="alert">${error}</p>`}
-  </form>`;
+function applyFilter(text, isEnter) {
+  const { fields, error } = read(text);
+  if (isEnter && !error) document.activeElement.blur(); // Further keystrokes go to the list.
+  if (fields.id) go({ job: fields.id });
+  else go({ filter: text, from: "" });
 }
 
 function Chips({ status, fields, live }) {
@@ -82,7 +71,8 @@ export const runTime = (job) => {
 function Row({ job, isChosen, choose }) {
   const open = (event) => event.target.closest("input, a") || go({ job: job.id });
   return html`<tr tabindex="0" onClick=${open} class=${isChosen ? "chosen" : ""}>
-    <td class="check"><input type="checkbox" checked=${isChosen} aria-label=${`Select job ${job.id}`} onChange=${() => choose(job.id)} /></td>
+    <td class="check"><${Tick} label=${`Select job ${job.id}`} isTicked=${isChosen}
+      toggle=${() => choose(job.id)} /></td>
     <td><${Status} job=${job} /></td>
     <td class="text main"><a href=${`#jobs?job=${job.id}`} onClick=${(e) => { e.preventDefault(); go({ job: job.id }); }}>${job.name}</a>
       <span class="soft"> ${job.error_message ? `${job.error_type}: ${job.error_message}` : job.description || payloadLine(job.payload)}</span></td>
@@ -94,9 +84,8 @@ function Row({ job, isChosen, choose }) {
 }
 
 /** The toolbar of actions for the selected jobs, or for all jobs that match. */
-function Actions({ chosen, items, fields, status, clear, onChanged }) {
+function Actions({ chosen, items, fields, status, clear }) {
   const [isAll, setAll] = useState(false);
-  const [dialog, open] = useState("");
   const counts = useCounts(fields, chosen.size > 0);
   useEffect(() => setAll(false), [chosen.size === 0]);
   if (!chosen.size) return null;
@@ -109,20 +98,30 @@ function Actions({ chosen, items, fields, status, clear, onChanged }) {
   const toCancel = isAll ? live : liveIds.length;
   const toReplay = isAll ? dead : deadIds.length;
   const canAll = !isAll && chosen.size === items.length && live + dead > items.length;
-  const done = () => { clear(); open(""); onChanged(); };
-  const common = { close: () => open(""), onDone: done };
-  const example = deadIds[0] || picked.find((job) => job.status === "failed")?.id;
+  const toBeCancelled = {
+    total: toCancel,
+    ids: isAll ? undefined : liveIds,
+    filter: { ...fields, status: shown || undefined },
+    told: isAll ? `This cancels all jobs${write(fields) && ` that match ${write(fields)}`}.` : "",
+    onDone: clear,
+  };
+  const deadLetters = {
+    total: toReplay,
+    ids: isAll ? undefined : deadIds,
+    filter: fields,
+    exampleId: deadIds[0],
+    onDone: clear,
+  };
   return html`<div class="actions" role="toolbar" aria-label="Selected jobs">
     <b>${isAll ? `All ${jobs(live + dead)} that match` : `${count(chosen.size)} selected`}</b>
     ${canAll && html`<button class="quiet" onClick=${() => setAll(true)}>Select all ${count(live + dead)} that match</button>`}
-    ${toCancel > 0 && html`<button onClick=${() => open("cancel")}>Cancel ${count(toCancel)}</button>`}
-    ${toReplay > 0 && html`<button onClick=${() => open("replay")}>Replay ${count(toReplay)}…</button>
-      <button onClick=${() => open("purge")}>Purge ${count(toReplay)}</button>`}
+    ${toCancel > 0 && html`<${Action} to=${routes.cancelJobs()} opens=${Cancel}
+      given=${toBeCancelled}>Cancel ${count(toCancel)}<//>`}
+    ${toReplay > 0 && html`<${Action} to=${routes.replayJobs()} opens=${Replay}
+        given=${deadLetters}>Replay ${count(toReplay)}…<//>
+      <${Action} to=${routes.purgeJobs()} opens=${Purge} given=${deadLetters}>
+        Purge ${count(toReplay)}<//>`}
     <button class="quiet" onClick=${clear}>Clear selection</button>
-    ${dialog === "cancel" && html`<${Cancel} ...${common} total=${toCancel} ids=${isAll ? undefined : liveIds}
-      filter=${{ ...fields, status: shown || undefined }} told=${isAll ? `This cancels all jobs${write(fields) && ` that match ${write(fields)}`}.` : ""} />`}
-    ${dialog === "replay" && html`<${Replay} ...${common} total=${toReplay} ids=${isAll ? undefined : deadIds} filter=${fields} exampleId=${example} />`}
-    ${dialog === "purge" && html`<${Purge} ...${common} total=${toReplay} ids=${isAll ? undefined : deadIds} filter=${fields} />`}
   </div>`;
 }
 
@@ -137,7 +136,6 @@ export function Jobs({ fields: address, live }) {
   const { fields, error } = useMemo(() => read(address.filter), [address.filter]);
   const status = isByError(fields) ? "failed" : address.status || "";
   const [chosen, setChosen] = useState(new Set());
-  const [isSubmitting, setSubmitting] = useState(false);
   // Stop refreshing the list while jobs are selected.
   const list = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
   const search = useSearch(searchPathOf(fields, status));
@@ -158,16 +156,16 @@ export function Jobs({ fields: address, live }) {
   const rows = useMemo(() => items.map((job) => html`<${Row} key=${job.id} job=${job} isChosen=${chosen.has(job.id)} choose=${choose} />`), [poll.data, chosen]);
   const isWhole = items.length > 0 && items.every((job) => chosen.has(job.id));
   return html`
-    <${FilterBox} text=${address.filter} error=${error} suggest=${suggest} placeholder="args:order=42 queue:mail name:send error:timeout, or an id" />
+    <${SearchBox} label="Filter" text=${address.filter} error=${error} apply=${applyFilter}
+      suggestions=${suggest} placeholder="args:order=42 queue:mail name:send error:timeout, or an id" />
     <div class="toolbar"><${Chips} status=${status} fields=${fields} live=${live} />
-      <${Action} onClick=${() => setSubmitting(true)}>Submit a job…<//></div>
-    ${isSubmitting && html`<${SubmitJob} close=${() => setSubmitting(false)} />`}
-    <${Actions} chosen=${chosen} items=${items} fields=${fields} status=${status} clear=${clear} onChanged=${search.again} />
+      <${Action} to=${routes.submitJob()} opens=${SubmitJob}>Submit a job…<//></div>
+    <${Actions} chosen=${chosen} items=${items} fields=${fields} status=${status} clear=${clear} />
     <${SearchProgress} search=${search} />
     ${!error && html`<${Given} poll=${poll} empty=${status || address.filter ? noMatch : "No job yet. Submit one from Python, with quorate submit or POST /v1/jobs."}>
       <table class="list" onKeyDown=${onRowKey}>
-        <thead><tr><th class="check"><input type="checkbox" aria-label="Select all on this page" checked=${isWhole}
-            onChange=${() => setChosen(isWhole ? new Set() : new Set(items.map((job) => job.id)))} /></th>
+        <thead><tr><th class="check"><${Tick} label="Select all on this page" isTicked=${isWhole}
+            toggle=${() => setChosen(isWhole ? new Set() : new Set(items.map((job) => job.id)))} /></th>
           <th>Status</th><th>Task</th><th class="wide">Queue</th><th class="right wide">Attempt</th><th class="right wide">Run time</th>
           <th class="right">When</th><th class="right wide">Id</th></tr></thead>
         <tbody>${rows}</tbody>

@@ -1,26 +1,28 @@
 // Live updates: the stream of counts, and polling for the data on screen. Both stop while the page is hidden or
 // paused.
-import { useEffect, useRef, useState } from "./hooks.js";
-import { now, read, readLocal, shown } from "./api.js";
+import { useEffect, useState } from "./hooks.js";
+import { now, read, readLocal, readStream } from "./api.js";
+import { isSameJson, parseResponse } from "./json.js";
+import { checkSession } from "./session.js";
+import { store } from "./store.js";
 
-const SILENT_MS = 20_000; // The stream sends something at least every 15 seconds.
 const BUSY_FACTOR = 500;
 const RATE_MS = 5000;
-const listeners = new Set();
+const LIMITED_RETRY_MS = 60_000;
 
-export const live = {
+const live = {
   counts: null, // from /v1/stats/stream
   rates: { completed: 0, failed: 0, submitted: 0 }, // per second
-  state: "connecting", // live, lost, limited
+  problem: null, // why the stream has failed repeatedly
+  isLimited: false, // A key for some queues may not read the counts.
   isPaused: false,
-  isReadOnly: false, // whether this tab's key has the role viewer
-  mayOperate: false, // whether it has the role operator or admin, or no key is required
 };
 let lastId = "";
 let samples = [];
 let controller = null;
 
-const tell = () => listeners.forEach((listener) => listener());
+const { update, useStore } = store(live);
+export const useLive = useStore;
 const isIdle = () => live.isPaused || document.hidden;
 
 function take(id, changed) {
@@ -29,7 +31,7 @@ function take(id, changed) {
   const at = performance.now();
   samples.push({ at, totals: live.counts.totals });
   measure(at);
-  tell();
+  update({ problem: null });
 }
 
 function measure(at) {
@@ -40,32 +42,15 @@ function measure(at) {
     live.rates[name] = Math.max(0, (last.totals[name] - first.totals[name]) / seconds);
 }
 
-async function follow() {
+function follow() {
   controller = new AbortController();
-  const { signal } = controller;
-  const answer = await fetch("/v1/stats/stream", {
-    signal,
-    headers: { ...shown(), ...(lastId ? { "Last-Event-ID": lastId } : {}) },
+  const headers = lastId ? { "Last-Event-ID": lastId } : {};
+  let unfinished = "";
+  return readStream("/v1/stats/stream", { signal: controller.signal, headers }, (text) => {
+    const parts = (unfinished + text).split("\n\n");
+    unfinished = parts.pop();
+    for (const part of parts) handle(part);
   });
-  if (answer.status === 401) document.dispatchEvent(new Event("keyless"));
-  if (!answer.ok) throw Object.assign(new Error(answer.status), { isLimited: answer.status === 403, isKeyless: answer.status === 401 });
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-  let text = "";
-  let timer = 0;
-  try {
-    for (;;) {
-      clearTimeout(timer);
-      timer = setTimeout(() => controller.abort(), SILENT_MS);
-      const { done, value } = await reader.read();
-      if (done) return;
-      live.state = "live";
-      const parts = (text + value).split("\n\n");
-      text = parts.pop();
-      for (const part of parts) handle(part);
-    }
-  } finally {
-    clearTimeout(timer);
-  }
 }
 
 function handle(part) {
@@ -76,43 +61,39 @@ function handle(part) {
     }),
   );
   // "reload": this page read too slowly. The stream ends, and the next one begins with all counts.
-  if (fields.data && !fields.event) take(fields.id, JSON.parse(fields.data));
+  if (fields.data && !fields.event) take(fields.id, parseResponse(fields.data));
 }
 
-export async function begin() {
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+export async function beginUpdates() {
   for (let failures = 0; ; ) {
     if (isIdle()) {
-      await new Promise((resolve) => setTimeout(resolve, 200));
+      await sleep(200);
       continue;
     }
-    let isKeyless = false; // A node that responds with 401 is still reachable.
     try {
       await follow();
       failures = 0;
-    } catch (error) {
-      if (isIdle()) continue;
-      if (error.isLimited) {
-        live.state = "limited"; // A queue-scoped key may not read the totals.
-        tell();
-        await new Promise((resolve) => setTimeout(resolve, 60_000));
+    } catch (problem) {
+      if (controller.signal.aborted) continue;
+      if (problem.status === 403) {
+        update({ isLimited: true, problem: null });
+        await sleep(LIMITED_RETRY_MS);
         continue;
       }
       failures += 1;
-      isKeyless = error.isKeyless;
+      await checkSession(); // If the node or the key is the cause, the session says so.
+      if (failures > 1) update({ problem });
     }
     samples = [];
-    if (failures > 1 && !isKeyless) {
-      live.state = "lost";
-      tell();
-    }
-    await new Promise((resolve) => setTimeout(resolve, Math.min(250 * 2 ** failures, 4000)));
+    await sleep(Math.min(250 * 2 ** failures, 4000));
   }
 }
 
 export function pause(isPaused) {
-  live.isPaused = isPaused;
   if (isPaused) controller?.abort();
-  tell();
+  update({ isPaused });
   document.dispatchEvent(new Event("look"));
 }
 
@@ -123,35 +104,24 @@ document.addEventListener("visibilitychange", () => {
 // An idle cluster sends no events, so let the rates fall to zero here.
 setInterval(() => {
   if (!samples.length || isIdle()) return;
-  const before = JSON.stringify(live.rates);
+  const before = { ...live.rates };
   samples.push({ ...samples.at(-1), at: performance.now() });
   measure(performance.now());
-  if (JSON.stringify(live.rates) !== before) tell();
+  if (!isSameJson(live.rates, before)) update();
 }, 1000);
 
-export function useLive() {
-  const [, again] = useState(0);
-  useEffect(() => {
-    const listener = () => again((n) => n + 1);
-    listeners.add(listener);
-    return () => listeners.delete(listener);
-  }, []);
-  return live;
-}
-
-/** Polls a path and returns `{data, error, look}`, where `look()` refreshes at once. An empty path polls nothing.
+/** Polls a path and returns `{data, error}`. An empty path polls nothing. After an action it
+ * reads at once, even while updates are paused.
  * `level` is "local" for routes that each node serves itself, or "leader" for data that only the leader has.
  * `cell` names another cell than the chosen one. */
 export function usePoll(path, everyMs = 2000, level = "stale", cell = "") {
   const [found, set] = useState({ path: "", data: null, error: null });
-  const look = useRef(() => {});
   useEffect(() => {
-    look.current = () => {};
     if (!path) return undefined; // Keep the last data.
     let isGone = false;
     let timer = 0;
     let asked = null;
-    look.current = async () => {
+    const look = async () => {
       clearTimeout(timer);
       asked?.abort();
       const mine = (asked = new AbortController());
@@ -168,15 +138,17 @@ export function usePoll(path, everyMs = 2000, level = "stale", cell = "") {
       const pauseMs = Math.min(Math.max(everyMs, BUSY_FACTOR * tookMs), 5 * everyMs);
       if (!isGone && everyMs) timer = setTimeout(next, pauseMs);
     };
-    const next = () => (isIdle() ? (timer = setTimeout(next, 1000)) : look.current());
-    const onLook = () => isIdle() || look.current();
+    const next = () => (isIdle() ? (timer = setTimeout(next, 1000)) : look());
+    const onLook = () => isIdle() || look();
     document.addEventListener("look", onLook);
-    look.current();
+    document.addEventListener("changed", look);
+    look();
     return () => {
       isGone = true;
       clearTimeout(timer);
       asked?.abort();
       document.removeEventListener("look", onLook);
+      document.removeEventListener("changed", look);
     };
   }, [path, everyMs, level, cell]);
   const isCurrent = found.path === path;
@@ -184,6 +156,5 @@ export function usePoll(path, everyMs = 2000, level = "stale", cell = "") {
     data: found.data,
     error: isCurrent ? found.error : null,
     isOld: !isCurrent,
-    look: () => look.current(),
   };
 }

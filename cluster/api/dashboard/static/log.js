@@ -1,5 +1,6 @@
 // Shows the log of an attempt, with ANSI colours.
 import { useEffect, useMemo, useRef, useState } from "./hooks.js";
+import { QuickSearch } from "./controls.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Copy, Download } from "./parts.js";
@@ -71,7 +72,7 @@ export function Logs({ id, isRunning }) {
   return html`<section class="block"><header><h3>Log</h3>
       ${items.length > 1 && html`<div class="choice">${items.map((item) => html`<button aria-pressed=${item === shown}
         onClick=${() => want(item.attempt)} title=${`Attempt ${item.attempt}`}>${item.attempt}</button>`)}</div>`}
-      <input type="search" placeholder="Search" aria-label="Search the log" value=${text} onInput=${(event) => search(event.target.value)} />
+      <${QuickSearch} label="Search the log" placeholder="Search" text=${text} search=${search} />
       <${Copy} text=${plain(shown.text)} what="log" />
       <${Download} text=${shown.text} name=${`job-${id}-${shown.attempt}.log`} /></header>
     <pre ref=${box} tabindex="0" class="log" onScroll=${(event) => {

@@ -1,34 +1,24 @@
 // The mailbox of a job: the state that its function has published, its messages, and a form to send one.
 import { useState } from "./hooks.js";
-import { change, query } from "./api.js";
+import { Action, Dialog } from "./actions.js";
+import { query } from "./api.js";
+import { Fields, useForm } from "./fields.js";
 import { count, pretty } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Dialog, Line, Time } from "./parts.js";
+import { Time } from "./parts.js";
+import { routes } from "./routes.js";
 
 const SHOWN = 20;
 const COLORS = { unread: "pending", received: "completed", replied: "completed", rejected: "failed", undelivered: "failed", unanswered: "cancelled" };
 
-/** Numbers keep their digits, also beyond the precision of JavaScript. */
-function parsed(text) {
-  const exact = (_, value, found) => (typeof value === "number" && found && JSON.rawJSON ? JSON.rawJSON(found.source) : value);
-  try {
-    return text.trim() ? JSON.parse(text, exact) : null;
-  } catch (error) {
-    throw new Error(`The message is not JSON: ${error.message}. Put a text in quotes.`);
-  }
-}
-
-function Send({ id, topics, close }) {
-  const [fields, set] = useState({ topic: topics[0] || "default", payload: "" });
-  const act = async () => {
-    await change("POST", `/v1/jobs/${id}/messages`, { topic: fields.topic, payload: parsed(fields.payload) });
-  };
-  return html`<${Dialog} title=${`Send a message to job ${id}`} verb="Send" act=${act} close=${close}>
-    <${Line} title="Topic" name="topic" fields=${fields} set=${set} required />
-    <label>Message as JSON
-      <textarea name="payload" spellcheck="false" rows="6" value=${fields.payload}
-        onInput=${(event) => set({ ...fields, payload: event.target.value })} /></label><//>`;
+function Send({ id, topics }) {
+  const form = useForm({
+    topic: { title: "Topic", kind: "name", initial: topics[0] || "default", isRequired: true },
+    payload: { title: "Message", hint: "JSON; put a text in quotes", kind: "json", rows: 6 },
+  });
+  return html`<${Dialog} title=${`Send a message to job ${id}`} verb="Send"
+    act=${(run) => run.send(form.values)}><${Fields} form=${form} /><//>`;
 }
 
 function Message({ message, isHidden }) {
@@ -53,19 +43,18 @@ function Messages({ id, status, everyMs }) {
 
 /** Shows nothing for a job that has never used its mailbox. */
 export function Mailbox({ job }) {
-  const [isSending, send] = useState(false);
   const everyMs = job.finished_at ? 0 : 2000;
   const { data } = usePoll(`/v1/jobs/${job.id}/mailbox`, everyMs, "leader");
   const isUsed = data && (data.unread || data.received || data.receiving.length || data.state.length);
-  if (!isUsed && !isSending) return null;
+  if (!isUsed) return null;
   return html`${data.state.length > 0 && html`<section class="block"><header><h3>Published state</h3></header>
       ${data.state.map((each) => html`<p key=${each.name}>${each.name} <span class="soft"><${Time} at=${each.published_at} /></span></p>
         ${!data.isHidden && html`<pre tabindex="0">${pretty(each.payload)}</pre>`}`)}</section>`}
     <section class="block steps mailbox"><header><h3>Mailbox</h3>
         <span class="soft">${count(data.unread)} unread, ${count(data.received)} received${!data.is_open && !job.finished_at && ", closed"}</span>
-        ${data.is_open && html`<button class="quiet" onClick=${() => send(true)}>Send a message…</button>`}</header>
+        ${data.is_open && html`<${Action} class="quiet" to=${routes.sendMessage(job.id)}
+          opens=${Send} given=${{ id: job.id, topics: data.receiving }}>Send a message…<//>`}</header>
       ${job.finished_at && data.unread > 0 && html`<p class="trouble">The job ended without receiving ${count(data.unread)} of its messages.${job.status === "failed" && " It gets them if you replay it."}</p>`}
       ${data.unread > 0 && html`<${Messages} id=${job.id} status="unread" everyMs=${everyMs} />`}
-      ${data.received > 0 && html`<${Messages} id=${job.id} status="received" everyMs=${everyMs} />`}
-      ${isSending && html`<${Send} id=${job.id} topics=${data.receiving} close=${() => send(false)} />`}</section>`;
+      ${data.received > 0 && html`<${Messages} id=${job.id} status="received" everyMs=${everyMs} />`}</section>`;
 }

@@ -85,7 +85,7 @@ export function Now({ live }) {
     .filter((queue) => queue.oldest_ready_seconds != null)
     .map((queue) => ({ name: queue.name, seconds: queue.oldest_ready_seconds }))
     .sort((a, b) => b.seconds - a.seconds)[0];
-  const isLimited = live.state === "limited";
+  const { isLimited } = live;
   const own = usePoll(isLimited ? "/v1/jobs/count" : "", 3000).data;
   const waits = oldest ? `oldest ${duration(oldest.seconds)}` : "no job is due";
   if (isLimited) return html`

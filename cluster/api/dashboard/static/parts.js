@@ -1,9 +1,8 @@
 // Routing and the components that all screens share.
-import { useEffect, useLayoutEffect, useRef, useState } from "./hooks.js";
-import { change } from "./api.js";
+import { useEffect, useRef, useState } from "./hooks.js";
 import { ago, moment, pretty } from "./format.js";
 import { html } from "./html.js";
-import { live } from "./live.js";
+import { hidesPayloads } from "./session.js";
 
 export const schedulePath = (id) => `/v1/schedules/${encodeURIComponent(id)}`;
 export const workflowPath = (id) => `/v1/workflows/${encodeURIComponent(id)}`;
@@ -53,10 +52,6 @@ export function Status({ job }) {
   return html`<span class=${`status ${kind}`}>${word || job.status}</span>`;
 }
 
-/** A button that changes something. It is disabled for a key that may only read. */
-export const Action = ({ children, ...given }) => html`<button ...${given}
-  ...${live.isReadOnly && { disabled: true, title: "This key has the role viewer, so it cannot change anything." }}>${children}</button>`;
-
 /** Buttons that choose one of `values`, or all. */
 export const Chips = ({ values, chosen = "", choose }) => html`<div class="chips">${["", ...values].map((value) => html`<button key=${value}
   aria-pressed=${value === chosen} onClick=${() => choose(value)}>${value ? value[0].toUpperCase() + value.slice(1) : "All"}</button>`)}</div>`;
@@ -105,14 +100,22 @@ export function Download({ text, name }) {
   return html`<a class="quiet" href="#" download=${name} onClick=${save}>Download</a>`;
 }
 
-/** Shows a JSON value with buttons to copy and download it. */
-export function Json({ title, value, file }) {
+export const HIDDEN = "Hidden: this key may not see payloads.";
+
+/** Shows a JSON value with buttons to copy and download it. The value is a payload or a result,
+ * unless it `isDefinition`, which only contains payloads. */
+export function Json({ title, value, file, isDefinition }) {
+  if (hidesPayloads() && !isDefinition) {
+    return html`<section class="block"><header><h3>${title}</h3></header>
+      <p class="soft">${HIDDEN}</p></section>`;
+  }
   const text = pretty(value);
   return html`<section class="block">
     <header><h3>${title}</h3>
       <${Copy} text=${text} what=${title.toLowerCase()} />
       <${Download} text=${text} name=${file} />
     </header>
+    ${hidesPayloads() && html`<p class="soft">Its payloads are hidden, and shown as null.</p>`}
     <pre tabindex="0">${text}</pre>
   </section>`;
 }
@@ -143,80 +146,6 @@ export function onRowKey(event) {
     row[next]?.focus();
     event.preventDefault();
   } else if (event.key === "Enter") row.click();
-}
-
-// -- dialogs -----------------------------------------------------------------------------------
-
-/** Shows an error after the label of the field that it refers to. `labels` maps a request's fields to labels. */
-export function Refusal({ error, labels }) {
-  const [, field, ...inner] = (labels && error.pointer?.split("/")) || [];
-  const place = field && [Object.hasOwn(labels, field) ? labels[field] : field, inner.join("/")].filter(Boolean).join(" ");
-  return html`<p class="trouble" role="alert">${place && html`<b>${place}: </b>`}${error.message}</p>`;
-}
-
-/** Marks the input that an error refers to, and moves the focus to it. */
-function pointAt(form, error) {
-  const [, field, inner] = error.pointer?.split("/") || [];
-  const input = form.elements.namedItem(field === "parameters" ? inner : field);
-  if (!input?.focus) return;
-  input.closest("details")?.setAttribute("open", "");
-  input.setAttribute("aria-invalid", "true");
-  input.addEventListener("input", () => input.removeAttribute("aria-invalid"), { once: true });
-  input.focus({ preventScroll: true });
-}
-
-/** A confirmation dialog. `act(report)` performs the action, and its errors are shown in the dialog. If it returns
- * true, the dialog stays open. With `labels` (see `Refusal`) it is a form: errors name their field, and a click beside
- * the dialog does not discard what was typed. */
-export function Dialog({ title, verb, isBad, act, close, isReady = true, labels, isWide, children }) {
-  const dialog = useRef(null);
-  const [state, set] = useState({ isBusy: false, error: null, told: "" });
-  useLayoutEffect(() => dialog.current.showModal(), []);
-  useLayoutEffect(() => {
-    if (!state.error) return;
-    if (labels) pointAt(dialog.current.firstElementChild, state.error);
-    dialog.current.querySelector("footer").scrollIntoView({ block: "nearest" });
-  }, [state.error]);
-  const submit = async (event) => {
-    event.preventDefault();
-    set({ isBusy: true, error: null, told: "Working…" });
-    try {
-      const hasToTell = await act((told) => set({ isBusy: true, error: null, told }));
-      document.dispatchEvent(new Event("look"));
-      if (hasToTell === true) set({ isBusy: false, error: null, told: "" });
-      else close();
-    } catch (error) {
-      set({ isBusy: false, error, told: "" });
-    }
-  };
-  return html`<dialog ref=${dialog} class=${isWide ? "large" : ""} onClose=${close} onClick=${(e) => !labels && e.target === dialog.current && close()}>
-    <form method="dialog" onSubmit=${submit}>
-      <h2>${title}</h2>
-      ${children}
-      ${state.error && html`<${Refusal} error=${state.error} labels=${labels} />`}
-      <footer>
-        <span class="soft" role="status">${state.told}</span>
-        <button type="button" onClick=${close}>Back</button>
-        <button class=${isBad ? "bad" : "main"} disabled=${state.isBusy || !isReady}>${verb}</button>
-      </footer>
-    </form>
-  </dialog>`;
-}
-
-/** A labelled input that is bound to `fields[name]`. */
-export const Line = ({ title, name, fields, set, ...more }) => html`<label class="line">${title}
-  <input name=${name} value=${fields[name]} onInput=${(event) => set({ ...fields, [name]: event.target.value })} ...${more} /></label>`;
-
-export const Choice = ({ title, name, value, options, onChoose }) => html`<label class="line">${title}
-  <select name=${name} value=${value} onChange=${(event) => onChoose(event.target.value)}>
-    ${options.map(([key, text]) => html`<option value=${key}>${text}</option>`)}</select></label>`;
-
-export function Pause({ name, path, close, children }) {
-  const [fields, set] = useState({ note: "" });
-  const act = () => change("POST", `${path}/pause`, fields.note ? fields : {});
-  return html`<${Dialog} title=${`Pause ${name}?`} verb="Pause" act=${act} close=${close}>
-    <p>${children || "New jobs are still accepted, but do not start. Running jobs continue."}</p>
-    <${Line} title="Reason" name="note" maxlength="500" fields=${fields} set=${set} /><//>`;
 }
 
 /** A panel beside the list; Escape closes it. */

@@ -3,8 +3,9 @@ import { useState } from "./hooks.js";
 import { OtherCellsProblems } from "./cells.js";
 import { count } from "./format.js";
 import { html } from "./html.js";
-import { live, usePoll } from "./live.js";
+import { usePoll } from "./live.js";
 import { Empty, Given, Time } from "./parts.js";
+import { hasCells } from "./session.js";
 
 const SHOWN = 8;
 
@@ -24,13 +25,13 @@ export function Problems({ isNew }) {
   const shown = isWhole ? items : items.slice(0, SHOWN);
   const empty = isNew
     ? html`No worker is running. Start one with <kbd>quorate worker MODULE:APP</kbd>, and submit a job with <kbd>quorate submit</kbd>.`
-    : `Nothing needs attention${live.hasCells ? " in this cell" : ""}.`;
+    : `Nothing needs attention${hasCells() ? " in this cell" : ""}.`;
   return html`<section class="block"><header><h2>Needs attention</h2></header>
     <${Given} poll=${poll}>
       ${!items.length && !poll.error && html`<${Empty}>${empty}<//>`}
       <ul class="needs">${shown.map((each) => html`<${Problem} key=${each.id} problem=${each} />`)}</ul>
       ${shown.length < items.length && html`<button class="quiet" onClick=${() => setWhole(true)}>${count(items.length - SHOWN)} more</button>`}
       ${isWhole && poll.data?.next_cursor && html`<p class="soft">There are more problems. <kbd>quorate problems</kbd> lists all of them.</p>`}<//>
-    ${live.hasCells && html`<${OtherCellsProblems} />`}
+    ${hasCells() && html`<${OtherCellsProblems} />`}
   </section>`;
 }

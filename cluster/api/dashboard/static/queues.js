@@ -1,56 +1,54 @@
 // The Queues screen: the backlog, limits and pauses of each queue.
-import { useState } from "./hooks.js";
-import { change, query } from "./api.js";
+import { Action, Dialog, done } from "./actions.js";
+import { query } from "./api.js";
 import { Spark } from "./chart.js";
+import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
 import { brief, count, duration, jobs } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
 import { Limits as Others } from "./limits.js";
-import { Dialog, Given, Pause, Time, go, link } from "./parts.js";
+import { usePoll } from "./live.js";
+import { Given, Time, go, link } from "./parts.js";
+import { Pause, PauseOrResume } from "./pause.js";
+import { routes } from "./routes.js";
 
-const pathOf = (queue) => `/v1/queues/${encodeURIComponent(queue.name)}`;
 const EVERY = "*"; // Pausing this name pauses all queues.
 const nameOf = (queue) => (queue.name === EVERY ? "everything" : queue.name);
 const waiting = (queue) => queue.scheduled + queue.ready + queue.retrying;
 
-const LIMITS = [
-  ["concurrency", "Concurrent jobs", "number", "no limit"],
-  ["rate", "Rate limit", "text", "no limit; 100/s, 6000/m"],
-  ["jobs_max", "Max. waiting jobs", "number", "no limit; a full queue refuses jobs"],
-];
-
-function Limits({ queue, close }) {
-  const [given, set] = useState(Object.fromEntries(LIMITS.map(([name]) => [name, queue[name] ?? ""])));
-  const act = () => {
-    const changes = LIMITS.map(([name, , type]) => [name, given[name] === "" ? null : type === "number" ? Number(given[name]) : given[name]]);
-    return change("PATCH", pathOf(queue), Object.fromEntries(changes));
-  };
-  return html`<${Dialog} title=${`Limits of ${queue.name}`} verb="Set" act=${act} close=${close}>
-    ${LIMITS.map(([name, title, type, hint]) => html`<label class="line">${title} <input name=${name} type=${type} min="1"
-      placeholder=${hint} value=${given[name]} onInput=${(event) => set({ ...given, [name]: event.target.value.trim() })} /></label>`)}<//>`;
+function Limits({ queue }) {
+  const field = (name, title, kind, placeholder) =>
+    ({ title, kind, initial: queue[name], attributes: { placeholder } });
+  const form = useForm({
+    concurrency: field("concurrency", "Concurrent jobs", "integer", "no limit"),
+    rate: field("rate", "Rate limit", "name", "no limit; 100/s, 6000/m"),
+    jobs_max: {
+      ...field("jobs_max", "Max. waiting jobs", "integer", "no limit; a full queue refuses jobs"),
+      min: 1,
+    },
+  });
+  return html`<${Dialog} title=${`Limits of ${queue.name}`} verb="Set"
+      act=${(run) => run.send(form.changes)} isReady=${Object.keys(form.changes).length > 0}>
+    <${Fields} form=${form} /><//>`;
 }
 
-function Purge({ queue, close }) {
+function Purge({ queue }) {
   const total = waiting(queue);
-  const act = async (report) => {
-    let done = 0;
+  const act = async (run) => {
+    let cancelled = 0;
     for (let left = Math.ceil(total / 10_000) + 1; left > 0; left -= 1) {
-      const answer = await change("POST", `${pathOf(queue)}/purge`, {});
-      done += answer.cancelled;
-      report(`${count(done)} of ${count(Math.max(total, done))}`);
-      if (!answer.more) return;
+      const answer = await run.send();
+      cancelled += answer.cancelled;
+      run.report(`${count(cancelled)} of ${count(Math.max(total, cancelled))}`);
+      if (!answer.more) break;
     }
+    return done(`Cancelled ${jobs(cancelled)}.`);
   };
-  return html`<${Dialog} title=${`Cancel ${jobs(total)} of ${queue.name}?`} verb=${`Cancel ${jobs(total)}`} isBad act=${act} close=${close}>
+  return html`<${Dialog} title=${`Cancel ${jobs(total)} of ${queue.name}?`} verb=${`Cancel ${jobs(total)}`} isBad act=${act}>
     <p>All waiting jobs of this queue are cancelled. Running jobs continue.</p><//>`;
 }
 
-function Row({ queue, line, open, poll }) {
-  const resume = async () => {
-    await change("POST", `${pathOf(queue)}/resume`, {});
-    poll.look();
-  };
+function Row({ queue, line }) {
   const isEvery = queue.name === EVERY;
   if (isEvery && !queue.paused) return null;
   return html`<tr>
@@ -61,13 +59,15 @@ function Row({ queue, line, open, poll }) {
     <td class="right">${brief(queue.running)}<span class="soft">${queue.concurrency && ` of ${brief(queue.concurrency)}`}${queue.rate && ` · ${queue.rate}`}</span></td>
     <td class="right">${queue.oldest_ready_seconds == null ? html`<span class="soft">–</span>` : duration(queue.oldest_ready_seconds)}</td>
     <td class="right buttons">
-      ${queue.paused ? html`<button onClick=${resume}>Resume</button>` : html`<button onClick=${() => open({ what: Pause, queue })}>Pause…</button>`}
-      ${!isEvery && html`<button class="wide" onClick=${() => open({ what: Limits, queue })}>Limits…</button>
-        <button class="wide" disabled=${!waiting(queue)} onClick=${() => open({ what: Purge, queue })}>Purge…</button>`}</td></tr>`;
+      <${PauseOrResume} name=${nameOf(queue)} isPaused=${queue.paused}
+        pause=${routes.pauseQueue(queue.name)} resume=${routes.resumeQueue(queue.name)} />
+      ${!isEvery && html`<${Action} class="wide" to=${routes.changeQueue(queue.name)}
+          opens=${Limits} given=${{ queue }}>Limits…<//>
+        <${Action} class="wide" to=${routes.purgeQueue(queue.name)} opens=${Purge}
+          given=${{ queue }} disabled=${!waiting(queue)}>Purge…<//>`}</td></tr>`;
 }
 
 export function Queues({ fields }) {
-  const [dialog, open] = useState(null);
   const poll = usePoll(`/v1/queues?${query({ limit: 100, cursor: fields.from })}`, 2000);
   const isAllPaused = poll.data?.items.some((queue) => queue.name === EVERY && queue.paused);
   const lines = usePoll("/v1/stats/series/queues", 10_000, "local").data?.queues || {};
@@ -76,13 +76,13 @@ export function Queues({ fields }) {
       <table class="list">
         <thead><tr><th>Queue</th><th class="right">Waiting</th><th class="wide">Last 5 minutes</th><th class="right">Running</th>
           <th class="right">Oldest</th><th /></tr></thead>
-        <tbody>${poll.data?.items.map((queue) => html`<${Row} key=${queue.name} queue=${queue} line=${lines[queue.name]} open=${open} poll=${poll} />`)}</tbody>
+        <tbody>${poll.data?.items.map((queue) => html`<${Row} key=${queue.name} queue=${queue} line=${lines[queue.name]} />`)}</tbody>
       </table><//>
     <div class="pages">
       ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
       ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}
-      ${poll.data && !isAllPaused && html`<button onClick=${() => open({ what: Pause, queue: { name: EVERY } })}>Pause everything…</button>`}
+      ${poll.data && !isAllPaused && html`<${Action} to=${routes.pauseQueue(EVERY)} opens=${Pause}
+        given=${{ name: "everything" }}>Pause everything…<//>`}
     </div>
-    ${!fields.from && html`<${Others} />`}
-    ${dialog && html`<${dialog.what} queue=${dialog.queue} name=${nameOf(dialog.queue)} path=${pathOf(dialog.queue)} close=${() => open(null)} />`}`;
+    ${!fields.from && html`<${Others} />`}`;
 }

@@ -1,9 +1,7 @@
 // The preview of a repair, and the question before a repair that needs a confirmation.
-import { render } from "./preact.js";
-import { change } from "./api.js";
+import { Dialog, openDialog } from "./actions.js";
 import { count } from "./format.js";
 import { html } from "./html.js";
-import { Dialog } from "./parts.js";
 
 const ACTIONS = { kept: "kept", old_key: "repeated, old key", new_key: "repeated, new key" };
 const MARKS = {
@@ -34,25 +32,20 @@ export function RepairPreview({ preview, hasWarnings = true }) {
     ${preview.alternatives.map((each) => html`<p><code>${each.command}</code> ${each.effect}. <b>${each.warnings.join(" ")}</b></p>`)}</div>`;
 }
 
-function agrees(preview) {
-  const host = document.body.appendChild(document.createElement("div"));
-  return new Promise((resolve) => {
-    const close = () => {
-      resolve(false);
-      render(null, host);
-      host.remove();
-    };
-    render(html`<${Dialog} title="This repair may repeat or skip an effect" verb="Go ahead" isBad isWide act=${() => resolve(true)} close=${close}>
-      <${RepairPreview} preview=${preview} /><//>`, host);
-  });
-}
+const Confirm = ({ preview, answer }) => html`<${Dialog} verb="Go ahead" isBad isWide
+    title="This repair may repeat or skip an effect" act=${() => answer(true)}
+    onClose=${() => answer(false)}>
+  <${RepairPreview} preview=${preview} /><//>`;
 
-/** Posts a repair. If its preview needs a confirmation, or changes after one, the user is asked first. */
-export async function repair(path, body, post = (...request) => change("POST", ...request), report = undefined) {
+const agrees = (preview) =>
+  new Promise((answer) => openDialog(Confirm, undefined, { preview, answer }));
+
+/** Sends a repair. If its preview needs a confirmation, or changes after one, the user is asked first. */
+export async function repair(run, body = {}) {
   let confirm = "if_unmarked";
   for (;;) {
     try {
-      return await post(path, { ...body, confirm }, report);
+      return await run.send({ ...body, confirm });
     } catch (error) {
       if (error.code !== "unconfirmed") throw error;
       if (await agrees(error.preview)) confirm = error.preview.digest;

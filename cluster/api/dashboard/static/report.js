@@ -1,5 +1,6 @@
 // The Report screen: failures, durations, worker time and cost of the jobs of a day, a week or a month.
-import { query, readLocal } from "./api.js";
+import { Action } from "./actions.js";
+import { query, readText } from "./api.js";
 import { write } from "./filter.js";
 import { brief, count, duration, money } from "./format.js";
 import { html } from "./html.js";
@@ -12,7 +13,7 @@ const ORDERS = { jobs: "Jobs", failed: "Failed", slowest: "Median", busy: "Worke
 
 /** Downloads the CSV with fetch, because a plain link would not send this tab's API key. */
 async function save(asked) {
-  const { text } = await readLocal(`/v1/stats/report.csv?${query({ ...asked, limit: 10_000 })}`, undefined, true);
+  const text = await readText(`/v1/stats/report.csv?${query({ ...asked, limit: 10_000 })}`);
   const link = document.createElement("a");
   link.href = URL.createObjectURL(new Blob(["\ufeff", text], { type: "text/csv" }));
   link.download = `quorate-${asked.by}-${asked.span}.csv`;
@@ -33,7 +34,7 @@ export function Report({ fields }) {
     <div class="pages">
       <${Choice} name="by" value=${asked.by} options=${BY.map((each) => [each, `By ${each}`])} />
       <${Choice} name="span" value=${asked.span} options=${Object.entries(SPANS)} />
-      <button onClick=${() => save(asked)}>CSV</button>
+      <${Action} act=${() => save(asked)}>CSV<//>
     </div>
     <${Given} poll=${poll} empty="No job finished in this period.">
       <table class="list">

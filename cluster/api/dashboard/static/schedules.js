@@ -1,14 +1,18 @@
 // The Schedules screen: upcoming and recent runs of each schedule, and check-ins.
-import { useState } from "./hooks.js";
-import { change, query } from "./api.js";
-import { EditSchedule } from "./editors.js";
+import { Action } from "./actions.js";
+import { query } from "./api.js";
+import { EditSchedule, NewSchedule } from "./editors.js";
 import { write } from "./filter.js";
 import { dayTime, duration } from "./format.js";
 import { Grid } from "./grid.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Action, Drawer, Empty, Given, Json, Pause, Time, Trouble, go, link, onRowKey, schedulePath } from "./parts.js";
+import {
+  Drawer, Empty, Given, Json, Time, Trouble, go, link, onRowKey, schedulePath,
+} from "./parts.js";
+import { PauseOrResume } from "./pause.js";
 import { RunNow } from "./rerun.js";
+import { routes } from "./routes.js";
 import { Workflow } from "./workflows.js";
 
 /** The address fields that open a run, which is a workflow or a job. */
@@ -43,32 +47,25 @@ function Past({ schedule }) {
 }
 
 /** The buttons that a schedule has both in its panel and above its grid. */
-function Controls({ schedule, edit, isMain }) {
-  const [isPausing, setPausing] = useState(false);
-  const [isTriggering, setTriggering] = useState(false);
-  const [error, setError] = useState(null);
-  const path = schedulePath(schedule.id);
-  const post = (verb) => async () => {
-    setError(null);
-    try {
-      const answer = await change("POST", `${path}/${verb}`, {});
-      if (answer.job_id && verb === "trigger") go(runFields(schedule, answer.job_id));
-    } catch (problem) {
-      setError(problem);
-    }
-    document.dispatchEvent(new Event("look"));
+function Controls({ schedule, isMain }) {
+  const { id } = schedule;
+  const started = (runId) => go(runFields(schedule, runId));
+  const trigger = async (run) => {
+    const answer = await run.send();
+    if (answer.job_id) started(answer.job_id);
   };
-  return html`<${Action} class=${isMain ? "main" : ""} onClick=${schedule.keep_runs ? () => setTriggering(true) : post("trigger")}>
+  const runNow = schedule.keep_runs
+    ? { opens: RunNow, given: { schedule, started } }
+    : { act: trigger };
+  return html`<${Action} class=${isMain ? "main" : ""} to=${routes.triggerSchedule(id)} ...${runNow}>
       ${schedule.keep_runs ? "Run now…" : "Run now"}<//>
-    ${schedule.paused ? html`<${Action} onClick=${post("resume")}>Resume<//>` : html`<${Action} onClick=${() => setPausing(true)}>Pause…<//>`}
-    <${Action} onClick=${() => edit(schedule.id)}>Edit…<//>
-    <${Trouble} error=${error} />
-    ${isTriggering && html`<${RunNow} schedule=${schedule} started=${(id) => go(runFields(schedule, id))} close=${() => setTriggering(false)} />`}
-    ${isPausing && html`<${Pause} name=${schedule.id} path=${path} close=${() => setPausing(false)}>
-      No runs start until the schedule is resumed. Runs that have started continue.<//>`}`;
+    <${PauseOrResume} name=${id} isPaused=${schedule.paused} pause=${routes.pauseSchedule(id)}
+      resume=${routes.resumeSchedule(id)}
+      effect="No runs start until the schedule is resumed. Runs that have started continue." />
+    <${Action} to=${routes.changeSchedule(id)} opens=${EditSchedule} given=${{ id }}>Edit…<//>`;
 }
 
-function Schedule({ id, hasGrid, edit, close }) {
+function Schedule({ id, hasGrid, close }) {
   const poll = usePoll(schedulePath(id), 2000);
   const schedule = poll.data;
   if (!schedule) return html`<${Drawer} title="Schedule" close=${close}><h2>${id}</h2><${Trouble} error=${poll.error} /><//>`;
@@ -78,7 +75,7 @@ function Schedule({ id, hasGrid, edit, close }) {
     ${schedule.paused && html`<p class="why">Paused${schedule.note && `: ${schedule.note}`}</p>`}
     ${schedule.ended_reason && html`<p class="why">This schedule has ended: ${schedule.ended_reason.replaceAll("_", " ")}.</p>`}
     <div class="buttons">
-      <${Controls} schedule=${schedule} edit=${edit} isMain />
+      <${Controls} schedule=${schedule} isMain />
       ${!hasGrid && html`<a href=${link("schedules", { grid: id })}>Runs and backfill</a>`}
       ${schedule.starts === "workflow" ? html`<a href=${link("workflows", { schedule: id })}>Workflows</a>`
         : html`<a href=${link("jobs", { filter: write({ name: schedule.name }) })}>Jobs of ${schedule.name}</a>`}
@@ -86,7 +83,7 @@ function Schedule({ id, hasGrid, edit, close }) {
     <${Trouble} error=${poll.error} />
     <${Coming} key=${schedule.version} id=${id} /><${Past} schedule=${schedule} />
     ${schedule.template ? html`<${Json} title=${`Parameters of template ${schedule.template}`} value=${schedule.parameters} file=${`${id}-parameters.json`} />`
-      : schedule.workflow ? html`<${Json} title="Workflow" value=${schedule.workflow} file=${`${id}-workflow.json`} />`
+      : schedule.workflow ? html`<${Json} title="Workflow" isDefinition value=${schedule.workflow} file=${`${id}-workflow.json`} />`
       : html`<${Json} title="Payload" value=${schedule.payload} file=${`${id}-payload.json`} />`}
   <//>`;
 }
@@ -108,12 +105,13 @@ function Checkins() {
     </table></section>`;
 }
 
-function List({ fields, create }) {
+function List({ fields }) {
   const poll = usePoll(`/v1/schedules?${query({ limit: 100, cursor: fields.from, preview: 500 })}`, 3000);
   const items = poll.data?.items || [];
   const open = (each) => go(each.starts === "workflow" ? { grid: each.id, schedule: "", from: "" } : { schedule: each.id });
   return html`
-    <div class="toolbar"><${Action} onClick=${create}>New schedule…<//></div>
+    <div class="toolbar">
+      <${Action} to=${routes.createSchedule()} opens=${NewSchedule}>New schedule…<//></div>
     <${Given} poll=${poll} empty="No schedule yet. Make one with quorate schedules, @app.every or POST /v1/schedules.">
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th>Schedule</th><th class="wide">When</th><th>Last 20 runs</th><th class="right">Next</th></tr></thead>
@@ -130,16 +128,14 @@ function List({ fields, create }) {
     ${!fields.from && html`<${Checkins} />`}`;
 }
 
-export function Schedules({ fields, live }) {
-  const [edited, edit] = useState(null); // The id of the schedule in the form, or "" for a new one.
+export function Schedules({ fields }) {
   const { grid, schedule, workflow, job } = fields;
   return html`
-    ${grid ? html`<${Grid} key=${grid} id=${grid} fields=${fields} live=${live}>${(shown) => html`
-        <${Controls} schedule=${shown} edit=${edit} />
+    ${grid ? html`<${Grid} key=${grid} id=${grid} fields=${fields}>${(shown) => html`
+        <${Controls} schedule=${shown} />
         <button onClick=${() => go({ schedule: grid, workflow: "", job: "" })}>Details</button>`}<//>`
-      : html`<${List} fields=${fields} create=${() => edit("")} />`}
+      : html`<${List} fields=${fields} />`}
     ${workflow && !job && html`<${Workflow} key=${workflow} fields=${fields} />`}
     ${schedule && !workflow && !job && html`<${Schedule} key=${schedule} id=${schedule} hasGrid=${grid === schedule}
-      edit=${edit} close=${() => go({ schedule: "" })} />`}
-    ${edited !== null && html`<${EditSchedule} id=${edited} close=${() => edit(null)} />`}`;
+      close=${() => go({ schedule: "" })} />`}`;
 }

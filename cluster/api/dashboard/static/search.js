@@ -6,11 +6,12 @@ import { html } from "./html.js";
 
 const REQUESTS_MAX = 20; // before the user has to ask for more
 const MATCHES_MAX = 50;
-const NOTHING = { items: [], scanned: 0, unreadable: 0 };
+const NOTHING = { items: [], pages: 0, scanned: 0, unreadable: 0 };
 
 const merged = (before, page) => ({
   ...page,
   items: [...before.items, ...page.items],
+  pages: before.pages + 1,
   scanned: before.scanned + page.scanned,
   scanned_to: page.scanned_to || before.scanned_to,
   unreadable: before.unreadable + page.unreadable,
@@ -26,12 +27,14 @@ export function useSearch(path) {
     const scan = async () => {
       let data = round.isContinued && found.path === path ? found.data : null;
       const goal = (data?.items.length || 0) + MATCHES_MAX;
+      // After an action, the same pages are read again, and the old ones are shown meanwhile.
+      const shown = round.isRefresh && found.path === path ? found.data : null;
       try {
-        for (let sent = 0; sent < REQUESTS_MAX; sent += 1) {
-          set({ path, data, isBusy: true });
+        for (let sent = 0; sent < (shown?.pages ?? REQUESTS_MAX); sent += 1) {
+          set({ path, data: shown ?? data, isBusy: true });
           const page = await read(`${path}&${query({ cursor: data?.next_cursor, limit: MATCHES_MAX })}`, asked.signal);
           data = merged(data || NOTHING, page);
-          if (!data.next_cursor || data.items.length >= goal) break;
+          if (!data.next_cursor || (!shown && data.items.length >= goal)) break;
         }
         set({ path, data });
       } catch (error) {
@@ -42,6 +45,11 @@ export function useSearch(path) {
     else set({});
     return () => asked.abort();
   }, [path, round]);
+  useEffect(() => {
+    const refresh = () => begin({ isRefresh: true });
+    document.addEventListener("changed", refresh);
+    return () => document.removeEventListener("changed", refresh);
+  }, []);
   return { ...(found.path === path && found), more: () => begin({ isContinued: true }), again: () => begin({}) };
 }
 

@@ -1,13 +1,16 @@
 // The steps of a durable function: a waterfall, finished steps, current waits, and re-running from a step.
 import { useEffect, useRef, useState } from "./hooks.js";
+import { Action, Dialog } from "./actions.js";
 import { now, query, read } from "./api.js";
 import { Gantt } from "./chart.js";
 import { count, duration, moment, pointTime, pretty } from "./format.js";
 import { html } from "./html.js";
-import { usePreview } from "./inputs.js";
+import { writeJson } from "./json.js";
 import { usePoll } from "./live.js";
-import { Dialog, Time, go, link } from "./parts.js";
+import { Time, go, link } from "./parts.js";
+import { usePreview } from "./previews.js";
 import { RepairPreview, repair } from "./repairs.js";
+import { routes } from "./routes.js";
 
 const SHOWN = 50;
 const WAITS = ["sleep", "event", "job", "question", "message"];
@@ -17,7 +20,7 @@ const NONE = { ended: [], restarts: -1 };
 
 const nameOf = ({ name }) => (Array.isArray(name) ? name.join(" / ") : String(name));
 const isOpen = (step) => step.status === "waiting" && step.kind !== "sleep";
-const keyOf = (step) => JSON.stringify(step.name);
+const keyOf = (step) => writeJson(step.name);
 const endOf = (step) => Date.parse(step.ended_at || step.due_at);
 const isSleeping = (step) => step.status === "waiting" && Date.parse(step.due_at) > now();
 const statusOf = (step) => (step.status === "waiting" && !isSleeping(step) ? "completed" : step.status);
@@ -84,19 +87,20 @@ function barsOf(job, records, lines, waits) {
 }
 
 /** Re-runs a job from a step. A dead letter is retried, and any other job is cloned with its earlier steps. */
-function Again({ id, isDead, step, close }) {
-  const path = `/v1/jobs/${id}/${isDead ? "retry" : "clone"}`;
-  const { data, error } = usePreview(path, { from_step: step.name, dry_run: true });
-  const act = async () => {
-    const job = await repair(path, { from_step: step.name });
+function Again({ to, isDead, step }) {
+  const { data, error } = usePreview(to, { from_step: step.name });
+  const act = async (run) => {
+    const job = await repair(run, { from_step: step.name });
     if (!isDead) go({ job: job.id });
   };
-  return html`<${Dialog} title=${`Run again from ${nameOf(step)}?`} verb="Run again" act=${act} close=${close} isReady=${Boolean(data || error)}>
+  return html`<${Dialog} title=${`Run again from ${nameOf(step)}?`} verb="Run again" act=${act} isReady=${Boolean(data || error)}>
     <p>${error?.message || `${isDead ? "" : "This creates a copy of the job. "}Steps that finished before this step began keep their results.`}</p>
     <${RepairPreview} preview=${(data || error)?.preview} /><//>`;
 }
 
-function Line({ id, step, isChosen, canRepeat, repeat }) {
+function Line({ job, step, isChosen }) {
+  const { id } = job;
+  const isDead = job.status === "failed";
   const [result, set] = useState(undefined);
   const show = async () => {
     if (result !== undefined) return set(undefined);
@@ -112,8 +116,10 @@ function Line({ id, step, isChosen, canRepeat, repeat }) {
         ${status === "missed" && html`<span class="soft"> · timed out</span>`}</td>
       <td class="soft wide">${endedAt && html`<time datetime=${endedAt} title=${`Ended ${moment(endedAt)}`}>${pointTime(endedAt)}</time>`}</td>
       <td>${isAsleep ? html`due <${Time} at=${step.due_at} />` : duration(step.seconds)}</td>
-      <td class="right">${step.kind !== "sleep" && html`<button class="quiet" aria-expanded=${result !== undefined} onClick=${show}>Result</button>`}
-        ${canRepeat && html`<button class="quiet" onClick=${repeat} title="Run the job again from here">Re-run…</button>`}</td></tr>
+      <td class="right">${step.kind !== "sleep" && html`<${Action} class="quiet" aria-expanded=${result !== undefined} act=${show}>Result<//>`}
+        ${job.finished_at && html`<${Action} class="quiet" title="Run the job again from here"
+          to=${isDead ? routes.retryJob(id) : routes.cloneJob(id)} opens=${Again}
+          given=${{ isDead, step }}>Re-run…<//>`}</td></tr>
     ${result !== undefined && html`<tr><td colspan="4" class="text"><pre tabindex="0">${pretty(result)}</pre></td></tr>`}`;
 }
 
@@ -124,7 +130,6 @@ const Waiting = ({ step, isChosen }) => html`<tr class=${isChosen ? "chosen" : "
 export function Steps({ job }) {
   const [ended, open, cancelled] = useSteps(job.id, Boolean(job.finished_at));
   const [isWhole, showAll] = useState(false);
-  const [from, repeat] = useState(null);
   const [chosen, choose] = useState("");
   const table = useRef(null);
   useEffect(() => {
@@ -139,9 +144,7 @@ export function Steps({ job }) {
       ${hidden > 0 && html`<button class="quiet" onClick=${() => showAll(true)}>Show all</button>`}</header>
     <${Gantt} bars=${barsOf(job, ended, lines.slice(hidden), waits)} chosen=${chosen} choose=${choose} />
     <table class="plain" ref=${table}><tbody>
-      ${lines.slice(hidden).map((step) => html`<${Line} key=${`${step.number}`} id=${job.id} step=${step} isChosen=${keyOf(step) === chosen}
-        canRepeat=${Boolean(job.finished_at)} repeat=${() => repeat(step)} />`)}
+      ${lines.slice(hidden).map((step) => html`<${Line} key=${`${step.number}`} job=${job} step=${step} isChosen=${keyOf(step) === chosen} />`)}
       ${open.map((step) => html`<${Waiting} key=${`open-${step.number}`} step=${step} isChosen=${keyOf(step) === chosen} />`)}
-    </tbody></table>
-    ${from && html`<${Again} id=${job.id} isDead=${job.status === "failed"} step=${from} close=${() => repeat(null)} />`}</section>`;
+    </tbody></table></section>`;
 }

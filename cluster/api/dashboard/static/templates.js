@@ -1,13 +1,16 @@
 // The Templates screen: a form to submit each template, and its versions with diff and rollback.
-import { useRef, useState } from "./hooks.js";
-import { change, query, shown } from "./api.js";
+import { useState } from "./hooks.js";
+import { Action, Dialog, Form, done } from "./actions.js";
+import { query, storedKey } from "./api.js";
+import { keyTaken } from "./editors.js";
+import { Fields, useForm } from "./fields.js";
 import { count, inLine, jobs } from "./format.js";
 import { html } from "./html.js";
-import { Check } from "./inputs.js";
 import { usePoll } from "./live.js";
-import { Copy, Dialog, Drawer, Given, Json, Line, Time, Trouble, go, link, onRowKey } from "./parts.js";
+import { curlLine, useParameters } from "./parameters.js";
+import { Copy, Drawer, Given, Json, Time, Trouble, go, link, onRowKey } from "./parts.js";
 import { repair } from "./repairs.js";
-import { Parameters, curlLine, textsOf, valuesOf } from "./parameters.js";
+import { routes } from "./routes.js";
 
 const pathOf = (name) => `/v1/templates/${encodeURIComponent(name)}`;
 const KEYS = { job: "Unique key", schedule: "Id", workflow: "Key" };
@@ -20,71 +23,58 @@ const linkTo = (kind, made) => {
 
 /** The form that submits a template, with the equivalent curl command. */
 function Use({ template }) {
-  const { name, kind, parameters } = template;
-  const [typed, type] = useState(new Map());
-  const [key, setKey] = useState({ key: "" });
-  const [state, set] = useState({ wrong: new Map() });
-  const box = useRef(null);
-  const texts = textsOf(parameters, typed);
-  const { values, wrong } = valuesOf(parameters, texts);
-  const body = { parameters: values, ...(key.key && { key: key.key }) };
-  const refuse = (found, error = null) => {
-    set({ wrong: found, error });
-    const [first] = found.keys();
-    if (first) box.current.elements.namedItem(first)?.focus();
+  const { name, kind } = template;
+  const to = routes.submitTemplate(name);
+  const parameters = useParameters(template.parameters);
+  const form = useForm({
+    // A parameter may be named "key" too.
+    "/key": { title: KEYS[kind], hint: "optional", kind: "name", pointer: "/key" },
+  });
+  const body = { parameters: parameters.values, key: form.values["/key"] };
+  const act = async (run) => {
+    const made = await run.send(body);
+    const id = kind === "schedule" ? made.schedule_id : made.id;
+    if (!made.isCreated) return keyTaken(kind, id, linkTo(kind, made));
+    return done(html`Created <a href=${linkTo(kind, made)}>${kind} ${id}</a>`);
   };
-  const submit = async (event) => {
-    event.preventDefault();
-    if (wrong.size) return refuse(wrong);
-    set({ wrong: new Map(), isBusy: true });
-    try {
-      set({ wrong: new Map(), made: await change("POST", `${pathOf(name)}/submit`, body) });
-      document.dispatchEvent(new Event("look"));
-    } catch (error) {
-      const [, field] = /^\/parameters\/([^/]+)/.exec(error.pointer || "") || [];
-      if (field && Object.hasOwn(parameters, field)) refuse(new Map([[field, error.message]]));
-      else set({ wrong: new Map(), error });
-    }
-  };
-  const retype = (field, value) => {
-    type(new Map(typed).set(field, value));
-    set({ wrong: new Map([...state.wrong].filter(([each]) => each !== field)) });
-  };
-  const line = curlLine(`${pathOf(name)}/submit`, body, Boolean(shown().Authorization));
-  return html`<form class="answer block" ref=${box} onSubmit=${submit} noValidate>
-    <${Parameters} parameters=${parameters} texts=${texts} wrong=${state.wrong} set=${retype} />
-    <${Line} title=${html`${KEYS[kind]} <span class="soft">optional</span>`} name="/key" fields=${{ "/key": key.key }}
-      set=${(fields) => setKey({ key: fields["/key"] })} />
-    <${Trouble} error=${state.error} />
-    <div class="buttons"><button class="main" disabled=${state.isBusy}>${VERBS[kind]}</button>
-      ${state.made && html`<span role="status">Created <a href=${linkTo(kind, state.made)}>${kind} ${state.made.schedule_id || state.made.id}</a></span>`}</div>
-    <section class="block"><header><h3>curl command</h3><${Copy} text=${line} what="the command" /></header><pre tabindex="0">${line}</pre></section>
-  </form>`;
+  const line = curlLine(to.path, body, Boolean(storedKey()));
+  return html`<div class="answer block">
+    <${Form} to=${to} act=${act} verb=${VERBS[kind]}>
+      <${Fields} form=${parameters} /><${Fields} form=${form} /><//>
+    <section class="block"><header><h3>curl command</h3>
+        ${parameters.isValid && html`<${Copy} text=${line} what="the command" />`}</header>
+      ${parameters.isValid
+        ? html`<pre tabindex="0">${line}</pre>`
+        : html`<p class="soft">The command appears when the form is complete.</p>`}</section></div>`;
 }
 
 /** The dialog that activates another version. */
-function Activate({ template, version, close, onDone }) {
-  const [fields, set] = useState({ reason: "", pending: false, replay_failed: false });
-  const act = async (report) => {
+function Activate({ template, version, onDone }) {
+  const hasJobs = template.kind !== "workflow";
+  const form = useForm({
+    reason: { title: "Reason", kind: "text", attributes: { maxlength: 1000 } },
+    pending: hasJobs && { title: "Also update waiting jobs and schedules", kind: "switch" },
+    replay_failed: hasJobs && {
+      title: "Replay jobs that failed while another version was active",
+      kind: "switch",
+    },
+  });
+  const act = async (run) => {
     let more = true;
-    const done = { jobs_changed: 0, jobs_replayed: 0, schedules_changed: 0 };
-    for (let first = true; more; first = false) {
-      const said = { ...fields, version, if_version: (first ? template.active_version : version) || null };
-      const part = await repair(`${pathOf(template.name)}/activate`, said);
-      for (const name of Object.keys(done)) done[name] += part[name];
-      report(`${count(done.jobs_changed)} jobs changed`);
+    const sums = { jobs_changed: 0, jobs_replayed: 0, schedules_changed: 0 };
+    let part;
+    for (let active = template.active_version; more; active = version) {
+      part = await repair(run, { ...form.values, version, if_version: active || null });
+      for (const name of Object.keys(sums)) sums[name] += part[name];
+      run.report(`${count(sums.jobs_changed)} jobs changed`);
       more = part.more;
-      Object.assign(done, { left: part.left, left_count: part.left_count, jobs_running: part.jobs_running });
     }
-    done.again = `quorate templates rollback ${template.name} ${version} --replay-failed`;
-    onDone(fields.pending || fields.replay_failed ? done : null);
+    const again = `quorate templates rollback ${template.name} ${version} --replay-failed`;
+    onDone(form.values.pending || form.values.replay_failed ? { ...part, ...sums, again } : null);
   };
-  return html`<${Dialog} title=${`Activate version ${version} of ${template.name}?`} verb="Activate this version" act=${act} close=${close}>
+  return html`<${Dialog} title=${`Activate version ${version} of ${template.name}?`} verb="Activate this version" act=${act}>
     <p>New submissions will use this version. Running jobs keep their version.</p>
-    <${Line} title="Reason" name="reason" maxlength="1000" fields=${fields} set=${set} />
-    ${template.kind !== "workflow" && html`
-      <${Check} name="pending" fields=${fields} set=${set}>Also update waiting jobs and schedules<//>
-      <${Check} name="replay_failed" fields=${fields} set=${set}>Replay jobs that failed while another version was active<//>`}<//>`;
+    <${Fields} form=${form} /><//>`;
 }
 
 const Followed = ({ done }) => html`<div class="why" role="status">
@@ -97,6 +87,7 @@ function Differences({ name, before, after }) {
   const poll = usePoll(`${pathOf(name)}/diff?${query({ before, after })}`, 0);
   return html`<${Given} poll=${poll}><ul>${poll.data?.changes.map((each) => html`<li key=${each.field}>${each.field.slice(1).replaceAll("/", " / ")}${" "}
       <del class="change">${inLine(each.before) || "–"}</del><ins class="change">${inLine(each.after) || "–"}</ins></li>`)}</ul>
+    ${poll.data?.isHidden && html`<p class="soft">The values of payloads are hidden.</p>`}
     ${poll.data && !poll.data.changes.length && html`<p class="empty">The versions are identical.</p>`}<//>`;
 }
 
@@ -104,13 +95,12 @@ function Differences({ name, before, after }) {
 function Versions({ template }) {
   const { name, active_version: active } = template;
   const [chosen, choose] = useState(0);
-  const [asked, ask] = useState(0);
-  const [done, tell] = useState(null);
+  const [followed, tell] = useState(null);
   const { data, error } = usePoll(`${pathOf(name)}/history`, 5000);
   const used = new Map((data?.activations || []).toReversed().map((each) => [each.version, each]));
   return html`<section class="block"><header><h3>Versions</h3></header>
     <${Trouble} error=${error} />
-    ${done && html`<${Followed} done=${done} />`}
+    ${followed && html`<${Followed} done=${followed} />`}
     <table class="plain">${data?.versions.map((each) => {
       const last = used.get(each.version);
       return html`<tr key=${each.version}>
@@ -118,11 +108,11 @@ function Versions({ template }) {
         <td class="text"><${Time} at=${last?.at || each.created_at} /> ${last?.by || each.created_by} <span class="soft">${last?.reason}</span> ${each.tags.map((tag) => html`<span class="tag">${tag}</span>`)}</td>
         <td class="right buttons">${!each.is_active && html`
           ${active > 0 && html`<button aria-expanded=${chosen === each.version} onClick=${() => choose(chosen === each.version ? 0 : each.version)}>Compare</button>`}
-          <button onClick=${() => ask(each.version)}>Activate…</button>`}</td></tr>
+          <${Action} to=${routes.activateTemplate(name)} opens=${Activate}
+            given=${{ template, version: each.version, onDone: tell }}>Activate…<//>`}</td></tr>
         ${chosen === each.version && !each.is_active && html`<tr class="opened" key=${`${chosen} open`}><td colspan="3"><h3>Changes from the active version ${active} to version ${chosen}</h3>
           <${Differences} key=${`${active} ${chosen}`} name=${name} before=${active} after=${chosen} /></td></tr>`}`;
-    })}</table>
-    ${asked > 0 && html`<${Activate} template=${template} version=${asked} close=${() => ask(0)} onDone=${tell} />`}</section>`;
+    })}</table></section>`;
 }
 
 const owner = (name) => (name === "default" ? "the operators" : name);
@@ -139,7 +129,7 @@ function Template({ name, close }) {
     <${Trouble} error=${poll.error} />
     ${template.active_version ? html`<${Use} template=${template} />` : html`<p class="why">This template has only drafts. Activate one of them first.</p>`}
     ${!template.shared_by && html`<${Versions} template=${template} />`}
-    <${Json} title="Definition" value=${template.definition} file=${`${name}.json`} />
+    <${Json} title="Definition" isDefinition value=${template.definition} file=${`${name}.json`} />
   <//>`;
 }
 

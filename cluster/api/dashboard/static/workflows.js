@@ -1,14 +1,22 @@
 // The Workflows screen: a list of workflows, and a live graph or Gantt chart of each workflow's steps.
-import { useLayoutEffect, useState } from "./hooks.js";
-import { change, now, query } from "./api.js";
+import { Action, Dialog, review } from "./actions.js";
+import { now, query } from "./api.js";
 import { Gantt } from "./chart.js";
+import { DateFilter, SearchBox } from "./controls.js";
+import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
 import { between, brief, counted, duration, inLine, minuteIn } from "./format.js";
 import { html } from "./html.js";
+import { writeJson } from "./json.js";
 import { usePoll } from "./live.js";
-import { Action, Chips, Dialog, Drawer, Given, Json, Line, Progress, Time, Trouble, go, link, onRowKey, schedulePath, workflowPath } from "./parts.js";
-import { Mark, Rerun } from "./rerun.js";
+import {
+  Chips, Drawer, Given, Json, Progress, Time, Trouble, go, link, onRowKey, schedulePath,
+  workflowPath,
+} from "./parts.js";
 import { repair } from "./repairs.js";
+import { Mark, Rerun } from "./rerun.js";
+import { routes } from "./routes.js";
+import { hidesPayloads } from "./session.js";
 
 const STATUSES = ["running", "paused", "completed", "failed", "cancelled"];
 const VIEWS = [["", "Graph"], ["gantt", "Gantt"]];
@@ -72,7 +80,7 @@ const ENDS = { failure: " fails", ended: " ends" };
 
 /** Describes a dependency in words. */
 const condition = ({ step, on, when }) =>
-  `${step}${ENDS[on] || ""}${when ? ` returns ${when.pointer}${when.pointer && " "}${when.op} ${JSON.stringify(when.value)}` : ""}`;
+  `${step}${ENDS[on] || ""}${when ? ` returns ${when.pointer}${when.pointer && " "}${when.op} ${writeJson(when.value)}` : ""}`;
 
 const cut = (text, width) => {
   const most = Math.floor((width - 30) / 6.8);
@@ -113,25 +121,32 @@ function Graph({ workflow, chosen, open }) {
 const AWAITED = "waits for event ";
 
 /** The dialog that sends an event. Its payload becomes the output of the steps that wait for it. */
-function SendEvent({ name = "", close }) {
-  const [given, set] = useState({ name, payload: "" });
-  const [sent, tell] = useState("");
-  const act = async () => {
-    let payload = null;
-    try {
-      if (given.payload.trim()) payload = JSON.parse(given.payload);
-    } catch (error) {
-      throw new Error(`The payload is not valid JSON: ${error.message}`);
-    }
-    const { delivered } = await change("POST", `/v1/events/${encodeURIComponent(given.name)}`, { payload });
-    if (!delivered) tell("No step is waiting for this event. The event is kept for a day.");
-    return !delivered;
+function SendEvent({ name }) {
+  const form = useForm({
+    name: { title: "Name", kind: "name", initial: name, isRequired: true },
+    payload: { title: "Payload", hint: "JSON, optional", kind: "json", rows: 4 },
+  });
+  const act = async (run) => {
+    const { delivered } = await run.send({ payload: form.values.payload });
+    if (delivered) return undefined;
+    return review("No step is waiting for this event. The event is kept for a day.");
   };
-  return html`<${Dialog} title="Send an event" verb="Send" act=${act} close=${close} isReady=${Boolean(given.name)}>
-    <${Line} title="Name" name="name" fields=${given} set=${set} />
-    <label>Payload <span class="soft">JSON, optional</span>
-      <textarea name="payload" rows="4" spellcheck="false" value=${given.payload} onInput=${(event) => set({ ...given, payload: event.target.value })} /></label>
-    ${sent && html`<p role="status">${sent}</p>`}<//>`;
+  return html`<${Dialog} title="Send an event" verb="Send" act=${act}
+    to=${routes.sendEvent(form.values.name)}><${Fields} form=${form} /><//>`;
+}
+
+function useSchedule(workflow) {
+  return usePoll(workflow?.schedule_id ? schedulePath(workflow.schedule_id) : "", 0).data;
+}
+
+const RerunWorkflow = ({ workflow, step }) => html`<${Rerun} workflow=${workflow} step=${step}
+  schedule=${useSchedule(workflow)} steps=${workflow.steps.map((each) => each.id)}
+  from=${workflow.run_date} />`;
+
+async function retry(run) {
+  const { preview } = await repair(run);
+  const isUnseen = preview?.warnings.length > 0 && !preview.needs_confirmation;
+  return isUnseen ? review(preview.warnings.join(" ")) : undefined;
 }
 
 /** Links to the jobs that a step had before it was rerun or marked. */
@@ -142,7 +157,7 @@ function EarlierJobs({ workflow, step }) {
 }
 
 /** The chosen step's details. They stay at the lower edge of the panel while the graph scrolls. */
-function Chosen({ workflow, step, open }) {
+function Chosen({ workflow, step }) {
   const took = step.started_at && step.finished_at && duration(between(step.started_at, step.finished_at));
   const facts = [step.name && `${step.name} in ${step.queue}`, took, step.reruns > 0 && `rerun ${counted(step.reruns, "time")}`, step.reason];
   return html`<section class="block chosen-step" aria-label=${`Step ${step.id}`}><header><h3>${step.id}</h3>
@@ -150,13 +165,16 @@ function Chosen({ workflow, step, open }) {
     <p><span class=${`status ${step.status}`}>${step.status}</span> <span class="soft">${facts.filter(Boolean).join(" · ")}</span></p>
     ${step.after.some((after) => after.on !== "success" || after.when) && html`<p class="soft">Begins when ${step.after.map(condition).join(", ")}</p>`}
     <div class="buttons">
-      <${Action} onClick=${() => open({ view: Rerun, step: step.id })}>Rerun from here…<//>
-      <${Action} onClick=${() => open({ view: Mark, step })}>Mark as…<//>
+      <${Action} to=${routes.rerunWorkflow(workflow.id)} opens=${RerunWorkflow}
+        given=${{ workflow, step: step.id }}>Rerun from here…<//>
+      <${Action} to=${routes.markStep(workflow.id)} opens=${Mark}
+        given=${{ workflow, step }}>Mark as…<//>
       ${step.job_id && html`<button onClick=${() => go({ job: step.job_id })}>Job ${step.job_id} and logs</button>`}
       ${!step.counts && (step.reruns > 0 || step.marked) && html`<${EarlierJobs} key=${`${workflow.id}/${step.id}/${step.job_id}`} workflow=${workflow} step=${step} />`}
       ${step.counts && html`<a href=${link("jobs", { filter: write({ tag: `workflow:${workflow.id}/${step.id}` }) })}>All ${brief(step.counts.total)} jobs</a>`}</div>
     ${step.errors.map((each) => html`<p class="error"><button class="link" onClick=${() => go({ job: each.job_id })}>${each.job_id}</button> ${each.error}</p>`)}
-    ${step.output != null && html`<${Json} title="Output" value=${step.output} file=${`workflow-${workflow.id}-${step.id}.json`} />`}</section>`;
+    ${(step.output != null || (hidesPayloads() && step.status === "completed"))
+      && html`<${Json} title="Output" value=${step.output} file=${`workflow-${workflow.id}-${step.id}.json`} />`}</section>`;
 }
 
 /** The Gantt chart of a workflow. Only a step's job knows how long it waited for a worker. */
@@ -175,21 +193,14 @@ function Timing({ workflow, ...given }) {
 /** The panel of the workflow that the address names, with its `step` and its `view`. */
 export function Workflow({ fields }) {
   const id = fields.workflow;
-  const [dialog, open] = useState(null);
-  const [error, setError] = useState(null);
   const poll = usePoll(workflowPath(id), 1000);
   const workflow = poll.data;
-  const schedule = usePoll(workflow?.schedule_id ? schedulePath(workflow.schedule_id) : "", 0).data;
+  const schedule = useSchedule(workflow);
   const close = () => go({ workflow: "", step: "" });
   if (!workflow) return html`<${Drawer} title="Workflow" close=${close}><h2>Workflow ${id}</h2><${Trouble} error=${poll.error} /><//>`;
   const isOver = Boolean(workflow.finished_at);
   const step = workflow.steps.find((each) => each.id === fields.step);
   const choose = (stepId) => go({ step: stepId }, false);
-  const post = (verb, send = (...request) => change("POST", ...request)) => () =>
-    send(`${workflowPath(id)}/${verb}`, {}).then((answer) => {
-      if (answer?.preview?.warnings.length && !answer.preview.needs_confirmation) setError(new Error(answer.preview.warnings.join(" ")));
-      document.dispatchEvent(new Event("look"));
-    }, setError);
   const awaited = workflow.steps.filter((each) => each.reason?.startsWith(AWAITED)).map((each) => each.reason.slice(AWAITED.length));
   return html`<${Drawer} title=${workflow.name} close=${close}>
     <h2>${workflow.name} <span class="soft">${workflow.run_date}</span></h2>
@@ -198,27 +209,29 @@ export function Workflow({ fields }) {
     ${schedule && html`<p class="under">Run of <a href=${link("schedules", { grid: schedule.id })}>${schedule.id}</a>
       ${workflow.interval_start && ` for ${minuteIn(workflow.interval_start, schedule.timezone)} to ${minuteIn(workflow.nominal_at, schedule.timezone)}, ${schedule.timezone}`}</p>`}
     <div class="buttons">
-      ${isOver && workflow.status !== "completed" && html`<${Action} class="main" onClick=${post("retry", repair)}>Retry failed steps<//>`}
-      ${[...new Set(awaited)].map((name) => html`<${Action} class="main" onClick=${() => open({ view: SendEvent, name })}>Send event ${name}…<//>`)}
-      <${Action} onClick=${() => open({ view: Rerun })}>Rerun…<//>
-      ${workflow.status === "running" && html`<${Action} onClick=${post("pause")}>Pause<//>`}
-      ${workflow.status === "paused" && html`<${Action} onClick=${post("resume")}>Resume<//>`}
-      ${(workflow.status === "running" || workflow.status === "paused") && html`<${Action} onClick=${() => open({ view: Cancel })}>Cancel…<//>`}
+      ${isOver && workflow.status !== "completed" && html`<${Action} class="main"
+        to=${routes.retryWorkflow(id)} act=${retry}>Retry failed steps<//>`}
+      ${[...new Set(awaited)].map((name) => html`<${Action} class="main" to=${routes.sendEvent(name)}
+        opens=${SendEvent} given=${{ name }}>Send event ${name}…<//>`)}
+      <${Action} to=${routes.rerunWorkflow(id)} opens=${RerunWorkflow} given=${{ workflow }}>
+        Rerun…<//>
+      ${workflow.status === "running" && html`<${Action} to=${routes.pauseWorkflow(id)}>Pause<//>`}
+      ${workflow.status === "paused" && html`<${Action} to=${routes.resumeWorkflow(id)}>Resume<//>`}
+      ${["running", "paused"].includes(workflow.status)
+        && html`<${Action} to=${routes.cancelWorkflow(id)} opens=${Cancel}>Cancel…<//>`}
     </div>
-    <${Trouble} error=${error || poll.error} />
+    <${Trouble} error=${poll.error} />
     ${workflow.reason && html`<p class="why">${workflow.reason}</p>`}
     <section class="block"><header><h3>Steps</h3><div class="choice">${VIEWS.map(([view, title]) => html`<button
         aria-pressed=${view === (fields.view || "")} onClick=${() => go({ view }, false)}>${title}</button>`)}</div></header>
       ${fields.view === "gantt" ? html`<${Timing} key=${isOver} workflow=${workflow} chosen=${fields.step} choose=${choose} />`
         : html`<${Graph} workflow=${workflow} chosen=${fields.step} open=${(each) => choose(each.id)} />`}</section>
-    ${step && html`<${Chosen} workflow=${workflow} step=${step} open=${open} />`}
-    ${dialog && html`<${dialog.view} ...${dialog} workflow=${workflow} schedule=${schedule} steps=${workflow.steps.map((each) => each.id)}
-      from=${workflow.run_date || ""} close=${() => open(null)} />`}
+    ${step && html`<${Chosen} workflow=${workflow} step=${step} />`}
   <//>`;
 }
 
-const Cancel = ({ workflow, close }) => html`<${Dialog} title="Cancel this workflow?" verb="Cancel workflow" isBad close=${close}
-  act=${() => change("POST", `${workflowPath(workflow.id)}/cancel`, {})}><p>Its jobs are stopped. Completed steps that have an undo job are undone.</p><//>`;
+const Cancel = () => html`<${Dialog} title="Cancel this workflow?" verb="Cancel workflow" isBad>
+  <p>Its jobs are stopped. Completed steps that have an undo job are undone.</p><//>`;
 
 /** Returns the timestamp at which a date begins in the browser's time zone, or that of a later day. */
 function startOf(date, laterDays = 0) {
@@ -229,17 +242,13 @@ function startOf(date, laterDays = 0) {
 
 /** The filters of the list. Those by schedule and template are set by a click in a row, and removed here. */
 function Filters({ fields, filter }) {
-  const [search, setSearch] = useState(fields.search || "");
-  useLayoutEffect(() => setSearch(fields.search || ""), [fields.search]);
-  const apply = (event) => {
-    event.preventDefault();
-    filter({ search: search.trim() });
-  };
-  const date = (name, title) => html`<label>${title} <input type="date" name=${name} value=${fields[name] || ""}
-    onChange=${(event) => filter({ [name]: event.target.value })} /></label>`;
-  return html`<form class="filter" role="search" onSubmit=${apply}>
-      <input data-filter type="search" aria-label="Search workflows" placeholder="Search names, keys and parameters" spellcheck="false"
-        value=${search} onInput=${(event) => setSearch(event.target.value)} onChange=${apply} /></form>
+  const date = (name, label) => html`<${DateFilter} label=${label} name=${name}
+    date=${fields[name]} choose=${(chosen) => filter({ [name]: chosen })} />`;
+  const searched = hidesPayloads() ? "names and keys" : "names, keys and parameters";
+  return html`<${SearchBox} label="Search workflows" placeholder=${`Search ${searched}`}
+      text=${fields.search} apply=${(search) => filter({ search })} />
+    ${fields.search && hidesPayloads() && html`<p class="soft">
+      Hidden: this key may not see parameters, so only names and keys are searched.</p>`}
     <div class="filters"><${Chips} values=${STATUSES} chosen=${fields.status} choose=${(status) => filter({ status })} />
       ${["schedule", "template"].filter((name) => fields[name]).map((name) => html`<button class="chip" title="Remove this filter"
         onClick=${() => filter({ [name]: "" })}>${name}: ${fields[name]} ✕</button>`)}
@@ -252,7 +261,6 @@ const parametersOf = ({ payload }) =>
     ? Object.entries(payload).map(([name, value]) => `${name}=${inLine(value)}`).join(", ") : inLine(payload);
 
 export function Workflows({ fields }) {
-  const [isSending, setSending] = useState(false);
   const { status, search, schedule, template } = fields;
   const filters = query({ status, search, schedule, template, since: startOf(fields.since), until: startOf(fields.until, 1) });
   const poll = usePoll(`/v1/workflows?${query({ limit: 50, cursor: fields.from })}${filters && `&${filters}`}`, 2000);
@@ -269,7 +277,8 @@ export function Workflows({ fields }) {
           <td><span class=${`status ${each.status}`}>${each.status}</span></td>
           <td class="text name" title=${each.reason}>${each.name} ${each.run_date} <span class="soft">${each.reason || each.key}</span>
             <span class="narrow soft">${parametersOf(each)}</span></td>
-          <td class="text wide soft" title=${parametersOf(each)}>${parametersOf(each)}</td>
+          <td class="text wide soft" title=${parametersOf(each)}>
+            ${poll.data.isHidden ? "Hidden" : parametersOf(each)}</td>
           <td class="text wide">${each.schedule_id ? only("schedule", each.schedule_id)
             : each.template && only("template", each.template.replace(/@\d+$/, ""), each.template)}</td>
           <td class="wide"><${Progress} counts=${each.steps} /></td>
@@ -279,8 +288,7 @@ export function Workflows({ fields }) {
     <div class="pages">
       ${fields.from && html`<button onClick=${() => go({ from: "" })}>Newest</button>`}
       ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>Older</button>`}
-      <${Action} onClick=${() => setSending(true)}>Send an event…<//>
+      <${Action} to=${routes.sendEvent()} opens=${SendEvent}>Send an event…<//>
     </div>
-    ${isSending && html`<${SendEvent} close=${() => setSending(false)} />`}
     ${fields.workflow && !fields.job && html`<${Workflow} key=${fields.workflow} fields=${fields} />`}`;
 }
