@@ -21,6 +21,8 @@ const ANSWER_LOST = "The cluster has processed this request, but its response wa
   "Nothing was done twice. Check the result on this page.";
 const UNKNOWN = "It is not known whether the change was made. " +
   "Trying again does not make it twice.";
+const PERHAPS_APPLIED = "A response was lost, so this action may already have made the change. " +
+  "The cluster now says:";
 
 class Outcome {
   constructor(content, needsReview) {
@@ -97,6 +99,11 @@ const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 /** Whether a request that failed in this way may have been applied. 503 promises that it was not. */
 const isUncertain = (error) => error.status === 0 || (error.status >= 500 && error.status !== 503);
 
+/** Whether the repeat of a successful request may get this refusal. Routes that only set a state
+ * keep no response for the idempotency key, and say that the state is set already. */
+const mayFollowSuccess = (error) =>
+  [404, 409].includes(error.status) && !["already_applied", "unconfirmed"].includes(error.code);
+
 /** Sends a request, and repeats it for a while if the node or the leader is away. `unsettled` keeps
  * the idempotency key of each request until the cluster has given a definite response. So a request
  * takes effect once, even if the user starts the action again. */
@@ -115,7 +122,8 @@ async function sendOnce({ method, path, body, headers }, unsettled, report) {
       attempt.mayBeApplied ||= isUncertain(error);
       if (!isTransient(error) && !isUncertain(error)) {
         unsettled.delete(request);
-        throw error;
+        if (!attempt.mayBeApplied || !mayFollowSuccess(error)) throw error;
+        throw new Error(`${PERHAPS_APPLIED} ${error.message}`, { cause: error });
       }
       const reason = error.message.replace(/\.$/, "");
       if (!isTransient(error) || Date.now() > givesUpAt) {

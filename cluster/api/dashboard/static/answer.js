@@ -8,7 +8,6 @@ import { AnswerFields, Deadline, answerIn } from "./form.js";
 import { moment } from "./format.js";
 import { html } from "./html.js";
 import { routes } from "./routes.js";
-import { beginSession } from "./session.js";
 
 const to = routes.answerByLink(decodeURIComponent(window.location.pathname.split("/").pop()));
 
@@ -49,5 +48,4 @@ function Page() {
     ${error && html`<p class="trouble" role="alert">${error.message}</p>`}</main>`;
 }
 
-beginSession();
 render(html`<${Page} />`, document.getElementById("answer"));

@@ -18,6 +18,7 @@ function route(name, outcome = "") {
     path: filled(path, parameters.map(encodeURIComponent)),
     outcome: filled(outcome, parameters),
     isReadOnly: !outcome,
+    needsKey: !path.startsWith("/v1/answers/"), // The link itself gives the right to answer.
   });
 }
 

@@ -14,7 +14,8 @@ const { update, useStore } = store(session);
 export const useSession = useStore;
 
 /** Whether the key may call a route of routes.js. */
-export const may = (target) => Boolean(session.access?.routes?.includes(target.name));
+export const may = (target) =>
+  !target.needsKey || Boolean(session.access?.routes?.includes(target.name));
 
 const mayRead = (access) => access.routes?.includes("GET /v1/queues");
 
