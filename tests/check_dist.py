@@ -1,7 +1,6 @@
 """The last step of `make dist`: checks that the wheel, the sdist and a git URL install and work.
 
-Each goes into a fresh environment outside the checkout, on a PATH without npm. The git URL names
-the last commit, so it lacks uncommitted changes.
+Each goes into a fresh environment outside the checkout, on a PATH without npm.
 """
 
 from __future__ import annotations
@@ -84,6 +83,7 @@ class Machine:
             if not name.startswith(("QUORATE_", "PYTHONPATH"))
         }
         self._environment["PATH"] = str(programs)
+        self._environment["GIT_NO_LAZY_FETCH"] = "1"  # See `commit_checkout`.
         self._environment["NPM_CONFIG_CACHE"] = str(folder / "npm")
         self._environment["NPM_CONFIG_OFFLINE"] = str(not reaches_npm_registry).lower()
 
@@ -102,6 +102,21 @@ class Machine:
 
     def install(self, requirement: str) -> None:
         self.run("pip", "install", "--quiet", "--disable-pip-version-check", requirement)
+
+
+def commit_checkout(repository: str) -> str:
+    """Commits the checkout's files to a new repository, and returns its URL.
+
+    Do not install from the checkout's own URL. It may be shallow, as in CI, and for pip's partial
+    clone of a shallow local repository, git 2.39 starts processes without end.
+    """
+    subprocess.run(["git", "init", "--quiet", "--bare", repository], check=True)
+    git = ["git", f"--git-dir={repository}", f"--work-tree={ROOT}"]
+    author = ["-c", "user.name=trial", "-c", "user.email=trial@example.org"]
+    subprocess.run([*git, "add", "--all"], cwd=ROOT, check=True)
+    commit = ["commit", "--quiet", "--no-verify", "--no-gpg-sign", "--message=Trial"]
+    subprocess.run([*git, *author, *commit], cwd=ROOT, check=True)
+    return f"git+file://localhost{quote(repository)}"  # Older versions of pip need a host.
 
 
 def run_first_jobs(url: str, *, reaches_npm_registry: bool) -> None:
@@ -132,11 +147,12 @@ def main(folder: Path) -> None:
     (sdist,) = folder.resolve().glob("*.tar.gz")
     if missing := missing_files(wheel):
         sys.exit(f"{wheel.name} lacks these files: {', '.join(missing)}")
-    git_url = f"git+file://localhost{quote(str(ROOT))}"  # Older pips need a host.
     run_first_jobs(wheel.as_uri(), reaches_npm_registry=False)
     run_first_jobs(sdist.as_uri(), reaches_npm_registry=False)
-    run_first_jobs(git_url, reaches_npm_registry=True)
-    check_the_message_without_a_registry(git_url)
+    with tempfile.TemporaryDirectory() as repository:
+        git_url = commit_checkout(repository)
+        run_first_jobs(git_url, reaches_npm_registry=True)
+        check_the_message_without_a_registry(git_url)
 
 
 if __name__ == "__main__":
