@@ -30,8 +30,9 @@ Starvation
     reserves a worker for a job that needs many resources.
 
 Failing workers
-    A retry prefers the workers on which it has not failed. A worker that keeps failing a task rests
-    from it: `WorkerRests` decides that, and `RestGates` hides the worker from that task's lines.
+    A worker that keeps failing a task rests from it: `WorkerRests` decides that, and `RestGates`
+    hides the worker from that task's lines. A retry prefers the workers on which it has not failed.
+    If it must wait for one of them, `RetryRouter` sets it aside, so that it blocks no line.
 
 Delivery
     `Dispatcher` proposes the assignments, and `AssignmentSender` sends a job only after its

@@ -311,9 +311,11 @@ class DispatchPools(WorkerSets):
     def sessions(self, workers: Workers) -> Iterator[Session]:
         return map(self._sessions.__getitem__, positions_of(workers))
 
-    def worker_counts(self, queue: str, name: str, wants: Wants | None = None) -> tuple[int, int]:
+    def worker_counts(
+        self, queue: str, name: str, wants: Wants | None = None, avoided: Workers = 0
+    ) -> tuple[int, int]:
         """Return how many workers suit such a job, and how many of them have credit."""
-        workers = self.suitable(wants, self.serving((queue, name), wants))
+        workers = self.suitable(wants, self.serving((queue, name), wants)) & ~avoided
         return workers.bit_count(), (workers & self.free).bit_count()
 
     def free_for(self, queue: str, name: str, wants: Wants | None) -> Iterable[Session]:

@@ -25,6 +25,7 @@ from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.limit_waitlists import LimitOrder
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.retry_routing import RetryRouter
 from cluster.actors.dispatch.shared_limits import SharedLimits
 from cluster.actors.dispatch.start_order import ByTurn, Found, Search, Tenants, Viewpoint
 from cluster.actors.dispatch.sticky_routing import StickyRouter
@@ -35,6 +36,7 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     BULK_ASSIGN_MIN,
     HeadKey,
+    TakenJobs,
     concat_jobs,
     ids_of,
 )
@@ -73,6 +75,7 @@ class Matcher:
         self._limits = SharedLimits(ready, self._pools, headroom, self._index)
         self._runs = RunTaker(ready, headroom)
         self._sticky = StickyRouter(self._pools, ready)
+        self.retries = RetryRouter(raft, registry, ready)
         self.resources = WorkerResources(raft, registry, ready)
         self.kept = KeptPlaces(raft, registry, ready, headroom, self.resources)
         self._claims = ready.claims
@@ -88,6 +91,7 @@ class Matcher:
 
     def stop(self) -> None:
         """Stop following the lines and workers. The next pass starts from scratch."""
+        self.retries.return_all()
         self._index.clear()
         self._starting.clear()
         self.kept.release_slots()
@@ -148,9 +152,9 @@ class Matcher:
                 continue
             if self._room((head, line)):
                 jobs = self._runs.take((head, line), self._orders_for(session), Viewpoint(), 1, {})
-                self._hand_over(session, line, jobs)
-                self._job_counts[session] = 1
-                session.credit -= 1
+                if self._hand_over(session, line, jobs):
+                    self._job_counts[session] = 1
+                    session.credit -= 1
 
     def _notice(self, session: Session) -> None:
         """Wake the orders that a worker with new capacity may serve."""
@@ -268,13 +272,15 @@ class Matcher:
         if not resting:
             return workers
         probing = resting & self._pools.rests.probing(line.key)
-        if probing:
-            probing &= ~self._failed_workers(head[2])
+        if probing and (failed := self._failed_workers(head[2])):
+            # A worker that the retry avoids may take it from the line, because that sets it aside.
+            probing &= ~failed | self.retries.avoided_by(head[2])
         return (workers ^ resting) | probing
 
     def _failed_workers(self, job_id: int) -> Workers:
         tables = self._raft.state.tables
-        tries = failed_tries_of(tables, tables.jobs.find(job_id))
+        job = tables.jobs.find(job_id)
+        tries = failed_tries_of(tables, job) if job is not None and job.attempt else None
         return 0 if tries is None else failed_workers(tries, self._registry.sessions)
 
     def _is_first_for_all(self, orders: list[Order]) -> bool:
@@ -305,13 +311,14 @@ class Matcher:
             workers = self._without_resting(found, workers)
         if not workers & (workers - 1):
             return workers
+        if failed := self._failed_workers(head[2]):
+            workers = workers & ~self.retries.avoided_by(head[2]) or workers
         last = self._last_choice(head[2]) if workers & pools.superseded else None
         if self._ready.sticky and (value := self._sticky.value_of(line, head[2])):
             return pools.homes.choose(value, pools.preferred(workers, wants, last=last))
         is_preemptible = None
         if pools.is_mixed and (job := self._raft.state.tables.jobs.get(head[2])) is not None:
             is_preemptible = pools.preemption_costs.prefer_waiting(job, wants)
-        failed = self._failed_workers(head[2])
         return pools.preferred(workers, wants, is_preemptible, last=last, failed=failed)
 
     def _last_choice(self, job_id: int) -> Workers:
@@ -569,8 +576,8 @@ class Matcher:
                 if not left:
                     session, left = next(recipients)
                 own, jobs = (jobs, ()) if len(jobs) <= left else (jobs[:left], jobs[left:])
-                self._hand_over(session, line, own)
-                counts[session] = counts.get(session, 0) + len(own)
+                if count := self._hand_over(session, line, own):
+                    counts[session] = counts.get(session, 0) + count
                 left -= len(own)
         self._deduct_credit(counts)
         self._pools.end_turn(session, among)
@@ -737,16 +744,22 @@ class Matcher:
             return True
         return pools.serving(other.key, other.wants) & pools.free == session.bit
 
-    def _hand_over(self, session: Session, line: Line, jobs: Sequence[Job]) -> None:
+    def _hand_over(self, session: Session, line: Line, jobs: Sequence[Job]) -> int:
+        """Plan the jobs for the worker, except those that avoid it. Return how many it gets."""
         self._budget -= 1 if line.keyed is None else KEYED_RUN_COST
         self._budget -= len(jobs) // JOBS_PER_UNIT
         if self._tried:
             self._tried.clear()
+        if not isinstance(jobs, TakenJobs):  # Jobs in blocks have never started.
+            jobs = self.retries.set_aside(session, jobs)
+            if not jobs:
+                return 0
         self._runs_by_worker.setdefault(session, []).append(jobs)
         if self._pools.rests and self._is_resting(session, line):
             self._registry.rests.note_probe(session, line.key, ids_of(jobs)[0])
         if line.keyed is not None and (wants := line.wants) is not None and wants.resources:
             self.resources.take(session, wants, ids_of(jobs))
+        return len(jobs)
 
     def _drain_gates(self, orders: list[Order], served: Line) -> None:
         """Move a line from each open gate that has lost to the ordinary orders. So the gates that

@@ -25,11 +25,9 @@ if TYPE_CHECKING:
 RECENT_START_MS = 60_000
 
 
-def failed_tries_of(tables: Tables, job: JobEntry | None) -> FailedTries | None:
+def failed_tries_of(tables: Tables, job: JobEntry) -> FailedTries | None:
     """Return where a waiting job has failed. For a function that is suspended before the retry of a
     step, that is where the step has failed."""
-    if job is None or not job.attempt:
-        return None
     step = tables.functions.failed_steps.by_job.get(job.id)
     if step is not None and step.attempt == job.attempt:
         return step.tries

@@ -51,7 +51,8 @@ class RestGates(dict[tuple[str, str], RestGate]):
 
     def __init__(self) -> None:
         self.workers: Workers = 0
-        self.peers: Workers = 0  # The peers of all gates, unless they rest themselves.
+        # The peers of all gates that are taking jobs, unless they rest themselves.
+        self.peers: Workers = 0
         # By queue and task, the resting workers that have completed it during their rest.
         self.proven: dict[tuple[str, str], Workers] = {}
         self.probing_others: Workers = 0  # Each may take one job of a task that it has not proven.

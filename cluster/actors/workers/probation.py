@@ -2,6 +2,7 @@
 
 A resting worker skips the backlog, so it reaches the jobs of other tasks long before any peer, and
 it may be broken for them too. Until it has completed such a task, it gets only probes of the task.
+That applies only while a peer is taking jobs.
 Times are monotonic milliseconds, unless a comment says otherwise.
 """
 

@@ -50,6 +50,7 @@ LOOKUPS_PER_TICK = 10_000  # Of running jobs, in the search for peers that run a
 LOOKUPS_PER_WORKER = 64
 PEERS_SEARCHED_MAX = 64
 ASSIGNMENT_MS = 1_000  # The time that a probe's assignment has to appear in the state.
+PEER_START_MS = 5_000  # Other tasks do not wait for a full peer that has started no job for longer.
 TASKS_MAX = 10_000
 FORGET_AFTER_MS = 600_000  # Since a task's last failure.
 
@@ -290,6 +291,10 @@ class WorkerRests:
         for lane in lanes:
             pools.rests.put(lane, self._review(lane))
         pools.rests.recount()
+        since_ms = self._raft.now_ms - PEER_START_MS
+        for peer in pools.sessions(pools.rests.peers):
+            if not pools.is_any_taking_jobs(peer.bit, None, since_ms):
+                pools.rests.peers ^= peer.bit
         self._review_probations()
         # Even if a worker's gates are unchanged, another job may now be first in its line.
         if free := rested & pools.free:

@@ -32,7 +32,13 @@ from cluster.api.jobs.step_journal_queries import (
 )
 from cluster.api.jobs.submission_warnings import closest_name
 from cluster.api.jobs.why_run_waits import explain_run, visible_run
-from cluster.api.jobs.withheld_workers import job_label, reservation_obstacles, rest_obstacles
+from cluster.api.jobs.withheld_workers import (
+    avoidance_obstacles,
+    avoided_by,
+    job_label,
+    reservation_obstacles,
+    rest_obstacles,
+)
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -387,9 +393,11 @@ def _queueing_obstacles(services: Services, view: JobView, position: int) -> Ite
     yield from (_kept_place(view, *each) for each in kept)
     yield from reservation_obstacles(services, view)
     yield from rest_obstacles(services, view)
+    avoided = avoided_by(services, view)
+    yield from avoidance_obstacles(services, view, avoided)
     slot_keepers = [job_id for need, _, job_id in kept if not isinstance(need, LimitSubject)]
     worker_count, free_slots = services.registry.capacity.worker_counts(
-        view.spec.queue, view.spec.name, view.wants
+        view.spec.queue, view.spec.name, view.wants, avoided
     )
     if worker_count and not free_slots and view.id not in slot_keepers:
         who = (

@@ -1,4 +1,4 @@
-"""Explains for `why` which workers a job fits but may not use: reserved and resting ones.
+"""Explains for `why` which workers a job fits but may not use: reserved, resting and avoided ones.
 
 It asks the gates that the dispatcher asks, so it works only on the leader.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from cluster.actors.dispatch.retry_routing import RetryRouter
 from cluster.actors.services_for_api import Services
 from cluster.actors.workers.failure_streaks import Streak
 from cluster.api.access.principals import PRINCIPAL
@@ -15,6 +16,7 @@ from cluster.api.job_rendering import time_field, time_text
 from cluster.machine.views import JobView
 from cluster.machine.workers.job_requirements import amount_text
 from cluster.machine.workers.table import WorkerRow
+from cluster.machine.workers.worker_sets import Workers
 from quorate.wire.jobs import Obstacle
 
 WORKERS_NAMED_MAX = 5
@@ -53,6 +55,20 @@ def reservation_obstacles(services: Services, view: JobView) -> Iterator[Obstacl
                 text += f", which needs {', '.join(needs)}"
             text += f", and takes only jobs whose timeout ends by {time_text(free_ms)}"
             yield Obstacle("reserved", text)
+
+
+def avoided_by(services: Services, view: JobView) -> Workers:
+    return RetryRouter(services.raft, services.registry, services.ready).avoided_by(view.id)
+
+
+def avoidance_obstacles(services: Services, view: JobView, avoided: Workers) -> Iterator[Obstacle]:
+    tables = services.raft.state.tables
+    step = tables.functions.failed_steps.by_job.get(view.id)
+    subject = "its step" if step is not None and step.attempt == view.attempt else "it"
+    for session in islice(services.registry.capacity.sessions(avoided), WORKERS_NAMED_MAX):
+        if (worker := tables.workers.get(session.worker_id)) is not None:
+            text = f"{subject} has failed on {worker_label(worker)}, so it waits for another worker"
+            yield Obstacle("worker_avoided", text)
 
 
 def rest_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:

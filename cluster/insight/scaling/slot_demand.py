@@ -15,6 +15,7 @@ from typing import NamedTuple
 from cluster.actors.dispatch.queues.keyed_lane import KeyLine
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.queues.set_aside_retries import RetryLane
 from cluster.history.hourly_and_daily_totals import DUE_STEP_MS
 from cluster.insight.scaling.run_time_estimates import RunTimeEstimates
 from cluster.insight.scaling.worker_pools import ScalingPool, WorkerPools
@@ -38,6 +39,7 @@ class SlotDemand:
         self.lead_ms = lead_ms
         self.slots = 0.0  # for jobs that are waiting or due soon
         self.occupied = 0.0  # slots that running jobs keep
+        self.avoided = 0  # free slots that waiting retries may not use
         self.waiting = self.due = self.work_s = 0.0
         self.expected_slots = 0.0  # for the jobs that usually arrive at this time
         self.blocked = Counter[str]()  # jobs, by the gate that holds them
@@ -47,7 +49,7 @@ class SlotDemand:
         """The slots that the pool needs for its running, waiting and soon due jobs. The predicted
         arrivals include jobs that have already arrived, so the prediction is a floor and is not
         added."""
-        needed = self.occupied + self.slots
+        needed = self.occupied + self.avoided + self.slots
         return max(
             self.pool.busy,
             math.ceil(round(needed, 2)),
@@ -99,6 +101,8 @@ def compute_demands(
         requested = min(group.jobs * run_s / target_s, group.jobs)
         granted, gate = limits.reserve(group, requested, run_s)
         demand.slots += granted * offer.slots_for(kind.wants)
+        if granted:
+            demand.avoided = max(demand.avoided, group.avoided_slots)
         if kind.wants is None:
             for other in pools.other_pools(kind, offer):
                 shared[pool, other] += granted  # type: ignore[assignment]
@@ -201,6 +205,7 @@ class DemandGroup(NamedTuple):
     jobs: float
     due_ms: int = 0
     values: float = 1.0
+    avoided_slots: int = 0  # See `RetryLane`.
 
 
 def count_waiting(ready: ReadyQueues, state: State) -> Yielding[list[DemandGroup]]:
@@ -214,7 +219,10 @@ def count_waiting(ready: ReadyQueues, state: State) -> Yielding[list[DemandGroup
         jobs = min(len(lane), queue.ready if queue is not None else 0)
         if not jobs:
             continue
-        if isinstance(lane, KeyLine):
+        if isinstance(lane, RetryLane):
+            by_keys = yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)
+            groups += [each._replace(avoided_slots=lane.avoided_slots) for each in by_keys]
+        elif isinstance(lane, KeyLine):
             groups.append(DemandGroup(JobProfile.of(lane.key, lane.row), jobs))
         elif tables.job_keys.jobs:
             groups += yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)

@@ -204,12 +204,12 @@ async def test_evidence_expires_although_its_witness_has_a_free_slot() -> None:
 
 
 @virtual
-async def test_a_retry_of_another_task_waits_for_a_peer_only_during_the_rest() -> None:
+async def test_a_retry_of_another_task_waits_only_for_a_peer_that_takes_jobs() -> None:
     async with leader() as rig:
         broken, _ = await broken_and_peer(rig, 6)
         job_id = await submit(rig, 1, "other")
         await broken.fail(retry_after_ms=1)
-        assert await broken.seconds_until_job() == pytest.approx(20, abs=1)
+        assert await broken.seconds_until_job() == pytest.approx(5, abs=1)
         assert [*broken.running] == [job_id]
 
 

@@ -195,7 +195,7 @@ class RankedLane(Lane):
         for entry in entries:
             self.add(entry)
 
-    def insert(self, priority: int, returning: Sequence[QueueEntry]) -> None:
+    def insert(self, priority: float, returning: Sequence[QueueEntry]) -> None:
         in_order = []
         for entry in returning:
             if self.order.sort_time_ms(entry):

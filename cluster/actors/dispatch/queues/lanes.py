@@ -152,7 +152,7 @@ class Lane(Line):
         self._level_to_append(priority).extend(added)
         self._job_count += jobs
 
-    def insert(self, priority: int, returning: Sequence[QueueEntry]) -> None:
+    def insert(self, priority: float, returning: Sequence[QueueEntry]) -> None:
         """Insert restored jobs of one priority at their old positions. The level is rotated only
         once for all of them, because it may have a million entries."""
         entries, passed = self.level(priority), 0

@@ -24,7 +24,7 @@ from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
 from cluster.actors.dispatch.queues.claims import Claims, Rank
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, KeyLine, oldest_by_queue
 from cluster.actors.dispatch.queues.lane_context import LaneContext
-from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Lane, Line
+from cluster.actors.dispatch.queues.lanes import RESUME_PRIORITY_BOOST, STALE_ROWS_MIN, Lane, Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
     NewlyReadyBuffer,
@@ -32,6 +32,7 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
     spec_row_of,
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
+from cluster.actors.dispatch.queues.set_aside_retries import SetAsideRetries
 from cluster.actors.dispatch.queues.share_accounts import ShareAccounts
 from cluster.actors.dispatch.queues.withheld_credit import WithheldCredit
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
@@ -175,6 +176,7 @@ class ReadyQueues:
         self._lanes_max = LANES_KEPT_MIN
         # The jobs that wait for their first attempt outside their lane: see `hold_new_jobs`.
         self._held: dict[LaneKey, Lane] = {}
+        self.retries = SetAsideRetries()
         self._window_of: Callable[[str], int] = lambda queue: 0
         self.is_node_full: Callable[[], bool] = bool
         self._arrivals = NewlyReadyBuffer()
@@ -312,6 +314,7 @@ class ReadyQueues:
             self._passes_breakers = new._passes_breakers
             self._arrivals.clear()
             self._held.clear()
+            self.retries = new.retries
             new.context.headroom = self.context.headroom
             self.context = new.context
             self.blocked = BlockedLines(self)
@@ -471,11 +474,26 @@ class ReadyQueues:
         """Insert the jobs that a worker has returned, or an undo has restored, at their old
         positions. Return the other entries."""
         returning = [each for each in entries if each.id in ids and not self._add_if_resuming(each)]
-        for (key, needs, priority), level_entries in by_lane_and_priority(
-            returning, self._keys.jobs
-        ).items():
-            self._lane_for(key, needs).insert(priority, level_entries)
+        self._insert(returning)
         return [each for each in entries if each.id not in ids]
+
+    def reinsert(self, jobs: Sequence[Job]) -> None:
+        """Insert retries that were set aside at their old positions."""
+        others: list[JobEntry] = []
+        for job in jobs:
+            key = job.spec_row.lane
+            is_resuming = self._functions.is_suspended(job.id, job.attempt)
+            is_plain = job.id not in self._keys.jobs and self.context.order(key[0]) == NO_ORDER
+            if is_resuming and is_plain:
+                self._lane(key).insert(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST, [job])
+            else:
+                others.append(job)
+        self._insert(others)
+
+    def _insert(self, entries: Sequence[JobEntry]) -> None:
+        levels = by_lane_and_priority(entries, self._keys.jobs)
+        for (key, needs, priority), level_entries in levels.items():
+            self._lane_for(key, needs).insert(priority, level_entries)
 
     def _all_keyed(self, queue: str = "") -> Iterator[KeyedLane]:
         yield from self._keyed.of_queue(queue) if queue else self._keyed.values()
@@ -563,7 +581,8 @@ class ReadyQueues:
         row = self._keys.jobs.get(job.id)
         if row is not None:
             return self._keyed_lane(job.spec_row.lane, row.wants).jobs_ahead(row, job)
-        lanes = self._lanes.get(job.spec_row.lane), self._held.get(job.spec_row.lane)
+        key = job.spec_row.lane
+        lanes = self._lanes.get(key), self._held.get(key), *self.retries.of_task(key)
         return sum([jobs_before(lane, job) for lane in lanes if lane is not None])
 
     def estimate_wait_ms(self, job: Job, jobs_ahead: int, now_ms: int) -> tuple[int, int] | None:
@@ -589,8 +608,8 @@ class ReadyQueues:
         return start_rate.estimate_wait_ms(jobs_ahead, now_ms, job.run_at_ms, share)
 
     def lanes(self) -> Iterable[Lane | KeyLine]:
-        """Return all lines, and the lanes of held jobs."""
-        return chain(self.lines(), self._held.values())
+        """Return all lines, and the lanes of held jobs and of retries that are set aside."""
+        return chain(self.lines(), self._held.values(), self.retries.lanes.values())
 
     def lines(self, queue: str = "") -> Iterator[Lane | KeyLine]:
         """Yield the lines of one queue, or of all queues."""
@@ -600,7 +619,7 @@ class ReadyQueues:
     def oldest(self) -> Callable[[], dict[str, int]]:
         """Return a function that finds the due time of each queue's oldest ready job. It is slow
         with many queues, and may be called in a thread."""
-        lanes = [*self._lanes.values(), *self._held.values()]
+        lanes = [*self._lanes.values(), *self._held.values(), *self.retries.lanes.values()]
         return partial(oldest_by_queue, lanes, [*self._all_keyed()])
 
     def oldest_of(self, queues: Names) -> tuple[int, Callable[[], dict[str, int]]]:
@@ -608,7 +627,8 @@ class ReadyQueues:
         queues, preceded by its cost: the number of lanes and per-key FIFOs that it will examine.
         """
         lanes = [lane for queue in queues for lane in self._lanes.of_queue(queue)]
-        lanes += [held for held in self._held.values() if held.queue in queues]
+        outside = chain(self._held.values(), self.retries.lanes.values())
+        lanes += [lane for lane in outside if lane.queue in queues]
         keyed = [lane for queue in queues for lane in self._all_keyed(queue)]
         lines = len(lanes) + sum(lane.line_count for lane in keyed)
         return lines, partial(oldest_by_queue, lanes, keyed)
