@@ -6,12 +6,21 @@ import os
 import time
 from pathlib import Path
 
-from quorate import Scheduler
+from quorate import Scheduler, SyncContext
 
 app = Scheduler(name="shop")
 
 
-@app.task()
-def export() -> None:
+def write_report() -> None:
     Path(os.environ.get("REPORT", os.devnull)).write_text("report")
     time.sleep(float(os.environ["EXPORT_SECONDS"]))
+
+
+@app.task()
+def export() -> None:
+    write_report()
+
+
+@app.task()
+def export_in_a_step(ctx: SyncContext) -> None:
+    ctx.run("write", write_report)

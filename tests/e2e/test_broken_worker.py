@@ -21,22 +21,23 @@ APP = "tests.e2e.full_disk_tasks:app"
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.parametrize("task", ["export", "export_in_a_step"])
 @pytest.mark.parametrize(
     "seconds",
     [pytest.param(0.5, marks=pytest.mark.extended), pytest.param(10, marks=pytest.mark.nightly)],
 )
 async def test_a_full_disk_costs_no_jobs(
-    cluster: LocalCluster, client: Client, seconds: float
+    cluster: LocalCluster, client: Client, seconds: float, task: str
 ) -> None:
     env = {"EXPORT_SECONDS": str(seconds)}
     await cluster.worker("full-disk", APP, 8, [], env | {"REPORT": "/dev/full"})
     for number in range(3):
         await cluster.worker(f"healthy-{number}", APP, 8, [], env)
-    jobs = await asyncio.gather(*(client.submit("export") for _ in range(400)))
+    jobs = await asyncio.gather(*(client.submit(task) for _ in range(400)))
     while not (notices := await client.problems.list(notices=True)):  # noqa: ASYNC110
         await asyncio.sleep(0.2)
     assert notices[0].kind == "worker_resting"
-    assert "(full-disk) rests from task export" in notices[0].text
+    assert f"(full-disk) rests from task {task} " in notices[0].text
     assert "(OSError)" in notices[0].text
     await asyncio.gather(*(job.result() for job in jobs), return_exceptions=True)
     statuses = Counter([(await client.jobs.get(job.id)).status for job in jobs])

@@ -346,5 +346,6 @@ async def test_rests_add_no_dead_letters(seed: int, monkeypatch: pytest.MonkeyPa
     fails_after = rng.choice([0.01, 0.5, 2])
     with_rests, _ = await run_backlog(seed, jobs, kinds, fails_after)
     monkeypatch.setattr(WorkerRests, "note_failures", lambda *_: None)
+    monkeypatch.setattr(WorkerRests, "note_failed_step", lambda *_: None)
     without_rests, _ = await run_backlog(seed, jobs, kinds, fails_after)
     assert with_rests["dead"] <= without_rests["dead"]

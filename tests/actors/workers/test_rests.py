@@ -13,6 +13,8 @@ from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.insight.scaling.slot_demand import count_waiting
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import CancelJobs, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -491,3 +493,106 @@ async def test_a_retry_in_a_sticky_queue_returns_to_its_worker() -> None:
         await home.fail(retry_after_ms=100)
         await asyncio.sleep(0.3)
         assert home.running
+
+
+# -- avoided workers -------------------------------------------------------------------------------
+
+GPU = {"resource.gpu": "8"}
+NEEDS_GPU = KeySet((), Wants((("gpu", AMOUNT_SCALE),)))
+
+
+async def last_try_and_full_peer(
+    rig: Rig, keys: KeySet | None = None
+) -> tuple[int, Member, Member]:
+    """Returns a job with one try left, the idle worker where it has failed, and a full peer."""
+    peer = await join(rig, 1, **GPU)
+    await submit(rig, 1, "other")
+    worker = await join(rig, 2, **GPU)
+    job_id = await submit(rig, 1, keys=keys)
+    for _ in range(JobSpec("work").max_retries):
+        await worker.seconds_until_job()
+        await worker.fail(retry_after_ms=1)
+    await asyncio.sleep(0.3)
+    return job_id, worker, peer
+
+
+@pytest.mark.parametrize("fast_paths", [True, False])
+@pytest.mark.parametrize("keys", [None, KEYED, NEEDS_GPU])
+@virtual
+async def test_a_last_try_waits_for_a_peer_and_blocks_no_job(
+    keys: KeySet | None, fast_paths: bool
+) -> None:
+    async with leader(fast_paths=fast_paths) as rig:
+        await rig.proposer.propose(SetLimit("key", "customer", 3))
+        job_id, worker, peer = await last_try_and_full_peer(rig, keys)
+        assert not worker.running
+        first = await submit(rig, 5, keys=keys)
+        assert [*worker.running] == [first, first + 1]
+        await peer.complete_one()
+        assert [*peer.running] == [job_id]
+
+
+@virtual
+async def test_a_last_try_waits_a_minute_for_a_peer_that_starts_no_jobs() -> None:
+    async with leader() as rig:
+        _, worker, _ = await last_try_and_full_peer(rig)
+        assert await worker.seconds_until_job() == pytest.approx(60, abs=2)
+
+
+@virtual
+async def test_a_last_try_waits_ten_minutes_for_a_peer_with_more_urgent_jobs() -> None:
+    async with leader() as rig:
+        job_id, worker, peer = await last_try_and_full_peer(rig)
+        urgent = JobGroup(JobSpec("other", priority=1), [b"null"] * 100)
+        await rig.proposer.propose(SubmitJobs([urgent]))
+        await asyncio.sleep(MOMENT_S)
+        for _ in range(19):
+            await asyncio.sleep(30)
+            await peer.complete_one()
+        await rig.proposer.propose(CancelJobs([*range(job_id + 1, job_id + 101)]))
+        await worker.grant(2)
+        assert job_id not in worker.running
+        await asyncio.sleep(32)
+        assert job_id in worker.running
+
+
+@virtual
+async def test_a_last_try_starts_when_its_peer_leaves() -> None:
+    async with leader() as rig:
+        job_id, worker, peer = await last_try_and_full_peer(rig)
+        await rig.registry.leave(peer.id)
+        await asyncio.sleep(1.1)
+        assert job_id in worker.running
+
+
+@virtual
+async def test_a_waiting_last_try_can_be_cancelled() -> None:
+    async with leader() as rig:
+        job_id, _, peer = await last_try_and_full_peer(rig)
+        await rig.proposer.propose(CancelJobs([job_id]))
+        await peer.complete_one()
+        assert not peer.running
+        assert not rig.ready.retries.lanes
+
+
+@virtual
+async def test_a_waiting_last_try_counts_for_ages_positions_and_scaling() -> None:
+    async with leader() as rig:
+        job_id, _, _ = await last_try_and_full_peer(rig)
+        state = rig.raft.state
+        assert rig.ready.oldest()() == {"default": state.tables.jobs.row(job_id).run_at_ms}
+        (group,) = run_to_end(count_waiting(rig.ready, state))
+        assert (group.jobs, group.avoided_slots) == (1, 2)
+        last_id = await submit(rig, 3) + 2
+        assert rig.ready.jobs_ahead(state.tables.jobs.get(last_id)) == 1
+
+
+@virtual
+async def test_a_retry_at_the_head_of_its_line_does_not_block_the_probes() -> None:
+    async with leader() as rig:
+        await join(rig, 1)
+        await submit(rig, 6)
+        broken = await join(rig, 5)
+        await broken.fail(retry_after_ms=1)
+        await asyncio.sleep(1)
+        assert [await submit(rig, 2)] == [*broken.running]
