@@ -161,6 +161,16 @@ async def test_a_failure_says_whether_it_is_an_outage(canned: CannedNode, parts:
     assert [body["is_outage"] for body in canned.bodies(FAIL)] == [True]
 
 
+async def test_a_node_that_refuses_keeps_backoff_still_gets_the_failure(
+    canned: CannedNode, parts: Parts
+) -> None:
+    canned.on(FAIL, INVALID, NO_CONTENT)
+    parts.reports.add_failure(KEY, "HTTPError", "429", True, None, 2_000, keeps_backoff=True)
+    await parts.run(PollLink(parts), 1)
+    sent = [(body["retry_after_seconds"], "keeps_backoff" in body) for body in canned.bodies(FAIL)]
+    assert sent == [(2, True), (2, False)]
+
+
 async def test_a_lost_worker_offers_its_attempts_until_a_node_accepts_it(
     canned: CannedNode, parts: Parts
 ) -> None:

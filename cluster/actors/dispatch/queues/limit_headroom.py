@@ -319,9 +319,7 @@ class Headroom:
         if job_demands:
             self._reserve(ids_of(jobs), job_demands)
 
-    def admit(
-        self, lane: LaneKey, job_ids: Sequence[int], lined_keys: Container[KeyRow | None]
-    ) -> int:
+    def admit(self, lane: LaneKey, job_ids: Sequence[int], lined_keys: Container[object]) -> int:
         """Reserve capacity for jobs in order, as long as the limits on their keys allow it, and
         return the number of jobs. Stop at the first job whose keys are in `lined_keys`.
         """
