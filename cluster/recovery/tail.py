@@ -297,7 +297,7 @@ class Tail:
             self._note_lost(origin.id, creation)
 
     def _note_steps(self, command: AdvanceFunctions, result: PerJobCodes) -> None:
-        for move, code in zip(command.moves, result.codes, strict=True):
+        for move, code in zip(command.moves, result.codes[: len(command.moves)], strict=True):
             is_saved = isinstance(move, Save) and move.record.kind == COMPLETED
             is_step = not code and (is_saved or isinstance(move, Call))
             if is_step and (move.attempt, move.number) > self._last_moves.get(move.job_id, (0, 0)):

@@ -30,6 +30,7 @@ from cluster.api.jobs.step_journal_queries import (
     has_diverged,
     is_suspended_for_capacity,
 )
+from cluster.api.jobs.step_tokens import needs_tokens
 from cluster.api.jobs.submission_warnings import closest_name
 from cluster.api.jobs.why_run_waits import explain_run, visible_run
 from cluster.api.jobs.withheld_workers import (
@@ -41,6 +42,7 @@ from cluster.api.jobs.withheld_workers import (
 )
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import tenant_task_name
+from cluster.machine.durable.step_tokens import step_rates
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck
 from cluster.machine.limits.circuit_breakers import breaker_of
@@ -167,8 +169,15 @@ def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
     elif view.state == lifecycle.SCHEDULED and not has_diverged(services, view):
         yield Obstacle("scheduled", f"it is due at {until}", "passes", time_field(view.run_at_ms))
     elif view.is_away:
-        for text, due_ms in describe_waits(services, view):
-            yield Obstacle("waiting", text, "passes", time_field(due_ms))
+        waits = [
+            Obstacle("waiting", text, "passes", time_field(due_ms))
+            for text, due_ms in describe_waits(services, view)
+        ]
+        waits += _token_waits(services, view)
+        if not waits and needs_tokens(services, view.id):  # Only the leader knows the line.
+            text = f"a step waits for a token of a rate limit, and asks again at {until}"
+            waits.append(Obstacle("waiting", text, "passes", time_field(view.run_at_ms)))
+        yield from waits
     elif has_diverged(services, view):
         text, next_ms = describe_stop(services, view)
         yield Obstacle("retrying", text, "yours", time_field(next_ms))
@@ -180,6 +189,21 @@ def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
         error_text = ": ".join(part for part in (view.error_type, message) if part)[:200]
         text = f"attempt {view.attempt} failed ({error_text}); the next one is due at {until}"
         yield Obstacle("retrying", text, "passes", time_field(view.run_at_ms))
+
+
+def _token_waits(services: Services, view: JobView) -> Iterator[Obstacle]:
+    """Yields an obstacle for each rate limit that a step of the function waits for."""
+    state = services.raft.state
+    job = wait_reasons.live_row(state, view.id)
+    turns = services.ready.token_waits.turns_of(view.id, services.raft.now_ms)
+    for limit, subject, _, _ in step_rates(state, job) if turns and job is not None else ():
+        if turn_ms := turns.get(subject):
+            label = _subject_label(subject, binding_release(state, subject, "rate"))
+            text = (
+                f"a step waits for a token, because {label} has a rate limit of "
+                f"{rate_text(limit.rate)}: its turn is at {time_text(turn_ms)}"
+            )
+            yield Obstacle(f"{subject.kind}_limit", text, "passes", time_field(turn_ms))
 
 
 def _locks(services: Services, view: JobView) -> list[Lock]:
@@ -457,6 +481,7 @@ def _explain_start(services: Services, view: JobView) -> str:
         text += f"; it waits for {', '.join(things[:10])}"
     if view.state == lifecycle.RUNNING:
         text += "".join(f"; {waits}" for waits, _ in describe_waits(services, view))
+        text += "".join(f"; {each.detail}" for each in _token_waits(services, view))
     first = services.raft.state.first_attempt(view.id)
     if first > 1 and view.attempt >= ATTEMPTS_SKIPPED_MIN:
         text += "; the job was restored from a backup, and a restore skips attempt numbers"

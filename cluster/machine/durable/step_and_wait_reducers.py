@@ -49,6 +49,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
+from cluster.machine.durable.step_tokens import take_token
 from cluster.machine.durable.steps_kept_on_retry import is_lasting, is_random, seed_journal
 from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import Functions
@@ -211,6 +212,8 @@ def advance_functions(
                 codes.append(int(code))
                 continue
             codes.append(0)
+    for job_id, attempt in command.tokens:
+        codes.append(int(take_token(state, job_id, attempt)))
     return PerJobCodes(codes)
 
 

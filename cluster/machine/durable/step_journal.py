@@ -555,10 +555,14 @@ class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):
 
 class AdvanceFunctions(Struct, array_like=True, frozen=True, gc=False, tag=140):
     """Apply the moves of one or more functions. With `worker_id` 0, the command does not check
-    which worker holds the attempts."""
+    which worker holds the attempts.
+
+    From feature level 18 on, `tokens` has the job id and attempt of each step that asks for a
+    rate's token. Their codes follow those of the moves."""
 
     worker_id: Id
     moves: list[JournalOperation | Begin]
+    tokens: tuple[tuple[Id, Count], ...] = ()
 
 
 class AcceptChanges(Struct, array_like=True, frozen=True, gc=False, tag=360):

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_18
 from cluster.machine.base.snapshot_record_splitting import (
     RECORD_BYTES_TARGET,
     DictRecords,
@@ -296,6 +296,13 @@ class Functions:
         """Return whether this attempt has suspended and freed its worker."""
         row = self.by_job.get(job_id)
         return row is not None and row.away == attempt > 0
+
+    def is_resuming(self, job_id: int, attempt: int, level: int) -> bool:
+        """Return whether the next attempt continues a function, which rate limits do not count."""
+        row = self.by_job.get(job_id)
+        if row is None:
+            return False
+        return row.away == attempt > 0 or (level >= LEVEL_18 and row.only_cleans_up())
 
     def set_back(self, shift: ClockCorrection) -> None:
         for row in self.by_job.values():

@@ -127,6 +127,16 @@ def without_breakers(checks: list[LimitCheck]) -> list[LimitCheck]:
     return [check for check in checks if check.subject.kind != "breaker"]
 
 
+def resumes_under_rate(state: State, job_id: int) -> bool:
+    """Return whether a job is a resuming function, whose rate limits hold back only other jobs."""
+    tables = state.tables
+    job = tables.jobs.row(job_id) if job_id in tables.functions.by_job else None
+    if job is None or not tables.functions.is_resuming(job.id, job.attempt, state.level):
+        return False
+    checks = job_limit_checks(tables, job.spec_row.lane, tables.job_keys.asks(job.id))
+    return any(check.limit.rate.count for check in without_breakers(checks))
+
+
 def running_with_key(tables: Tables, subject: LimitSubject) -> int:
     """Return the number of running jobs with a key value, whose name may be scoped."""
     return tables.declared_limits.running.get(subject) or tables.job_keys.runs(subject)
@@ -149,7 +159,6 @@ class _Admission:
         self._can_stop_all = state.level >= LEVEL_6
         self._skips_zero_cost = state.level >= LEVEL_10
         self._records_each_start = state.level >= LEVEL_16
-        self._has_charges = state.level >= LEVEL_18
         self._has_pauses = tables.controls.has_pauses
         self._key_rows = tables.job_keys.jobs
         limits = tables.limits
@@ -259,12 +268,12 @@ class _Admission:
         )
 
     def _is_resuming(self, ids: Sequence[int]) -> bool:
-        """Return whether `ids` is a single suspended durable function that is being resumed."""
+        """Return whether `ids` is a single durable function that is being resumed."""
         functions = self._tables.functions
         if not functions.by_job or len(ids) > 1:
             return False
         job = self._tables.jobs.row(ids[0])
-        return job is not None and functions.is_suspended(job.id, job.attempt)
+        return job is not None and functions.is_resuming(job.id, job.attempt, self._state.level)
 
     def _admit_by_keys(
         self, lane: Lane, ids: Sequence[int], worker_ids: Sequence[int], headroom: int
@@ -341,7 +350,7 @@ class _Admission:
     def _note_further_start(self, job_id: int) -> None:
         """A durable function's next report also replaces the estimate of this start."""
         tables, job = self._tables, self._tables.jobs.row(job_id)
-        if self._has_charges and job is not None:
+        if self._state.level >= LEVEL_18 and job is not None:
             tables.job_keys.charges.add(
                 job, [(key, key.cost) for key in tables.job_keys.of(job_id)]
             )

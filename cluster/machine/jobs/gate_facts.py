@@ -29,10 +29,10 @@ class GateFacts(NamedTuple):
     is_tenant_full: bool
 
 
-def gate_facts(state: State, queue: str, name: str) -> GateFacts:
+def gate_facts(state: State, queue: str, name: str, *, is_resuming: bool = False) -> GateFacts:
     tables = state.tables
     checks = limit_checks(tables, (queue, name))
-    blocking = _blocking_kinds(state, checks) if checks else ()
+    blocking = _blocking_kinds(state, checks, is_resuming) if checks else ()
     return GateFacts(
         tables.workers.active.offers(queue, name), *tables.controls.pauses(queue, name),
         "queue" in blocking, "task" in blocking, "breaker" in blocking, "tenant" in blocking,
@@ -45,20 +45,23 @@ def _has_restrictions(state: State) -> bool:
     return bool(workers.restrictions)
 
 
-def _blocking_kinds(state: State, limit_demands: list[LimitCheck]) -> set[str]:
+def _blocking_kinds(state: State, limit_demands: list[LimitCheck], is_resuming: bool) -> set[str]:
     """Return the kinds of the limits that allow no start now."""
     now_ns = state.now_ms * MS_NS
+    if is_resuming:
+        limit_demands = [each.without_rate_cost() for each in limit_demands]
     return {each.subject.kind for each in limit_demands if not each.headroom(state.tables, now_ns)}
 
 
 def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = False) -> None:
     """Add side-table data to job views, and to ready jobs the gates that block them. With
     `also_waiting`, jobs in other states get their gates too."""
-    facts_by_lane: dict[tuple[str, str], GateFacts] = {}
+    facts_by_lane: dict[tuple[tuple[str, str], bool], GateFacts] = {}
     checkers: dict[tuple[str, str], RequirementChecker] = {}
     requirement_results: dict[tuple[str, str, Wants], tuple[str, bool]] = {}
     job_keys, job_notes = state.tables.job_keys, state.tables.job_notes
     spending = state.tables.spending
+    functions = state.tables.functions
     for view in views:
         if view.id in job_keys.jobs:  # a finished job has its keys from the history
             view.keys, view.wants = job_keys.of(view.id), job_keys.wants(view.id)
@@ -73,16 +76,19 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
             view.is_away = state.tables.functions.is_suspended(view.id, view.attempt)
         if view.state == lifecycle.READY or also_waiting:
             lane = (view.spec.queue, view.spec.name)
-            if lane not in facts_by_lane:
-                facts_by_lane[lane] = gate_facts(state, *lane)
+            is_resuming = view.id in functions.by_job and functions.is_resuming(
+                view.id, view.attempt, state.level
+            )
+            if (lane, is_resuming) not in facts_by_lane:
+                facts_by_lane[lane, is_resuming] = gate_facts(state, *lane, is_resuming=is_resuming)
             (
                 view.is_offered, view.is_queue_paused, view.is_name_paused,
                 view.is_queue_full, view.is_name_full, view.is_broken,
                 view.is_tenant_full,
-            ) = facts_by_lane[lane]  # fmt: skip
+            ) = facts_by_lane[lane, is_resuming]  # fmt: skip
             if view.keys:
                 asks = state.tables.declared_limits.with_scoped(lane, subject_costs(view.keys))
-                blocking = _blocking_kinds(state, key_limit_checks(state.tables, asks))
+                blocking = _blocking_kinds(state, key_limit_checks(state.tables, asks), is_resuming)
                 view.is_key_full = "key" in blocking
                 view.is_broken = view.is_broken or "breaker" in blocking
             view.is_broken = view.is_broken and not passes_breakers(state, view.id)

@@ -72,6 +72,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     MarkStep: "workflow_id step skips output by",
     Called: "wait is_own undo outcome has_failed",
     step_journal.Wait: "number name due_ms events began opened_ms awaited_job question weight",
+    step_journal.AdvanceFunctions: "worker_id moves",
     step_journal.Begin: "job_id attempt number records",
     step_journal.Call: "job_id attempt number wait groups keys undo end notes",
     StepPlan: "id spec texts inputs after join each items max_parallel awaited_counts "

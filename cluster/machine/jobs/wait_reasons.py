@@ -38,7 +38,10 @@ def is_behind_dead_letter(state: State, job_id: int) -> bool:
 def limits_of(state: State, view: JobView) -> list[LimitCheck]:
     """Return all limits that apply to this job."""
     lane = view.spec.queue, view.spec.name
-    return job_limit_checks(state.tables, lane, subject_costs(view.keys))
+    checks = job_limit_checks(state.tables, lane, subject_costs(view.keys))
+    if checks and state.tables.functions.is_resuming(view.id, view.attempt, state.level):
+        return [each.without_rate_cost() for each in checks]
+    return checks
 
 
 def has_concurrency_limit(state: State, view: JobView) -> bool:
@@ -66,6 +69,8 @@ def earliest_start_ms(state: State, view: JobView, jobs_ahead: int) -> int:
     jobs."""
     tables, start_ms = state.tables, 0
     for limit, subject, _, cost in limits_of(state, view):
+        if not cost:
+            continue
         free_ns = max(tables.starts.free_ns(subject, limit.rate), state.now_ms * MS_NS)
         free_ns += jobs_ahead * cost * limit.rate.interval_ns
         start_ms = max(start_ms, -(-limit.opens_ns(free_ns, cost) // MS_NS))

@@ -28,6 +28,7 @@ from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
 from .interruptible_thread_call import is_thread_stopped
 from .open_call import WAITS
+from .rate_tokens import OwedToken
 from .refused_results import Producer
 from .step_result_encoding import StepRefused, encode_step_result
 from .step_retries import Options, StepRetries
@@ -308,6 +309,8 @@ class StepRunner:
             await self._function.refuse()
         self._function.undos.postpone_if_timed_out(step.key, until - self._store.time())
         await self._function.waits.until(step, until, must_suspend=must_suspend)
+        if self._journal.needs_tokens:
+            await OwedToken().take(self._function, step)
 
     # -- what goes on after a step is cancelled --------------------------------------------------
 

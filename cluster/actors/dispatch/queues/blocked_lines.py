@@ -80,8 +80,11 @@ class BlockedLines:
         if limits is None:
             return COUNT_MAX
         is_entered = head[0] % 1 > 0
-        if line.passes_breakers:
-            room, subject, opens_ms = limits.for_clean_up(line.key)
+        if line.is_resuming:
+            is_entered = True
+            room, subject, opens_ms = limits.for_resuming(
+                line.key, passes_breakers=line.passes_breakers
+            )
         else:
             room, subject, opens_ms = limits.for_lane(line.key, is_entered=is_entered)
         if subject is not None:
@@ -107,8 +110,10 @@ class BlockedLines:
         limits = self._ready.headroom
         if limits is None or line.row is None:
             return COUNT_MAX
-        if line.passes_breakers:
-            room, subject, opens_ms = limits.for_clean_up(line.key, line.row.asks)
+        if line.is_resuming:
+            room, subject, opens_ms = limits.for_resuming(
+                line.key, line.row.asks, passes_breakers=line.passes_breakers
+            )
         else:
             room, subject, opens_ms = limits.for_row(line.key, line.row)
         if subject is None:
@@ -116,7 +121,8 @@ class BlockedLines:
         for usage in line.row.places:
             usage.is_awaited = True
         self._wait_for(subject, line, head, limits)
-        return self._block(line, subject, opens_ms)
+        is_exempt = line.is_resuming and subject.kind == "key"
+        return self._block(line, (RESUMING, *subject) if is_exempt else subject, opens_ms)
 
     def _wait_for(self, subject: LimitSubject, line: Line, head: HeadKey, limits: Headroom) -> None:
         party = Party(limits.tenant_of(line.key[0]), head[0], line.key[0])
@@ -290,7 +296,10 @@ class BlockedLines:
         """Return whether a line waits for the limit or the breaker of one of these keys."""
         gates = self._closed
         return bool(gates) and any(
-            subject in gates or subject in self._kept or subject._replace(kind="breaker") in gates
+            subject in gates
+            or subject in self._kept
+            or subject._replace(kind="breaker") in gates
+            or (RESUMING, *subject) in gates
             for subject, _ in asks
         )
 
@@ -322,16 +331,15 @@ class BlockedLines:
         """Note that a limit was set or removed."""
         self._to_check.update(dict.fromkeys(self._lane_limits))
         for cause in self._closed if limit.kind in ("key", "tenant") else ():
-            if isinstance(cause, LimitSubject) and (
-                limit.kind == "tenant" or cause[1] == limit.name
-            ):
+            is_limit = isinstance(cause, LimitSubject) or cause[0] == RESUMING
+            if is_limit and (limit.kind == "tenant" or cause[-2] == limit.name):
                 self._to_check[cause] = None
 
     def note_freed(self, usages: Iterable[KeyUsage | LimitSubject]) -> None:
         """Note that these limits may have capacity again."""
         for usage in [each for each in usages if each.is_awaited] if self._closed else ():
             subject = usage if isinstance(usage, LimitSubject) else usage.subject
-            if subject.kind != "key":
+            if subject.kind != "key" or (RESUMING, *subject) in self._closed:
                 causes = filter(self._closed.__contains__, (subject, (RESUMING, *subject)))
                 self._to_check.update(dict.fromkeys(causes))
                 self._to_check.update(dict.fromkeys(self._kept.get(subject, ())))
@@ -369,4 +377,6 @@ class BlockedLines:
             return limits.lane_reopens_ms(*self._lane_limits[cause])
         if limits is not None and isinstance(cause, LimitSubject):
             return limits.reopens_ms(cause)
+        if limits is not None and cause[0] == RESUMING:
+            return limits.reopens_ms(LimitSubject._make(cause[1:]), cost=0)
         return None

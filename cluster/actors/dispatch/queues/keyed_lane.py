@@ -32,8 +32,8 @@ STALE_MIN = 1_024
 SHORT_LINE_MAX = 8  # entries
 MOVED_AT_ONCE = 250  # Jobs that one call moves from the FIFO to the lines of their keys.
 
-# Tells the lines of a lane apart: their keys, which are in a tuple for a `CleanUpLine`.
-LineIdentity = KeyRow | tuple[KeyRow | None] | None
+# Tells the lines of a lane apart: their keys, which are paired with the class of a `ResumingLine`.
+LineIdentity = KeyRow | tuple[type, KeyRow | None] | None
 
 
 def key_value(row: KeyRow | None, name: str) -> str:
@@ -143,7 +143,19 @@ class KeyLine(Line):
         return len(jobs) if isinstance(jobs, Lane) else sum([entry.live for entry in jobs])
 
 
-class CleanUpLine(KeyLine):
+class ResumingLine(KeyLine):
+    """The resuming functions of a lane that have the same keys, or none. Rate limits do not count
+    them, so the jobs that wait for a rate must not hold them up."""
+
+    __slots__ = ()
+    is_resuming = True
+
+    @property
+    def identity(self) -> LineIdentity:
+        return type(self), self.row
+
+
+class CleanUpLine(ResumingLine):
     """The functions of a lane that have the same keys, or none, and only run undos or clean-up.
     They go ahead of new jobs in every order of their queue, and pass open circuit breakers."""
 
@@ -153,10 +165,6 @@ class CleanUpLine(KeyLine):
     def __init__(self, keyed: KeyedLane, row: KeyRow | None) -> None:
         super().__init__(keyed, row)
         self._jobs = Lane(*keyed.key)
-
-    @property
-    def identity(self) -> LineIdentity:
-        return (self.row,)
 
     def reorder(self) -> None:
         """The queue's order does not apply."""
@@ -219,6 +227,15 @@ class KeyedLane:
     def add_clean_up(self, row: KeyRow | None, entry: QueueEntry) -> None:
         line = CleanUpLine(self, row)
         self._lines.setdefault(line.identity, line).add(entry)
+
+    def add_resuming(self, row: KeyRow | None, entry: QueueEntry) -> None:
+        line = ResumingLine(self, row)
+        self._lines.setdefault(line.identity, line).add(entry)
+
+    def resuming_ahead(self, row: KeyRow | None, job: Job) -> int | None:
+        """Count the jobs ahead of a resuming function, if such functions have a line."""
+        line = self._lines.get((ResumingLine, row))
+        return None if line is None else jobs_before(line.as_lane(), job)
 
     def _add_to_lines(self, entry: QueueEntry) -> None:
         for row, part in entry.parts(self.context.keys_by_job.get):
@@ -309,7 +326,13 @@ class KeyedLane:
             jobs = line.take(head[0], bound, count)
             if limits is not None:
                 asks = line.row.asks if line.row is not None else ()
-                limits.reserve(self.key, jobs, asks, passes_breakers=line.passes_breakers)
+                limits.reserve(
+                    self.key,
+                    jobs,
+                    asks,
+                    is_entered=line.is_resuming,
+                    passes_breakers=line.passes_breakers,
+                )
             if not line:
                 del self._lines[line.identity]
         elif limits is None:

@@ -66,6 +66,7 @@ class Line(Ranked):
     """Ready jobs that fit the same workers, and start one after the other."""
 
     __slots__ = ("claim", "gate", "key", "keyed", "share_value", "wants")
+    is_resuming = False  # See `ResumingLine`.
     passes_breakers = False  # See `CleanUpLine`.
 
     def __init__(self, key: tuple[str, str], keyed: KeyedLane | None) -> None:

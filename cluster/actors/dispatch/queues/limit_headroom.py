@@ -12,6 +12,7 @@ from operator import is_
 from typing import cast
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
+from cluster.actors.dispatch.queues.token_waits import TokenWaits
 from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.assignment_limit_checks import (
@@ -36,8 +37,9 @@ Room = tuple[int, LimitSubject | None, int]
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.
 
 
-def _for_clean_up(checks: list[LimitCheck]) -> list[LimitCheck]:
-    return [check.without_rate_cost() for check in without_breakers(checks)]
+def _for_resuming(checks: list[LimitCheck], passes_breakers: bool) -> list[LimitCheck]:
+    checks = without_breakers(checks) if passes_breakers else checks
+    return [check.without_rate_cost() for check in checks]
 
 
 class Headroom:
@@ -53,6 +55,7 @@ class Headroom:
         self._lane_usage: dict[
             LimitSubject, KeyUsage
         ] = {}  # In-flight counters for queue and task limits.
+        self.token_waits = TokenWaits()  # shared with `ReadyQueues`
         self.tenants = frozenset[str]()
         self._keys_mark: object = None  # The version of the API keys that `tenants` was read from.
 
@@ -87,16 +90,23 @@ class Headroom:
         checks = self._lane_demands(lane, head[0] % 1 > 0) if self.restricts(lane) else []
         if (row := tables.job_keys.jobs.get(head[2])) is not None:
             checks += key_limit_checks(tables, self.with_scoped(lane, row.asks))
+        job = tables.jobs.row(head[2]) if checks and head[2] in tables.functions.by_job else None
+        if job and tables.functions.is_resuming(job.id, job.attempt, self._state().level):
+            checks = [each.without_rate_cost() for each in checks]
         if tables.breakers.open and passes_breakers(self._state(), head[2]):
             return without_breakers(checks)
         return checks
 
-    def for_clean_up(self, lane: LaneKey, asks: SubjectCosts | None = None) -> Room:
-        """Return the room for a `CleanUpLine` under the limits of its lane, or else of its keys."""
+    def for_resuming(
+        self, lane: LaneKey, asks: SubjectCosts | None = None, *, passes_breakers: bool
+    ) -> Room:
+        """Return the room for a `ResumingLine` under the limits of its lane, or of its keys."""
         tables = self._state().tables
         if asks is None:
-            return self._for_all(_for_clean_up(limit_checks(tables, lane)))
-        return self._for_all(_for_clean_up(key_limit_checks(tables, self.with_scoped(lane, asks))))
+            checks = limit_checks(tables, lane)
+        else:
+            checks = key_limit_checks(tables, self.with_scoped(lane, asks))
+        return self._for_all(_for_resuming(checks, passes_breakers))
 
     def room_for_new(self, lane: LaneKey) -> int:
         """Return how many new jobs of this lane the limits let start now. Always 0 if the queue
@@ -175,6 +185,8 @@ class Headroom:
             running += usage.going if usage is not None else 0
             units = usage.going + usage.extra if usage is not None else 0
             free_ns += units * limit.rate.interval_ns
+        if self.token_waits.lines:
+            free_ns += self.token_waits.kept(subject, now_ns) * limit.rate.interval_ns
         if after is not None:
             free_ns += after.cost * limit.rate.interval_ns
         room = limit.headroom(running, free_ns, now_ns, cost)
@@ -225,14 +237,14 @@ class Headroom:
             room_min = min(room_min, room)
         return room_min, None, 0
 
-    def reopens_ms(self, subject: LimitSubject) -> int | None:
+    def reopens_ms(self, subject: LimitSubject, cost: int = 1) -> int | None:
         """Return when this key's limit reopens (0: when a job ends), or None if it is open."""
         tables = self._state().tables
         limit = tables.limits.of_key(subject) if subject.kind == "key" else None
         if limit is None:
             return None
         running = running_with_key(tables, subject)
-        room, opens_ms = self.room_under(LimitCheck(limit, subject, running))
+        room, opens_ms = self.room_under(LimitCheck(limit, subject, running, cost))
         return None if room else opens_ms
 
     def running_fraction(self, lane: LaneKey, row: KeyRow) -> float:
@@ -314,8 +326,8 @@ class Headroom:
         job_demands = self._lane_demands(lane, is_entered)
         if asks:
             job_demands += key_limit_checks(tables, self.with_scoped(lane, asks))
-        if passes_breakers:
-            job_demands = _for_clean_up(job_demands)
+        if is_entered:
+            job_demands = _for_resuming(job_demands, passes_breakers)
         if job_demands:
             self._reserve(ids_of(jobs), job_demands)
 

@@ -34,11 +34,13 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
 from cluster.actors.dispatch.queues.set_aside_retries import SetAsideRetries
 from cluster.actors.dispatch.queues.share_accounts import ShareAccounts
+from cluster.actors.dispatch.queues.token_waits import TokenWaits
 from cluster.actors.dispatch.queues.withheld_credit import WithheldCredit
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.assignment_limit_checks import resumes_under_rate
 from cluster.machine.jobs.keys.limit_key_table import JobKey, JobKeys, KeyRow, subject_costs
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
@@ -184,6 +186,8 @@ class ReadyQueues:
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
         self._passes_breakers: Callable[[int], bool] = lambda job_id: False
+        self._resumes_under_rate: Callable[[int], bool] = lambda job_id: False
+        self.token_waits = TokenWaits()
         self.context = LaneContext()
         self.blocked = BlockedLines(self)
         self.claims = Claims(self)
@@ -203,6 +207,8 @@ class ReadyQueues:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._passes_breakers = partial(passes_breakers, state)
+        self._resumes_under_rate = partial(resumes_under_rate, state)
+        headroom.token_waits = self.token_waits
         self.context.headroom = headroom
         self.context.keys_by_job = self._keys.jobs
         self._refresh_limits()
@@ -312,6 +318,7 @@ class ReadyQueues:
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
             self._placed, self._functions = new._placed, new._functions
             self._passes_breakers = new._passes_breakers
+            self._resumes_under_rate = new._resumes_under_rate
             self._arrivals.clear()
             self._held.clear()
             self.retries = new.retries
@@ -332,6 +339,7 @@ class ReadyQueues:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._passes_breakers = partial(passes_breakers, state)
+        self._resumes_under_rate = partial(resumes_under_rate, state)
         self.context.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
             self._add(entries)
@@ -418,16 +426,21 @@ class ReadyQueues:
             lane.add(entry)
 
     def _add_if_resuming(self, entry: NewlyReadyEntry) -> bool:
-        """Add a resuming durable function ahead of new jobs, and return whether that was done.
-        Functions with keys, or in a queue with its own order, get no such preference."""
-        if entry.attempt and self._add_if_cleaning_up(entry):
+        """Add a resuming durable function ahead of new jobs, and return whether that was done. A
+        function with keys, or in a queue with its own order, passes only the jobs that wait for a
+        rate."""
+        if not entry.attempt:
+            return False
+        if self._add_if_cleaning_up(entry):
             return True
-        if (
-            self._functions.is_suspended(entry.id, entry.attempt)
-            and entry.id not in self._keys.jobs
-        ):
-            return self._lane(entry.spec_row.lane).add_resuming(to_queue_entry(entry))
-        return False
+        lane, row = entry.spec_row.lane, self._keys.jobs.get(entry.id)
+        is_plain = row is None and self._functions.is_suspended(entry.id, entry.attempt)
+        if is_plain and self._lane(lane).add_resuming(to_queue_entry(entry)):
+            return True
+        if entry.state != READY or not self._resumes_under_rate(entry.id):
+            return False
+        self._keyed_lane(lane, self._keys.wants(entry.id)).add_resuming(row, to_queue_entry(entry))
+        return True
 
     def _add_if_cleaning_up(self, entry: NewlyReadyEntry) -> bool:
         if entry.state != READY or not self._passes_breakers(entry.id):
@@ -579,6 +592,10 @@ class ReadyQueues:
     def jobs_ahead(self, job: Job) -> int:
         """Count the jobs with the same queue, task and keys that are ahead of this ready job."""
         row = self._keys.jobs.get(job.id)
+        if self._resumes_under_rate(job.id):
+            keyed = self._keyed_lane(job.spec_row.lane, self._keys.wants(job.id))
+            if (count := keyed.resuming_ahead(row, job)) is not None:
+                return count
         if row is not None:
             return self._keyed_lane(job.spec_row.lane, row.wants).jobs_ahead(row, job)
         key = job.spec_row.lane
@@ -705,6 +722,9 @@ class ReadyQueues:
         levels: dict[tuple[tuple[str, str], int], list[Job]] = {}
         for job in jobs:
             if job.attempt and self._add_if_cleaning_up(job):
+                continue
+            is_resuming = job.attempt and job.state == READY and self._resumes_under_rate(job.id)
+            if is_resuming and self._add_if_resuming(job):
                 continue
             row = self._keys.jobs.get(job.id) if self._keys.jobs else None
             if job.state == READY and row is not None:

@@ -47,6 +47,11 @@ class JobKey(Struct, array_like=True, frozen=True, gc=False):
     def subject(self) -> LimitSubject:
         return LimitSubject("key", self.name, self.value)
 
+    @property
+    def has_cost(self) -> bool:
+        """Whether the job has `costs` for this key."""
+        return self.cost != 1
+
 
 class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     """All keys of a job, sorted by name, and its requirements of a worker."""
