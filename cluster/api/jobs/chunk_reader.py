@@ -140,9 +140,10 @@ class ChunkReader:
         is_recent = raft.now_ms - view.finished_ms < RETENTION_S * 1000
         return is_recent and view.worker_id in raft.state.tables.workers
 
-    def final_events(self, form: EventFormat) -> bytes:
-        """Returns the `gap` or `restart` event that must precede the end of the job's chunks."""
+    def final_events(self, form: EventFormat, place: ChunkPosition) -> bytes:
+        """Returns the `gap` or `restart` event that must precede the end of the job's chunks, with
+        `place` in its id."""
         if (buffer := self._buffer) is not None:
-            return form.restart(self.place, b"") if buffer.void_at_end(self.view.attempt) else b""
+            return form.restart(place, b"") if buffer.void_at_end(self.view.attempt) else b""
         is_midway = self.place != STREAM_START and self.place[0] <= self.view.attempt
-        return form.gap(self.place) if is_midway and not self._missed_no_chunks() else b""
+        return form.gap(place) if is_midway and not self._missed_no_chunks() else b""

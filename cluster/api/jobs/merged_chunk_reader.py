@@ -65,7 +65,7 @@ class MergedChunkReader:
         return bool(self._open) or self._own.may_lack_chunks
 
     def final_events(self) -> bytes:
-        return self._own.final_events(self._own_format())
+        return self._own.final_events(self._own_format(), self._own.place)
 
     def skip_existing(self) -> None:
         """Skips the chunks that the job and its calls have sent so far."""
@@ -110,36 +110,40 @@ class MergedChunkReader:
         return await self._reach(call)
 
     def _next_events_of_call(self, number: int) -> bytes:
-        reader, form = self._open[number].reader, self._format_of_call(number)
-        if text := reader.next_events(form):
+        _, name, reader = self._open[number]
+        if text := reader.next_events(self._format_of_call(number)):
             return text
         is_over = not reader.may_lack_chunks if reader.has_ended else self._own.has_ended
         if not is_over:
             return b""
-        text = reader.final_events(form) if reader.has_ended else b""
         del self._open[number]
-        return text + self._own_format().move(self._own.place)
+        form, place = self._own_format(name), self._own.place
+        return (reader.has_ended and reader.final_events(form, place)) or form.move(place)
 
     async def _reach(self, call: StreamedCall) -> bytes:
-        """Opens the next call, and returns the events that precede its chunks."""
-        restarts = self._void_earlier_call(call) if call.repeats_job else b""
+        """Opens the next call, and returns the events that precede its chunks. Only the last event
+        has the new position, so a client that resumes between them gets all of them again."""
+        steps = self._close_earlier_call(call) if call.repeats_job else []
+        name, place = self._name_of(call), self._own.place
+        before = self._own_format(name)
         is_open = await self._open_call(self._calls_reached, STREAM_START)
         self._calls_reached += 1
-        form, place = self._own_format(), self._own.place
-        return restarts + (form.move(place) if is_open else form.gap(place))
+        after = self._own_format(name)
+        if not is_open:
+            last_event = after.gap(place)
+        else:
+            last_event = after.restart(place, steps.pop()) if steps else after.move(place)
+        return b"".join(before.restart(place, step) for step in steps) + last_event
 
-    def _void_earlier_call(self, call: StreamedCall) -> bytes:
-        """Closes the earlier call of the same name, and returns a `restart` for each of its steps.
-        A client that resumes between them gets all of them again."""
+    def _close_earlier_call(self, call: StreamedCall) -> list[bytes]:
+        """Closes the earlier call of the same name, and returns the steps that restart."""
         self._open = {
             number: each
             for number, each in self._open.items()
             if each.call.stable_name != call.stable_name
         }
         buffer = self._services.live.streams.stream_of(call.repeats_job, 0, 0)
-        steps = {b"", *(() if buffer is None else buffer.steps)}
-        form = self._own_format()._replace(call=self._name_of(call))
-        return b"".join(form.restart(self._own.place, step) for step in sorted(steps))
+        return sorted({b"", *(() if buffer is None else buffer.steps)})
 
     async def _open_call(self, number: int, place: ChunkPosition) -> bool:
         """Returns False if the call or its job is no longer kept."""
@@ -170,8 +174,8 @@ class MergedChunkReader:
     def _name_of(self, call: StreamedCall) -> bytes:
         return json.format(decrypt_payload(self._services, call.name), indent=-1)
 
-    def _own_format(self) -> EventFormat:
-        return EventFormat(b"p", self.position.text_of_calls() + self._id_suffix())
+    def _own_format(self, call: bytes = b"") -> EventFormat:
+        return EventFormat(b"p", self.position.text_of_calls() + self._id_suffix(), call)
 
     def _format_of_call(self, number: int) -> EventFormat:
         """The call's place comes last in the position, where the format inserts it."""
