@@ -16,6 +16,8 @@ from cluster.machine.jobs.ending.failed_attempts import (
     cancellation_reason,
     make_due_now,
 )
+from cluster.machine.jobs.links.priority_inheritance import withdraw_ready_job
+from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import STOP
@@ -81,9 +83,17 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
     table.add(row, row.new_cancellation(reason, state.now_ms, job.attempt))
     if job.state == lifecycle.RUNNING:
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))
-    elif job.state == lifecycle.RETRYING:
-        make_due_now(state, job, effects)
+    else:
+        wake_for_clean_up(state, job, effects)
     return True
+
+
+def wake_for_clean_up(state: State, job: Job, effects: Effects) -> None:
+    """Let a pending function that was just cancelled run soon. This may replace the job's row."""
+    if job.state == lifecycle.RETRYING:
+        make_due_now(state, job, effects)
+    elif job.state == lifecycle.READY and passes_breakers(state, job.id):
+        withdraw_ready_job(state, job, effects)  # It returns in a line that no breaker blocks.
 
 
 # -- stop child with compensation ------------------------------------------------------------------

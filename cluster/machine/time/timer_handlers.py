@@ -12,7 +12,7 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
 from cluster.machine.checkins import on_due_timer
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
+from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up, wake_for_clean_up
 from cluster.machine.durable.table import PAST_EVENT_PREFIX as PAST_EVENT
 from cluster.machine.durable.unconsumed_event_backlogs import BACKLOG_PREFIX as BACKLOG
 from cluster.machine.durable.wakeups import drop_expired_events
@@ -23,7 +23,6 @@ from cluster.machine.jobs.ending.failed_attempts import (
     DEADLINE_TEXT,
     clean_up_after_deadline,
     clean_up_before,
-    make_due_now,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_keys
 from cluster.machine.jobs.storage import bulk_fast_paths
@@ -131,8 +130,8 @@ def _job_expired(state: State, job: Job, due_ms: int, effects: Effects) -> None:
         )
         if is_stopped or clean_up_before(state, job, "expired", EXPIRED_TEXT):
             job.extra.expires_at_ms = 0  # It waits for a worker that can run it, or clean up.
-            if job.state == lifecycle.RETRYING and not is_stopped:
-                make_due_now(state, job, effects)
+            if not is_stopped:
+                wake_for_clean_up(state, job, effects)
         else:
             fail_pending_job(state, job, "expired", EXPIRED_TEXT, effects)
 
@@ -146,8 +145,8 @@ def _job_past_deadline(state: State, job: Job, due_ms: int, effects: Effects) ->
     if job.state in EXPIRED:
         if not clean_up_after_deadline(state, job):
             fail_pending_job(state, job, "deadline", DEADLINE_TEXT, effects)
-        elif job.state == lifecycle.RETRYING:
-            make_due_now(state, job, effects)
+        else:
+            wake_for_clean_up(state, job, effects)
     elif job.state == lifecycle.RUNNING and _acts_on_cancellation(state, job):
         clean_up_after_deadline(state, job)  # No further step begins.
         effects.functions_woken.append((job.worker_id, job.id, job.attempt))

@@ -235,3 +235,37 @@ async def test_undos_and_clean_up_pass_an_open_breaker(
     assert released == [1]
     assert is_open(cluster)
     assert cluster.job(held_back.id)["attempt"] == 0
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+@pytest.mark.parametrize("cause", ["cancellation", "total_timeout"])
+@simulation()
+async def test_a_function_that_is_queued_at_an_open_breaker_cleans_up_at_once(
+    cluster: ObservedCluster, cause: str, has_key: bool
+) -> None:
+    released: list[int] = []
+    options: Any = {"total_timeout": 160} if cause == "total_timeout" else {}
+    if has_key:
+        options["keys"] = {"customer": "a"}
+
+    @cluster.app.task(**options)
+    async def book(ctx: Context) -> None:
+        await ctx.run("reserve", int, 1)
+        try:
+            await ctx.sleep("rest", 150)
+            await ctx.run("request", int, 2)
+        finally:
+            await ctx.run("release", released.append, 1)
+
+    await cluster.start_worker()
+    handle = await book.submit()
+    await asyncio.sleep(5)
+    await cluster.app.client.task_names.change("book", breaker=1, probe_seconds=3_600)
+    await cluster.app.client.task_names.open_breaker("book")
+    await asyncio.sleep(150)
+    assert not released
+    if cause == "cancellation":
+        await handle.cancel()
+    await handle.wait(15)
+    assert released == [1]
+    assert is_open(cluster)

@@ -494,6 +494,8 @@ class ReadyQueues:
         """Insert retries that were set aside at their old positions."""
         others: list[JobEntry] = []
         for job in jobs:
+            if self._add_if_cleaning_up(job):
+                continue
             key = job.spec_row.lane
             is_resuming = self._functions.is_suspended(job.id, job.attempt)
             is_plain = job.id not in self._keys.jobs and self.context.order(key[0]) == NO_ORDER
