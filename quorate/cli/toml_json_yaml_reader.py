@@ -43,7 +43,8 @@ def _json(text: str) -> Any:
     duplicate key."""
     import msgspec
 
-    lines = text.strip().split("\n")  # `splitlines` would also split a string at U+2028.
+    # `splitlines` would also split a string at U+2028.
+    lines = [line for line in re.split(r"[\r\n]", text.strip()) if line.strip()]
     if len(lines) > 1 and all(line[:1] == "{" and line.rstrip()[-1:] == "}" for line in lines):
         return [_json(line) for line in lines]
     value = msgspec.json.decode(text)

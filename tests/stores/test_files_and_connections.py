@@ -103,6 +103,18 @@ async def test_no_connection_stays_open(server: StoreServer, tmp_path: Path) -> 
     await until_at_most(server, before)
 
 
+async def test_a_chained_address_works_again_and_opens_no_further_connections(
+    server: StoreServer, tmp_path: Path
+) -> None:
+    upload_rows(f"{server.address}/a.csv", 0, tmp_path)
+    before, closed = server.open_connections(), []
+    for _ in range(3):
+        with connected(f"simplecache::{server.address}/a.csv") as (files, path):
+            assert files.cat_file(path).startswith(b"id")
+        closed.append(files)
+    await until_at_most(server, before + 1)
+
+
 @only_sftp
 async def test_a_changed_host_key_is_refused_until_it_is_trusted(
     server: StoreServer, tmp_path: Path

@@ -77,6 +77,11 @@ def _read_secret(args: Namespace) -> str:
     if args.file is None and sys.stdin.isatty():
         return getpass.getpass(f"{args.name}: ")
     data = sys.stdin.buffer.read() if args.file is None else args.file.read_bytes()
+    if b"\0" in data[:2]:
+        raise UsageError(
+            "the secret is binary, or UTF-16 without a byte order mark: save it as UTF-8, or "
+            "encode it, e.g. with base64"
+        )
     try:
         return decode_secret(data).removesuffix("\n").removesuffix("\r")
     except ValueError:

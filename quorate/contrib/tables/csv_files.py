@@ -36,9 +36,12 @@ SAMPLE_ROWS = 10_000
 WantedKind = Callable[[str], str]
 
 _INTEGER = "(0|[1-9][0-9]*)"
+_NO_BREAK_SPACES = "\u00a0\u202f"  # French spreadsheets group thousands with these.
+_THOUSANDS = f"[1-9][0-9]{{0,2}}([.{_NO_BREAK_SPACES}][0-9]{{3}})+"
+_SPACED = "[1-9][0-9]{0,2}( [0-9]{3})+,[0-9]+"  # Without its fraction, it may be a phone number.
 NUMBER = {
     ".": rf"-?({_INTEGER}(\.[0-9]+)?|[0-9](\.[0-9]+[eE][+-]?|[eE][+-])[0-9]{{1,3}})",
-    ",": rf"-?({_INTEGER}|[1-9][0-9]{{0,2}}(\.[0-9]{{3}})+)(,[0-9]+)?",
+    ",": f"-?(({_INTEGER}|{_THOUSANDS})(,[0-9]+)?|{_SPACED})",
 }
 DAY, TIME = "[0-9]{4}-[0-9]{2}-[0-9]{2}", r"[ T][0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9]{1,6})?)?"
 _ZONE = "(Z|[+-][0-9]{2}(:?[0-9]{2})?)"
@@ -170,7 +173,7 @@ def _zeros_are_padding(column: str) -> str:
 
 
 def _with_point(column: str) -> str:
-    return f"replace(replace({column}, '.', ''), ',', '.')"
+    return f"replace(regexp_replace({column}, '[. {_NO_BREAK_SPACES}]', '', 'g'), ',', '.')"
 
 
 def _matches(column: str, pattern: str) -> str:

@@ -139,7 +139,8 @@ def _run_finalizers(file_system: Any) -> None:
         clean_up = getattr(reference, "__callback__", None)
         if isinstance(clean_up, weakref.finalize):
             clean_up()
-    if (wrapped := vars(file_system).get("fs")) is not None:  # as in `simplecache::sftp://`
+    wrapped = getattr(file_system, "fs", None)  # as in `simplecache::sftp://`
+    if wrapped is not None and not wrapped.cachable:  # fsspec's cache owns and shares the others.
         _run_finalizers(wrapped)
 
 

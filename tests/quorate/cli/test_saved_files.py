@@ -16,6 +16,7 @@ from observed_nodes import ObservedNode
 
 from cluster.api.access.bootstrap_admin_key import read_first_key
 from quorate.cli import main
+from quorate.cli.toml_json_yaml_reader import read_document
 from quorate.clients.connection.credentials import _read_key_file
 from quorate.clients.schedule_options import schedule_fields
 from quorate.clients.transport import parse_node_urls
@@ -80,6 +81,12 @@ async def test_files_accept_the_same_time_formats_as_flags(
         2,
         True,
     )
+
+
+def test_json_lines_may_have_blank_lines_and_any_character(tmp_path: Path) -> None:
+    path = tmp_path / "s.jsonl"
+    path.write_bytes('{"id": "a\u2028b"}\r\n \r\n{"id": "c"}\r\n'.encode())
+    assert read_document(str(path)) == [{"id": "a\u2028b"}, {"id": "c"}]
 
 
 async def test_json_is_known_by_its_beginning(
@@ -176,12 +183,13 @@ async def test_every_key_file_is_read_in_any_unicode_encoding(
     assert bodies(observed)[-1]["key"] == key
 
 
+@pytest.mark.parametrize("content", [b"a\0\xe4\xf6", b"ab\xe4\xf6", "abc".encode("utf-16-le")])
 async def test_a_secret_that_is_no_text_is_refused(
-    observed: ObservedNode, cli: Cli, tmp_path: Path
+    observed: ObservedNode, cli: Cli, tmp_path: Path, content: bytes
 ) -> None:
     """A key of random bytes may look like UTF-16 without a byte order mark."""
     path = tmp_path / "key.bin"
-    path.write_bytes(b"a\0\xe4\xf6")
+    path.write_bytes(content)
     assert (await cli("secrets", "set", "db", "--file", str(path)))[0] == 2
     assert bodies(observed) == []
 

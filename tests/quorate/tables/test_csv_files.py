@@ -122,6 +122,14 @@ def test_a_decimal_comma_is_found_after_many_whole_numbers(shop: Shop, tmp_path:
         load(shop, tmp_path, "id|amount\n" + "1|5\n" * 70_000 + "2|7,25\n")
 
 
+@pytest.mark.parametrize("space", [" ", "\u00a0", "\u202f"])
+def test_spaces_may_group_thousands(space: str, shop: Shop, tmp_path: Path) -> None:
+    content = f"phone;amount\n555 123 456;1{space}250,50\n"
+    with pytest.raises(LoadRefused, match='decimal=","'):
+        load(shop, tmp_path, content)
+    assert load(shop, tmp_path, content, decimal=",") == [("555 123 456", 1250.5)]
+
+
 def test_text_with_commas_stays_text(shop: Shop, tmp_path: Path) -> None:
     assert load(shop, tmp_path, "id;rooms\n1;2,3\n2;2,3,4\n") == [(1, "2,3"), (2, "2,3,4")]
 
