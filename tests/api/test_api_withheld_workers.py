@@ -111,7 +111,7 @@ async def test_why_names_the_resting_worker_that_a_retry_avoids(shop: Shop) -> N
     await asyncio.gather(*(shop.submit(10) for _ in range(40)))
     await asyncio.sleep(1)
     retry = await shop.submit(1, queue="mail")
-    await asyncio.sleep(5)
+    await asyncio.sleep(3)
     found = await shop.obstacles(retry)
     assert found["worker_resting"].startswith("worker w1 (full-disk) rests from another task")
 

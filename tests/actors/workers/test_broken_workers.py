@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.workers.rests import WorkerRests
 from quorate import Batch, Context, Scheduler, Worker
 from quorate.node import Node, Settings
@@ -334,6 +335,7 @@ async def test_parents_that_wait_get_their_children_during_a_rest() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", first(2, range(50)))
 async def test_rests_add_no_dead_letters(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other run has neither rests nor last tries that wait."""
     rng = Random(seed)
     kinds = [rng.choice(["plain", "one_retry"])]
     kinds += rng.choices([*KINDS], k=rng.choice([1, 3, 19]))
@@ -347,5 +349,6 @@ async def test_rests_add_no_dead_letters(seed: int, monkeypatch: pytest.MonkeyPa
     with_rests, _ = await run_backlog(seed, jobs, kinds, fails_after)
     monkeypatch.setattr(WorkerRests, "note_failures", lambda *_: None)
     monkeypatch.setattr(WorkerRests, "note_failed_step", lambda *_: None)
+    monkeypatch.setattr(DispatchPools, "is_any_taking_jobs", lambda *_: False)
     without_rests, _ = await run_backlog(seed, jobs, kinds, fails_after)
     assert with_rests["dead"] <= without_rests["dead"]
