@@ -48,3 +48,6 @@ async def test_the_overview_has_a_line_for_each_other_cell_with_problems(tmp_pat
             await lines.filter(has_text="Cell c3 is unreachable.").wait_for()
             assert await at.page.get_by_label("Cell", exact=True).input_value() == "c2"
             assert await lines.filter(has_text="Cell c2").count() == 0
+            await at.click("Cell c3")
+            await at.sees("The cell c3 is not available.")
+            assert await at.page.get_by_text("This node does not answer").count() == 0

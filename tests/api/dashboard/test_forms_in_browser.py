@@ -77,6 +77,10 @@ async def test_a_schedule_is_created_with_a_preview_and_edited_by_an_operator() 
             await (
                 at.page.locator("dialog").get_by_role("alert").filter(has_text="version").wait_for()
             )
+            assert (await admin.schedules.get("nightly")).parameters == values
+            values["shop"] = "south"
+            await at.click("Save changes")
+            await at.closes_dialog()
 
             operator = await admin.access.create("ops", "operator")
             await at.open("#schedules?grid=nightly", key=operator.key)

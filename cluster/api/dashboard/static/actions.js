@@ -205,7 +205,8 @@ const onFirstClick = (handle = undefined) => (event) =>
 export function Action({ to, act, opens, given, children, ...more }) {
   const { start, progress, attributes } = useRun(to, act);
   const click = () => (opens ? openDialog(opens, to, given) : start(notifyOutcome, notifyError));
-  return html`<button ...${more} ...${attributes} onClick=${onFirstClick(click)}>${children}</button>
+  return html`<button ...${more} ...${attributes} aria-haspopup=${opens && "dialog"}
+      onClick=${onFirstClick(click)}>${children}</button>
     ${progress && html` <span class="soft progress-note" role="status">${progress}</span>`}`;
 }
 
