@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from dashboard_dates import LATE, fill
+
 from cluster.api.dashboard.static_pages import STATIC
 from quorate import Client, Context, NonRetryable, Scheduler
 from tests.outside.receivers import Hook
@@ -119,11 +121,11 @@ class Scene:
         await self.client.schedules.put(name, schedule="0 2 * * *", workflow=workflow)
         return f"#schedules?grid={name}"
 
-    async def finished_date(self, name: str = "", day: str = DAY) -> Any:
+    async def finished_date(self, name: str = "") -> Any:
         """Runs a date of a pipeline, and returns its entry in the ledger."""
         name = name or self.name
-        await self.client.schedules.backfill(name, day, day)
-        path = f"schedules/{name}/dates?from={day}&to={day}"
+        await self.client.schedules.backfill(name, DAY, DAY)
+        path = f"schedules/{name}/dates?from={DAY}&to={DAY}"
         dates = await self.eventually(path, lambda page: page["items"])
         (date,) = dates["items"]
         await self.client.workflows.mark(date["workflow_id"], "load", "completed", output=None)
@@ -317,11 +319,10 @@ async def cancel_backfill(scene: Scene) -> None:
 
 @case("skipDates")
 async def skip_dates(scene: Scene) -> None:
-    place = await scene.pipeline()
-    await scene.finished_date()
-    await scene.finished_date(day="2025-03-03")
-    await scene.perform(place, row="2025-03-02")
-    assert await scene.items(f"schedules/{scene.name}/dates?status=skipped")
+    late = (await fill(scene.client))[LATE]
+    await scene.perform("#schedules?grid=sales", row=late)
+    skipped = await scene.items("schedules/sales/dates?status=skipped")
+    assert late in [each["date"] for each in skipped]
 
 
 async def assert_one_rerun(scene: Scene, workflow_id: str) -> None:

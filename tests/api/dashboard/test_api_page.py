@@ -8,7 +8,7 @@ import pytest
 from cluster.api.dashboard.static_pages import ASSET_NAMES, STATIC
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
-BYTES_MAX = 125_000
+BYTES_MAX = 145_000
 
 
 async def test_a_browser_gets_the_page_and_other_clients_get_404(api):

@@ -1,9 +1,10 @@
-"""Goes through every action and every form of the dashboard, with the cases of dashboard_actions.py.
-test_shared_parts.py checks that no action lacks a case."""
+"""Goes through every action and every form of the dashboard, with the cases of
+dashboard_actions.py. test_shared_parts.py checks that no action lacks a case."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
@@ -17,7 +18,6 @@ from chaos.live.processes import loopback_places
 from cluster import Node, Settings
 from cluster.actors.alerts import evaluator, question_notifier
 from quorate import Client, Worker
-
 from tests.outside.receivers import Hook, receiving
 
 pytestmark = [
@@ -88,7 +88,7 @@ class User:
             button = page.locator("dialog [type=submit]")
             await button.wait_for()
         if is_in_form or opens_dialog:
-            await self.fill(page.locator("form", has=page.locator("[type=submit]")), fields or {})
+            await self.fill(button.locator("xpath=ancestor::form"), fields or {})
         await self.press(button, is_in_form=is_in_form or opens_dialog)
         assert len({*self.keys}) == 1 and self.keys[0], self.keys
         await self.reads_outcome()
@@ -120,8 +120,8 @@ class User:
 
     async def reads_outcome(self) -> None:
         page = self.at.page
-        told = page.locator(".notice, dialog > [role=status], .answer [role=status], dialog .trouble")
-        await expect(told.last).not_to_be_empty()
+        told = page.locator(":is(.notices, dialog, .answer) :is([role=status], [role=alert])")
+        await told.filter(has_text=re.compile(r"\w")).first.wait_for()
         for error in await page.locator(":is(.notices, dialog, form) [role=alert]").all():
             assert "may already have made the change" in await error.inner_text()
             assert self.mishap in ("lost response", "new leader")

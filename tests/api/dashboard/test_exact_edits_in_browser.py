@@ -140,7 +140,11 @@ async def test_creating_never_overwrites_and_nobody_means_nobody() -> None:
         attempts = [
             ("#alerts", "New alert…", {"name": "late"}),
             ("#alerts", "New channel…", {"name": "ops", "url": f"{url}/other"}),
-            ("#schedules", "New schedule…", {"id": "nightly", "name": "u", "schedule": "0 3 * * *"}),
+            (
+                "#schedules",
+                "New schedule…",
+                {"id": "nightly", "name": "u", "schedule": "0 3 * * *"},
+            ),
         ]
         for place, button, texts in attempts:
             await at.open(place)

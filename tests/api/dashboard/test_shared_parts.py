@@ -22,7 +22,10 @@ RESERVED = {
     r'<dialog\b|type="submit"': ({"actions.js"}, "<dialog>"),
     r"\bsessionStorage\b": ({"api.js", "session.js"}, "sessionStorage.clear()"),
     r"import \*|\bimport\(": (set(), 'import * as api from "./api.js"'),
-    API_IMPORT.format("change"): ({"actions.js", "session.js"}, 'import { change } from "./api.js"'),
+    API_IMPORT.format("change"): (
+        {"actions.js", "session.js"},
+        'import { change } from "./api.js"',
+    ),
     API_IMPORT.format("ask"): ({"previews.js"}, 'import { ask, now } from "./api.js"'),
 }
 
