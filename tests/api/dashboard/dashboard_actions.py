@@ -520,7 +520,8 @@ async def create_channel(scene: Scene) -> None:
 async def send_test_message(scene: Scene) -> None:
     await scene.channel()
     await scene.perform("#alerts", row=scene.name)
-    assert scene.name in json.dumps(await scene.hook.next())
+    bodies = [scene.hook.got.get_nowait()[1] for _ in range(scene.hook.got.qsize())]
+    assert sum(b"this channel works" in body for body in bodies) == 1
 
 
 @case("deleteChannel")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -127,8 +128,9 @@ async def test_limits_change_only_where_they_were_edited() -> None:
         await at.fill({"name": "crop "})
         await at.click("Set")
         await at.closes_dialog()
-        assert (await client.tasks.get("resize")).concurrency == 1
-        assert (await client.tasks.get("crop")).concurrency == 9
+        listed = await client.transport.request("GET", "/v1/tasks?limited=true")
+        limits = {each["name"]: each["concurrency"] for each in json.loads(listed.body)["items"]}
+        assert limits == {"resize": 1, "crop": 9}
 
 
 async def test_creating_never_overwrites_and_nobody_means_nobody() -> None:
