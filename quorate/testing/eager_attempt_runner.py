@@ -169,6 +169,7 @@ class Run:
         self._run_call = partial(run_call, self)
         self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
         self._postponements = 0
+        self.has_replayed = False  # The latest attempt began with saved steps.
         self.stop_message = ""  # Why the latest postponed attempt has stopped its job.
         self._context: ContextStub | None = None
         self._store, self._mailbox = EagerStepStore(), mailbox
@@ -186,6 +187,11 @@ class Run:
         was postponed `POSTPONED_MAX` times."""
         return self.is_away or self._postponements >= POSTPONED_MAX
 
+    @property
+    def used(self) -> Mapping[str, int]:
+        """What the latest attempt has reported with `ctx.used`."""
+        return {} if self._context is None else self._context.used_costs
+
     async def attempt(self, payload: bytes, variables: Variables, loop: EagerLoop) -> EagerOutcome:
         """Runs one attempt. `payload` is the job's payload with its secrets filled in, and
         `variables` are the context variables that it starts with."""
@@ -195,7 +201,7 @@ class Run:
         self.is_away = self._is_dead_letter = False
         self._context = self._next_context()
         runner = self._runner = EagerRunner(self._task, self._context, loop)
-        has_steps = bool(self._store.ended or self._store.waiting)
+        has_steps = self.has_replayed = bool(self._store.ended or self._store.waiting)
         job = msgspec.structs.replace(self.assignment, payload=self._payload, has_steps=has_steps)
         try:
             call_unowned(runner.start_one, job, variables)

@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 from urllib.parse import urlencode
 
 from aiohttp import web, web_app
+from msgspec.structs import replace
 from multidict import CIMultiDict
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
@@ -37,6 +38,8 @@ from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.commands import CorrectCost
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
@@ -163,6 +166,7 @@ class MemoryNode(SingleNode):
         self.clock = RightClock(cast(Any, self._time))
         self.inbox = WorkerInbox()
         self.ended_ids: list[int] = []  # Jobs that have ended. The reader clears the list.
+        self._estimates: dict[int, tuple[JobKey, ...]] = {}  # of suspended functions
         self._workers: dict[int, WorkerSpec] = {}
         self._tasks: tuple[str, ...] = ()
         self.call(self._open())
@@ -314,6 +318,31 @@ class MemoryNode(SingleNode):
         return next(
             (each for each in self._workers if job.job_id in self.registry.held_attempts(each)), 0
         )
+
+    async def charge(self, job: Assignment, used: Mapping[str, int], *, has_replayed: bool) -> None:
+        """Reports an attempt's costs just before its end. This node has no journals, so it must be
+        told that the totals also cover earlier attempts."""
+        job_keys, row = self.state.tables.job_keys, self.state.tables.jobs.row(job.job_id)
+        if row is None:
+            return
+        if not has_replayed:
+            job_keys.charges.drop([row.id])
+        further = [(key, key.cost if has_replayed else 0) for key in job_keys.of(row.id)]
+        job_keys.charges.add(row, further)
+        for name, amount in used.items():
+            await self.proposer.propose(CorrectCost(0, job.job_id, job.attempt, name, amount))
+
+    def set_next_costs(self, job_id: int, *, is_suspended: bool) -> None:
+        """This node takes a resumption for a start, which stands for the function's next step. That
+        step is free under a key with `costs`."""
+        job_keys, estimates = self.state.tables.job_keys, self._estimates.pop(job_id, None)
+        if job_id not in job_keys.jobs or not (is_suspended or estimates):
+            return
+        keys = estimates or job_keys.of(job_id)
+        if is_suspended:
+            self._estimates[job_id] = keys
+            keys = tuple(replace(key, cost=0) if key.has_cost else key for key in keys)
+        job_keys.change(job_id, KeySet(keys, job_keys.wants(job_id)))
 
     async def complete(self, job: Assignment, output: bytes, log: str | None) -> None:
         """Completes the job, or fails it if the node refuses its output."""
