@@ -16,8 +16,8 @@ from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.durable.step_tokens import step_rates, token_due_ns
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck
+from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.limits.table import MS_NS
-from cluster.machine.tables import Job
 from quorate.wire import durable as wire
 
 GRANTED = wire.MoveAnswer()
