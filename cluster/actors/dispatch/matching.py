@@ -36,8 +36,8 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     BULK_ASSIGN_MIN,
     HeadKey,
-    TakenJobs,
     concat_jobs,
+    has_started_before,
     ids_of,
 )
 from cluster.machine.tables import Job
@@ -750,7 +750,7 @@ class Matcher:
         self._budget -= len(jobs) // JOBS_PER_UNIT
         if self._tried:
             self._tried.clear()
-        if not isinstance(jobs, TakenJobs):  # Jobs in blocks have never started.
+        if has_started_before(jobs):
             jobs = self.retries.set_aside(session, jobs)
             if not jobs:
                 return 0

@@ -143,9 +143,10 @@ class WorkerRests:
         job = self._raft.state.tables.jobs.row(save.job_id)
         if job is None or job.state != lifecycle.RUNNING or job.attempt != save.attempt:
             return
-        if not record.is_result:
-            return
         lane = job.spec_row.lane
+        is_watched = lane in self._tasks or job.worker_id in self._probations
+        if not is_watched or not record.is_result:
+            return
         run = Run(record.at_ms - record.took_ms, record.at_ms)
         probation = self._probations.get(job.worker_id)
         has_news = probation is not None and probation.add_success(lane, run.started_ms)

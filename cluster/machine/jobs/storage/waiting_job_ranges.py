@@ -31,6 +31,8 @@ LARGE_BATCH_MIN = (
     EDGES_FACTOR * SLICE_JOBS_MIN
 )  # In an assignment of this size, short runs stay lazy too.
 
+_attempt_of = attrgetter("attempt")
+
 
 class BlockSpan:
     """A ready queue's entry for the jobs of a block with ids in [`id`, `end`) that the dispatcher
@@ -345,6 +347,11 @@ def id_ranges(jobs: Sequence[Job]) -> list[range]:
 def jobs_with_extra(jobs: Sequence[Job]) -> list[Job]:
     """Return the taken jobs that have an `extra`, without creating rows for the others."""
     return [] if isinstance(jobs, TakenJobs) else [job for job in jobs if job.extra is not None]
+
+
+def has_started_before(jobs: Sequence[Job]) -> bool:
+    """Return whether any of the taken jobs has had an attempt, without creating rows."""
+    return not isinstance(jobs, TakenJobs) and any(map(_attempt_of, jobs))
 
 
 def rows_of(jobs: Sequence[Job], state: State) -> Sequence[Job]:
