@@ -31,6 +31,7 @@ from cluster.machine.cells import Placement, Placements
 from cluster.machine.commands import encode_batch
 from cluster.machine.durable.failed_steps import FailedStep, FailedSteps
 from cluster.machine.durable.step_journal import FailedTries
+from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
 from cluster.machine.erasures.table import CleanedStore, CleanedStores, ScrubRequest, ScrubRequests
 from cluster.machine.jobs.keys.key_table import UniqueRecord
@@ -110,6 +111,8 @@ def busy() -> bytes:
     state.tables[ShardChanges].load([ShardChange(5, shards)])
     function_id = max(state.tables.functions.by_job)
     state.tables[FailedSteps].load([FailedStep(function_id, 1, FailedTries((1,), True))])
+    streamed = StreamedCall(function_id + 1, b'"answer"', "", (1, 0), 0)
+    state.tables[StreamedCalls].put(StreamingCaller(function_id, "default", (streamed,)))
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
     state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))
