@@ -110,7 +110,6 @@ def busy() -> bytes:
     state.tables[ShardMaps].load([shards])
     state.tables[ShardChanges].load([ShardChange(5, shards)])
     function_id = max(state.tables.functions.by_job)
-    state.tables[FailedSteps].load([FailedStep(function_id, 1, FailedTries((1,), True))])
     streamed = StreamedCall(function_id + 1, b'"answer"', "", (1, 0), 0)
     state.tables[StreamedCalls].put(StreamingCaller(function_id, "default", (streamed,)))
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
@@ -127,6 +126,9 @@ def busy() -> bytes:
         book(state, encode_batch(batch_of(state, 0, moves(4))))
         if not state.tables.stopping:
             leave_a_job_stopping(state)
+        if not state.tables[FailedSteps] and (function_ids := state.tables.functions.by_job):
+            failed = FailedStep(max(function_ids), 1, FailedTries((1,), True))
+            state.tables[FailedSteps].load([failed])
         changed = dump(state)
         fills = {name for name, _ in records(changed)}
         if len(fills) >= len(filled):
