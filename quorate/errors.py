@@ -315,6 +315,13 @@ class TooManyWaiting(JobFailed, NonRetryable):
     code = "too_many_waiting"
 
 
+class BudgetSpent(JobFailed, NonRetryable):
+    """The job did not start, because a budget with `when_spent="fail"` is spent. A job that waits
+    for it and does not catch this error fails without retries."""
+
+    code = "budget_spent"
+
+
 class RetryLater(QuorateError):
     """Raise this in a task to run the job again later, without using up a retry.
 

@@ -575,6 +575,10 @@ async def _targets_by_names(
         choice.restrict_to([default], "what you address with `--cell` or `@`")
     elif queue := request.headers.get(QUEUE_HEADER):
         choice.name("queue", unquote(queue))
+    elif (endpoint.method, path) == ("GET", "/v1/limits/{key}/{value}"):
+        shards = shard_map(state)
+        if shards is not None and shards.key == request.match_info["key"]:
+            return [shards.cell_of(request.match_info["value"])]  # It counts the value's jobs.
     _narrow_by_url(state, choice, request, endpoint)
     if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):
         endpoint_handler.require_body_size(request.content_length or 0)

@@ -99,6 +99,15 @@ def missing_alerts(surveys: Surveys, new: ShardMap) -> Iterator[str]:
         yield f"{lacking} Repeat `quorate channels set` and `quorate alerts set` with `--cell all`."
 
 
+def restarting_budgets(surveys: Surveys, new: ShardMap) -> Iterator[str]:
+    if values := sorted({value for each in surveys.values() for value in each.moving_budgets}):
+        more = f" and {len(values) - SHOWN_MAX:,} more" if len(values) > SHOWN_MAX else ""
+        yield (
+            f"With the new map, the budgets of {new.key} {', '.join(values[:SHOWN_MAX])}{more} "
+            "restart from zero in another cell, for the current period."
+        )
+
+
 def _lacking(by_cell: Mapping[str, Sequence[str]]) -> str:
     """Says which of the items of `home` another cell lacks, or returns ""."""
     missing = {cell: {*by_cell[HOME]}.difference(items) for cell, items in by_cell.items()}

@@ -35,7 +35,7 @@ from cluster.machine.incoming_webhooks import Hooks
 from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.shards import ShardChanges, ShardMap
+from cluster.machine.shards import ShardChanges, ShardMap, shard_map
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
 from quorate.wire import shard_rules as rules
@@ -51,7 +51,8 @@ class Survey(Struct):
     definitions and workers that would cross a shard. `limited` names the sharded tasks and queues
     with a rate or concurrency limit, and `key_limits` is a digest of the shard key's limits.
     `needs` and `alerts` name the pauses, secrets and alerts that concern sharded tasks.
-    `ticket` is that of the change whose keys the cell was holding back, or 0."""
+    `ticket` is that of the change whose keys the cell was holding back, or 0.
+    `moving_budgets` has the values that have spent from a budget here, and would move."""
 
     tasks: dict[str, list[list[str]]]
     forbidden: list[str]
@@ -61,6 +62,7 @@ class Survey(Struct):
     needs: list[str]
     alerts: list[str]
     ticket: int = 0
+    moving_budgets: list[str] = []
 
 
 async def survey_cell(services: Services, new_map: ShardMap) -> Survey:
@@ -92,7 +94,23 @@ def _survey(services: Services, new_map: ShardMap) -> Yielding[Survey]:
     key_limits = yield from _digest_of_key_limits(services, shards.key)
     work = yield from _stored_work(services, shards, sorted(tasks))
     needs = [*_pauses(services, shards, tasks), *_secrets(services, tasks)]
-    return Survey(tasks, forbidden, limited, key_limits, work, needs, [*_alerts(services, shards)])
+    alerts = [*_alerts(services, shards)]
+    budgets = yield from _moving_budgets(services, shards)
+    return Survey(tasks, forbidden, limited, key_limits, work, needs, alerts, 0, budgets)
+
+
+def _moving_budgets(services: Services, shards: Shards) -> Yielding[list[str]]:
+    state = services.raft.state
+    old = shard_map(state)
+    values = set[str]()
+    for count, row in enumerate([*state.tables.budget_spending.rows()], 1):
+        if row.name == shards.key and any(row.units.values()):
+            was_here = old is None or old.cell_of(row.value) == shards.own_cell
+            if was_here and shards.map.cell_of(row.value) != shards.own_cell:
+                values.add(row.value)
+        if count % ITEMS_PER_STEP == 0:
+            yield
+    return sorted(values)
 
 
 def _pauses(services: Services, shards: Shards, tasks: Collection[str]) -> Iterator[str]:

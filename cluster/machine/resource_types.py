@@ -34,6 +34,7 @@ MODULES = (
     "jobs.streamed_jobs",
     "limits.table",
     "limits.lowered_limits",
+    "limits.budget_tables",
     "locks",
     "mailboxes.resource_type",
     "queue_and_task_controls",

@@ -56,6 +56,7 @@ from cluster.machine.jobs.lock_queues import LockQueues
 from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, copy_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
+from cluster.machine.limits.budget_tables import BudgetPeriods, BudgetSpending
 from cluster.machine.limits.circuit_breakers import Breakers
 from cluster.machine.limits.declared_limits import DeclaredLimits
 from cluster.machine.limits.lowered_limits import LoweredLimits
@@ -358,6 +359,8 @@ class Tables:
         self.functions.declarations = self[Declarations]
         self.functions.failed_steps = self[FailedSteps]
         self.lowered_limits.limits = self.limits
+        self.budget_periods = self[BudgetPeriods]
+        self.budget_spending = self[BudgetSpending]
         self.task_declarations = self[task_declarations.Declarations]
         self.declared_limits = DeclaredLimits(self)
         for source in (self.task_declarations, self[Applications], self[Versions], self.workers):
@@ -385,6 +388,7 @@ class Tables:
             *(self.locks, self.events, self.workflows, self[BrokerRecords]),
             *(self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
             self.lowered_limits,
+            self.budget_periods,
         )
         return chain.from_iterable(table.expiries() for table in tables)
 

@@ -95,6 +95,7 @@ class JobView(Struct, gc=False):
     is_key_full: bool = False
     is_broken: bool = False  # a circuit breaker is open
     is_tenant_full: bool = False
+    waits_for_budget: bool = False
     keys: tuple[JobKey, ...] = ()
     wants: Wants | None = None  # what it requires of its worker
     locks: tuple[str, ...] = ()  # set only when a single job is looked up

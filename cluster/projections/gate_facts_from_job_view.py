@@ -11,5 +11,5 @@ def gate_inputs_of(view: JobView, *, is_held_for_memory: bool = False) -> GateIn
     return GateInputs(
         view.is_queue_paused, view.is_name_paused, view.is_offered,
         view.is_queue_full, view.is_name_full, view.is_key_full, view.is_broken, view.is_room,
-        view.is_tenant_full, is_held_for_memory,
+        view.is_tenant_full, is_held_for_memory, view.waits_for_budget,
     )  # fmt: skip

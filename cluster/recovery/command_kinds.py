@@ -47,7 +47,7 @@ ROUTINE = frozenset({
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",
     "NoteStreaming", "SettleErasedFiles", "NoteCleanedStore", "RequestScrub",
-    "LowerLimits", "StoreKeyUses",
+    "LowerLimits", "OpenBudgetPeriod", "StoreKeyUses",
     "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
     "ReclaimAttempts",
     "AcquireLock", "ReleaseLock",  # A lease expires, and its holder notices a loss when it renews.

@@ -154,6 +154,7 @@ Applications | | machine.applications.tables.Applications.rows_max
 Declared tasks | | machine.task_declarations.Declarations.rows_max
 Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
 Circuit breakers | | machine.limits.circuit_breakers.BREAKERS_MAX
+Key values with a charged budget | | machine.limits.budget_tables.SPENDING_MAX
 Adaptive limits that are lowered | | machine.limits.lowered_limits.LOWERED_MAX
 Revoked API keys that are still recognised | | machine.access.key_activity.REVOKED_MAX
 Locks | | machine.locks.LOCKS_MAX

@@ -6,7 +6,7 @@ from typing import Any
 
 from ..wire.limits import UNLIMITED
 
-FIELDS = ("concurrency", "rate", "breaker")
+FIELDS = ("concurrency", "rate", "breaker", "budget")
 Row = dict[str, Any]
 
 
@@ -27,6 +27,12 @@ def declared_limits_text(row: Row) -> str:
     return f"; declared: {', '.join(texts)}" if texts else ""
 
 
+def budget_text(limit: Row) -> str:
+    zone = "" if limit["timezone"] == "UTC" else f" in {limit['timezone']}"
+    failing = " that fails further jobs" if limit["when_spent"] == "fail" else ""
+    return f"{limit['budget']}{zone}{failing}"
+
+
 def _in_code(row: Row, name: str) -> list[str]:
     texts = []
     for declared in row["declared_limits"]:
@@ -40,6 +46,8 @@ def _in_code(row: Row, name: str) -> list[str]:
 
 def _value(limit: Row, name: str) -> str | int | None:
     """An adaptive limit shows its current value."""
+    if name == "budget":
+        return budget_text(limit) if limit.get("budget") else None
     value: str | int | None = limit[name]
     if name != "concurrency":
         return value

@@ -1,12 +1,12 @@
-"""`quorate limits`: concurrency limits, rate limits and circuit breakers per key."""
+"""`quorate limits`: concurrency limits, rate limits, budgets and circuit breakers per key."""
 
 from __future__ import annotations
 
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
 from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
-from .limit_cells import declared_limits_text, fill_limit_cells
+from .limit_cells import Row, budget_text, declared_limits_text, fill_limit_cells
 from .options import Subparsers, UsageError, option
 from .output import wants_json
 from .queues_and_tasks import (
@@ -27,11 +27,15 @@ COLUMNS = (
     "key", "value", "concurrency", "rate", "burst", "weight", "running", "paused", "breaker",
     "breaker_opened_at", "note",
 )  # fmt: skip
+BUDGET_COLUMNS = ("budget", "spent", "left", "resets_at")
 
 
 def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     add_client_command(verbs, "list", run_list, "list the limits of keys")
+    show = add_client_command(
+        verbs, "show", run_show, "show the limits of a key or value, and what is left of its budget"
+    )
     set_parser = add_client_command(
         verbs, "set", run_set, "set limits for each value of a key, or for one value"
     )
@@ -39,6 +43,7 @@ def add(verbs: Subparsers) -> None:
     add_limit_options(set_parser)
     add_adaptive_option(set_parser)
     add_breaker_options(set_parser)
+    _add_budget_options(set_parser)
     set_parser.add_argument(
         "--weight",
         type=int,
@@ -59,7 +64,7 @@ def add(verbs: Subparsers) -> None:
         parser.add_argument("value")
     add_open_close_options(breaker_parser)
     option(pause, "--note", scope="queue", help="the reason, which is shown to other users")
-    for parser in (set_parser, delete):
+    for parser in (show, set_parser, delete):
         parser.add_argument("key", help="the name of the limit key, e.g. customer")
         parser.add_argument(
             "value",
@@ -69,19 +74,46 @@ def add(verbs: Subparsers) -> None:
         )
 
 
-async def run_list(client: Client, args: Namespace) -> Printer:
-    """Runs `quorate limits list`."""
-    limits = to_dicts(await client.limits.list())
+def _add_budget_options(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "--budget", help="the most costs per hour, day or month, e.g. 100000/d or 3000000/month"
+    )
+    parser.add_argument(
+        "--timezone",
+        help="the time zone of the budget's periods (default: as in the overridden budget, or UTC)",
+    )
+    parser.add_argument(
+        "--when-spent",
+        choices=("wait", "fail"),
+        help="whether further jobs wait for the next period or fail (default: as in the "
+        "overridden budget, or wait)",
+    )
+
+
+def _table(limits: list[Row], args: Namespace) -> Printer:
     for limit in () if wants_json(args) else limits:
         fill_limit_cells(limit)
-    return table_printer(limits, COLUMNS)
+    has_budgets = any(limit["budget"] for limit in limits)
+    return table_printer(limits, COLUMNS + BUDGET_COLUMNS if has_budgets else COLUMNS)
+
+
+async def run_show(client: Client, args: Namespace) -> Printer:
+    """Runs `quorate limits show`."""
+    view = await client.limits.get(args.key, args.value)
+    return text_printer("", view) if wants_json(args) else _table(to_dicts([view]), args)
+
+
+async def run_list(client: Client, args: Namespace) -> Printer:
+    """Runs `quorate limits list`."""
+    return _table(to_dicts(await client.limits.list()), args)
 
 
 async def run_set(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits set`."""
-    limits = limits_from_args(args, needed=args.weight is None)
-    if args.weight is not None:
-        limits["weight"] = args.weight
+    limits = limits_from_args(args, needed=args.weight is None and args.budget is None)
+    for name in ("weight", "budget", "timezone", "when_spent"):
+        if getattr(args, name) not in (None, "none"):
+            limits[name] = getattr(args, name)
     if not any(limits.values()):
         raise UsageError(
             "these flags set no limit for the limit key, so nothing was changed: use `quorate "
@@ -89,7 +121,8 @@ async def run_set(client: Client, args: Namespace) -> Printer:
         )
     view = await client.limits.set(args.key, args.value, **limits)
     share = [f"has a weight of {view.weight}"] if view.weight else []
-    text = " and ".join(filter(None, [limits_text(view), *share]))
+    budget = [f"has a budget of {budget_text(vars(view))}"] if view.budget else []
+    text = " and ".join(filter(None, [limits_text(view), *budget, *share]))
     return text_printer(f"{_subject(args)} {text}{declared_limits_text(vars(view))}", view)
 
 

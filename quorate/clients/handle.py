@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 import msgspec
 
 from ..errors import (
+    BudgetSpent,
     Conflict,
     JobCancelled,
     JobFailed,
@@ -217,8 +218,8 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
                 raise self._failure(error.message, TooManyWaiting.__name__, 0) from None
 
     def _failure(self, message: str, error_type: str | None, attempt: int) -> JobFailed:
-        is_exhausted = error_type == TooManyWaiting.__name__
-        error_class = TooManyWaiting if is_exhausted else JobFailed
+        classes = {each.__name__: each for each in (TooManyWaiting, BudgetSpent)}
+        error_class = classes.get(error_type or "", JobFailed)
         return error_class(message, job_id=self.id, error_type=error_type, attempt=attempt)
 
     async def _wait(self, timeout: Duration | None) -> JobView:

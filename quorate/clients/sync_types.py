@@ -73,7 +73,7 @@ class SyncAccess:
     def keys(self) -> Sequence[KeyView]:
         """Returns all keys, oldest first."""
         ...
-    def create(self, name: str, role: Role, *, tenant: str | None=None, queues: Sequence[str]=..., payloads: bool | None=None, expires: Duration | None=None) -> NewKey:
+    def create(self, name: str, role: Role, *, tenant: str | None=None, queues: Sequence[str]=..., payloads: bool | None=None, answers: bool=False, expires: Duration | None=None) -> NewKey:
         """Creates an API key and returns it with its secret."""
         ...
     def rotate(self, key_id: str, *, overlap: Duration=86400) -> NewKey:
@@ -477,7 +477,7 @@ class SyncQuestions:
     def iterate(self, *, to: str | None=None, job_id: str | None=None, page_size: int=500, consistency: Consistency | None=None) -> Iterator[QuestionView]:
         """Yields open questions page by page, optionally only for the channel `to` or one job."""
         ...
-    def answer(self, question_id: str, value: Any) -> QuestionView:
+    def answer(self, question_id: str, value: Any, *, name: str='') -> QuestionView:
         """Answers a question, which resumes the function that asked it."""
         ...
 
@@ -543,9 +543,9 @@ class SyncLimits:
         """Yields all items, ordered by name, fetching one page at a time."""
         ...
     def get(self, key: str, value: str | None=None, *, consistency: Consistency | None=None) -> LimitView:
-        """Returns the limit that applies to each value of `key`, or the limit of one `value`."""
+        """Returns the limit that applies to each value of `key`, or the limit of one `value`. For a value with a budget, the answer has `spent`, `left` and `resets_at`."""
         ...
-    def set(self, key: str, value: str | None=None, *, concurrency: int | Literal['unlimited'] | None=None, rate: str | None=None, burst: int | None=None, weight: int | None=None, breaker: int | Literal['unlimited'] | None=None, probe_seconds: float | None=None, adaptive: bool=False) -> LimitView:
+    def set(self, key: str, value: str | None=None, *, concurrency: int | Literal['unlimited'] | None=None, rate: str | None=None, burst: int | None=None, weight: int | None=None, breaker: int | Literal['unlimited'] | None=None, probe_seconds: float | None=None, adaptive: bool=False, budget: str | None=None, timezone: str | None=None, when_spent: Literal['wait', 'fail'] | None=None) -> LimitView:
         """Replaces the limit for each value of `key`, or for one `value`. Each field that you give overrides the one that the code declares, also with "unlimited"."""
         ...
     def pause(self, key: str, value: str, *, note: str='') -> LimitView:

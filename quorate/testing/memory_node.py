@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from multidict import CIMultiDict
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
+from cluster.actors.dispatch.budget_periods import BudgetPeriodOpener
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.result_consumers import ResultConsumers
 from cluster.actors.schedules.replanner import Replanner
@@ -40,6 +41,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
+from cluster.machine.limits.budgets import exempt_undos
 from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
@@ -153,7 +155,7 @@ class MemoryNode(SingleNode):
 
     start_level = HIGHEST_LEVEL
     # No worker is ever lost, and `_fire_due_timers` fires the timers.
-    duties = (Dispatcher, Scheduler, Replanner)
+    duties = (Dispatcher, Scheduler, Replanner, BudgetPeriodOpener)
     open_history = MemoryHistory  # type: ignore[assignment]
 
     def __init__(self, **settings: Any) -> None:
@@ -300,6 +302,10 @@ class MemoryNode(SingleNode):
                 if self.inbox.jobs:
                     break
         return self.inbox.jobs.pop(0) if self.inbox.jobs else None
+
+    def mark_undo(self, job_id: int) -> None:
+        """Exempts a job from budgets, because the kit submits undos as ordinary jobs."""
+        exempt_undos(self.state, [job_id])
 
     def result_check(self, job_id: int) -> FitCheck | None:
         """Returns the check of this job's result, if other work depends on it."""

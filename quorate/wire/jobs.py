@@ -367,7 +367,7 @@ class JobView(Answer):
             choice(
                 "scheduled", "ready", "retrying", "dependencies", "locks", "no_worker",
                 "queue_paused", "task_paused", "queue_limit", "task_limit", "key_limit",
-                "breaker_open", "resources", "tenant_limit", "waiting",
+                "breaker_open", "resources", "tenant_limit", "waiting", "budget_spent",
             ),
         ]
         | None

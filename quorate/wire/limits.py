@@ -1,4 +1,4 @@
-"""Request and response types for concurrency limits, rate limits and circuit breakers."""
+"""Request and response types for concurrency limits, rate limits, budgets and circuit breakers."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
 from .cross_field_rules import FieldRules, at_least_one, only_with
+from .parsing.budgets import BUDGET_TEXT, units_and_period
+from .parsing.cron.zones import load_zone
 from .parsing.rates import RATE_TEXT, count_and_period
 from .parsing.size_limits import COUNT_MAX
 
@@ -77,6 +79,41 @@ BreakerCount = Annotated[
 ProbeSeconds = Annotated[
     float, Meta(ge=1, le=86_400, description="The time between probes of an open breaker.")
 ]
+BudgetText = Annotated[
+    str,
+    Meta(
+        max_length=40,
+        description=f"The most `costs` that each value may spend, such as {BUDGET_TEXT}; null: no "
+        "budget. `unlimited` also lifts a budget that the code declares.",
+    ),
+]
+BudgetZone = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=64,
+        description="The IANA time zone of the budget's periods. Default: that of the budget that "
+        "this one overrides, or else UTC.",
+    ),
+]
+WhenSpent = Annotated[
+    Literal["wait", "fail"],
+    Meta(
+        description="Whether further jobs wait for the next period, or fail with `BudgetSpent`. "
+        "Default: as in the budget that this one overrides, or else `wait`."
+    ),
+]
+BUDGET_OPTIONS_NEED_BUDGET = "`timezone` and `when_spent` belong to a budget: give `budget` too"
+
+
+def budget_fault(budget: str, timezone: str | None) -> str:
+    """Returns why these fields are no budget, or ""."""
+    try:
+        units_and_period(budget)
+        load_zone(timezone or "UTC")
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 class LimitChange(Request):
@@ -94,6 +131,9 @@ class KeyLimitChange(LimitChange, kw_only=True):
     breaker: BreakerCount | Unlimited | UnsetType | None = UNSET
     probe_seconds: ProbeSeconds | UnsetType | None = UNSET
     adaptive: Adaptive | UnsetType = UNSET
+    budget: BudgetText | UnsetType | None = UNSET
+    timezone: BudgetZone | None = None
+    when_spent: WhenSpent | None = None
 
 
 class LimitRequest(Request):
@@ -101,14 +141,17 @@ class LimitRequest(Request):
 
     RULES = FieldRules(
         at_least_one(
-            *("concurrency", "rate", "weight", "breaker"),
-            message="give concurrency, rate, weight or breaker; to remove the limit, use DELETE",
+            *("concurrency", "rate", "weight", "breaker", "budget"),
+            message="give concurrency, rate, budget, weight or breaker; to remove the limit, use "
+            "DELETE",
         ),
         only_with("burst", "rate", "a burst belongs to a rate: give both"),
         only_with(
             "probe_seconds", "breaker", "probe_seconds needs a circuit breaker: set `breaker` too"
         ),
         only_with("adaptive", "concurrency", ADAPTIVE_NEEDS_CONCURRENCY),
+        only_with("timezone", "budget", BUDGET_OPTIONS_NEED_BUDGET),
+        only_with("when_spent", "budget", BUDGET_OPTIONS_NEED_BUDGET),
     )
 
     concurrency: Concurrency | Unlimited | None = None
@@ -118,6 +161,9 @@ class LimitRequest(Request):
     breaker: BreakerCount | Unlimited | None = None
     probe_seconds: ProbeSeconds | None = None
     adaptive: Adaptive = False
+    budget: BudgetText | None = None
+    timezone: BudgetZone | None = None
+    when_spent: WhenSpent | None = None
 
 
 class DeclaredLimit(Request):
@@ -132,6 +178,9 @@ class DeclaredLimit(Request):
     burst: Burst | None = None
     breaker: BreakerCount | None = None
     probe_seconds: ProbeSeconds | None = None
+    budget: Annotated[str, Meta(max_length=40, description=f"Such as {BUDGET_TEXT}.")] | None = None
+    timezone: BudgetZone | None = None
+    when_spent: WhenSpent | None = None
 
     @property
     def title(self) -> str:
@@ -144,18 +193,22 @@ class DeclaredLimit(Request):
             "adaptive": "concurrency",
             "burst": "rate",
             "probe_seconds": "breaker",
+            "budget": "key",
+            "timezone": "budget",
+            "when_spent": "budget",
         }
         for name, needed in needs.items():
             if getattr(self, name) and getattr(self, needed) is None:
                 return f"`{name}` needs `{needed}`: give both"
-        if self.concurrency is None and self.rate is None and self.breaker is None:
-            return "give `concurrency`, `rate` or `breaker`"
+        if {self.concurrency, self.rate, self.breaker, self.budget} == {None}:
+            budget = ", `budget`" if self.key else ""
+            return f"give `concurrency`, `rate`{budget} or `breaker`"
         try:
             if self.rate is not None:
                 count_and_period(self.rate)
         except ValueError as error:
             return str(error)
-        return ""
+        return "" if self.budget is None else budget_fault(self.budget, self.timezone)
 
 
 class DeclaredLimitView(Answer):
@@ -174,6 +227,9 @@ class DeclaredLimitView(Answer):
     running: int | None = None
     current_concurrency: CurrentConcurrency = None
     breaker_opened_at: Time | None = None
+    budget: str | None = None
+    timezone: str | None = None
+    when_spent: str | None = None
 
 
 class KeyPauseRequest(Request):
@@ -189,7 +245,10 @@ class BreakerRequest(Request):
 
 class LimitView(Answer):
     """The limits for one value of a key. If `value` is null, they apply to each value without its
-    own. `running` counts the running jobs with exactly this value."""
+    own. `running` counts the running jobs with exactly this value.
+
+    `budget` is an operator's, and those in code are in `declared_limits`. For a value, `spent`,
+    `left` and `resets_at` describe the budget in force, or the one with the least left."""
 
     key: str
     value: str | None = None
@@ -207,3 +266,9 @@ class LimitView(Answer):
     current_concurrency: CurrentConcurrency = None
     unlimited: UnlimitedFields = []
     declared_limits: list[DeclaredLimitView] = []
+    budget: str | None = None
+    timezone: str | None = None
+    when_spent: str | None = None
+    spent: int | None = None
+    left: int | None = None
+    resets_at: Time | None = None

@@ -173,6 +173,8 @@ NOT_FILLED: dict[str, str] = {
     "worker_versions": "It refuses nothing, and its limit counts for each application by itself.",
     "own_calls": "It has no limit of its own: a row belongs to a task or workflow of a version.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
+    "budget_periods": "It has at most three rows for each time zone, which tenants share.",
+    "budget_spending": "It refuses no request, and has shares; see test_budget_tables.",
     "lowered_limits": "It refuses nothing, and evicts by tenant; see test_adaptive_concurrency.",
     "key_uses": "It has no limit of its own: a row belongs to an API key.",
     "revoked_keys": "It refuses nothing, and evicts by tenant; see test_key_uses.",

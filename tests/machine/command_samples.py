@@ -102,6 +102,7 @@ from cluster.machine.jobs.links.commands import (
 )
 from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.streamed_jobs import NoteStreaming
+from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import Rate
@@ -420,6 +421,7 @@ SAMPLES: list[Command] = [
     TellQuestion(2, 1, 5, c.JobGroup(SPEC, [b"x"])),
     SetBreaker("key", "api", "x", True, "why"),
     LowerLimits(1, 2),
+    OpenBudgetPeriod(BudgetPeriod("d", "UTC", 0, 86_400_000)),
     StoreKeyUses((KeyUse("k1", 1, "192.0.2.1"),)),
     CorrectCost(1, 2, 3, "api", 4),
     c.FailByOutage(1, [c.JobFailure(2, 3, "E", "m", 4, "l", "failed")]),

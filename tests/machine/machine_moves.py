@@ -80,9 +80,10 @@ from cluster.machine.jobs.keys.outbox_deduplication import numbered_key
 from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency, LinkedGroup
 from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.streamed_jobs import NoteStreaming
+from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.lowered_limits import LowerLimits
-from cluster.machine.limits.table import NO_RATE, Limit, rate_of
+from cluster.machine.limits.table import NO_RATE, Budget, Limit, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.shards import SetShardChange, ShardChange, ShardMap, StoreShardMap
 from cluster.machine.state import State
@@ -296,8 +297,20 @@ def declared_limits(m: Move) -> c.Command:
     return PutDeclaration(Declaration(f":{task}", b"[]", scopes=(scope,)))
 
 
+def _budget(state: State, m: Move) -> c.Command:
+    """Opens a short period if a budget needs one, or else sets or removes a budget."""
+    if state.tables.limits.budget_calendars and not state.tables.budget_periods:
+        return OpenBudgetPeriod(BudgetPeriod("d", "UTC", 0, state.now_ms + 1 + m.c * 1_000))
+    budgets = (Budget(1 + m.c % 9, "d", fails=m.b % 2 == 0),) if m.d % 5 else ()
+    return c.SetLimit("key", ("api", "zone")[m.a % 2], budgets=budgets)
+
+
 def _cost(state: State, m: Move) -> c.Command | None:
     by, ids, attempts = _attempts(state, m)
+    if state.level >= 18 and m.c % 2:
+        if not ids or m.c % 4 == 1:
+            return _budget(state, m)
+        return CorrectCost(by, ids[0], attempts[0], ("api", "zone")[m.b % 2], m.d)
     return CorrectCost(by, ids[0], attempts[0], "customer", m.d) if ids else None
 
 

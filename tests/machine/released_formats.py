@@ -94,7 +94,7 @@ def _lines_of(struct: Any, level: int) -> Iterator[tuple[Line, list[inspect.Type
         own_level = max(level, FIELD_LEVELS.get(name, 0))
         later = {
             value: FIELD_LEVELS[f"{name}={value}"]
-            for each in getattr(field.type, "types", [field.type])
+            for each in getattr(field.type, "types", [getattr(field.type, "item_type", field.type)])
             for value in getattr(each, "values", ())
             if f"{name}={value}" in FIELD_LEVELS
         }
@@ -140,7 +140,7 @@ def _text(part: Any, later_values: set[Any] | None = None) -> str:
     if not isinstance(part, inspect.Type):
         return repr(part)
     details = [
-        _text(value) if "type" in key else f"{key}={value!r}"
+        _text(value, later_values) if "type" in key else f"{key}={value!r}"
         for key, value in asdict(part).items()
         if value is not None
     ]

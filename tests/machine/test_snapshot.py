@@ -37,6 +37,7 @@ from cluster.machine.erasures.table import CleanedStore, CleanedStores, ScrubReq
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import UNIQUE, keep_until_expiry
 from cluster.machine.jobs.storage.snapshot_columns import JobColumns
+from cluster.machine.limits.budget_tables import Account, BudgetPeriod
 from cluster.machine.limits.lowered_limits import ONE_JOB, LoweredLimit
 from cluster.machine.limits.table import Limit
 from cluster.machine.published_event_table import PublishEvent
@@ -115,6 +116,8 @@ def busy() -> bytes:
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
     state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))
+    state.tables.budget_periods.put(BudgetPeriod("d", "UTC", 0, 10**13))
+    state.tables.budget_spending.add(Account("customer", "ann", "d", "UTC"), "shop", 5)
     handled = PublishEvent("handled:1", b"1", 10**12, job_ids=[1])
     book(state, encode_batch(c.Batch(state.epoch, state.now_ms, [handled], state.setbacks)))
     state.tables[DroppedTopics].add("handled:0", "", 1)

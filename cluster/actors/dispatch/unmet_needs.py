@@ -72,6 +72,9 @@ class UnmetNeeds:
         is_shed = ready.held_from_priority and claim.party.priority >= ready.held_from_priority
         if is_shed or not ready.may_start(*line.key):
             return None
+        head = claim.head() if self._headroom.has_budgets else None
+        if head is not None and self._headroom.holding_budget(line.key, head[2]):
+            return None
         lacks: dict[Need, int] = {}
         for check in self._checks(claim):
             if check.limit.paused_ms or check.subject.kind == "breaker":

@@ -120,6 +120,7 @@ GROWTH: dict[str, Growth | str] = {
     "KeyJobs": ATTACHMENT,
     "LimitFanOuts": PROGRESS,
     "LowerLimits": PROGRESS,
+    "OpenBudgetPeriod": PROGRESS,
     "TakeCurrentGraph": PROGRESS,
     "MakeRoomForEvent": Growth("events"),
     "MarkStep": PROGRESS,

@@ -66,6 +66,9 @@ def _field_text(limit: Limit, field: LimitField) -> str:
     if field == "rate":
         burst = f" with a burst of {limit.rate.burst}" if limit.rate.burst else ""
         return f"the rate {rate_text(limit.rate)}{burst}"
+    if field == "budget":
+        smallest = min(limit.budgets, key=lambda each: each.units, default=None)
+        return "no budget" if smallest is None else f"the budget {smallest.text}"
     return f"a breaker after {limit.breaker} failures"
 
 

@@ -94,6 +94,10 @@ def _texts(limit: DeclaredLimit) -> dict[LimitField, str]:
     if limit.breaker:
         probes = f" with a probe every {limit.probe_seconds:g} s" if limit.probe_seconds else ""
         texts["breaker"] = f"{limit.breaker}{probes}"
+    if limit.budget:
+        zone = f" in {limit.timezone}" if limit.timezone else ""
+        failing = " that fails further jobs" if limit.when_spent == "fail" else ""
+        texts["budget"] = f"{limit.budget}{zone}{failing}"
     return texts
 
 
@@ -103,5 +107,6 @@ def _overrides(state: State, subject: LimitSubject) -> dict[LimitField, str]:
         "concurrency": limit.concurrency,
         "rate": rate_text(limit.rate),
         "breaker": limit.breaker,
+        "budget": " and ".join(each.text for each in limit.budgets),
     }
     return {name: str(values[name] or UNLIMITED) for name in limit.fields}

@@ -17,6 +17,7 @@ from cluster.api.access.response_decryption import decrypted_text
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import task_name_for_caller, without_tenant
 from cluster.api.applications.job_versions import version_of_attempt, why_no_version
+from cluster.api.budgets import resets_ms
 from cluster.api.declared_limits import application_of, binding_release
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import format_worker_id, time_field, time_text
@@ -45,6 +46,7 @@ from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.durable.step_tokens import step_rates
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck
+from cluster.machine.limits.budgets import BudgetCheck, holding_budgets
 from cluster.machine.limits.circuit_breakers import breaker_of
 from cluster.machine.limits.table import LimitSubject, is_scoped, rate_text
 from cluster.machine.locks import Lock
@@ -70,6 +72,7 @@ routes = Routes("jobs")
 LATE_START_S = 1
 UNPREDICTABLE_GATES = (
     "breaker_open",
+    "budget_spent",
     "memory_full",
     "overload",
 )  # The end of these obstacles cannot be predicted.
@@ -222,6 +225,9 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
     for gate in blocking_gates(gate_inputs_of(view, is_held_for_memory=is_held)):
         if gate in _OBSTACLE_OF_GATE:
             yield _OBSTACLE_OF_GATE[gate](services, view)
+        if gate == "budget_spent":
+            for check in holding_budgets(state, (view.spec.queue, view.spec.name), view.id):
+                yield _budget(services, check)
         for demand in blocking_limits:
             if gate == f"{demand.subject.kind}_limit":
                 yield _limit(services, gate, demand)
@@ -285,6 +291,18 @@ def _limit(services: Services, gate: str, demand: LimitCheck) -> Obstacle:
         f"{time_text(opens_ms)}"
     )
     return Obstacle(gate, text, "passes", time_field(opens_ms))
+
+
+def _budget(services: Services, check: BudgetCheck) -> Obstacle:
+    subject = f"{_subject_label(check.subject)} has a budget of {check.budget.text}"
+    until_ms = resets_ms(services, check)
+    if not check.resets_ms:
+        return Obstacle("budget_spent", f"{subject}, whose next period is about to begin")
+    reason = f"and has spent {check.spent}"
+    if check.left:
+        reason = "but the cluster counts as many budgets as it can"
+    text = f"{subject}, {reason}: the next period begins at {time_text(until_ms)}"
+    return Obstacle("budget_spent", text, "passes", time_field(until_ms))
 
 
 def _open_breaker(services: Services, demand: LimitCheck) -> Obstacle:
@@ -557,4 +575,5 @@ def _limit_text(demand: LimitCheck) -> str:
         return ""
     setting = [f"{limit.concurrency} at a time"] if limit.concurrency else []
     setting += filter(None, [rate_text(limit.rate)])
+    setting += [f"with a budget of {each.text}" for each in limit.budgets]
     return f"{_subject_label(demand.subject)} {' and '.join(setting)}" if setting else ""

@@ -26,6 +26,7 @@ from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, all_spans, sub_span
+from cluster.machine.limits.budgets import BudgetCheck, budget_checks, holding, holding_budgets
 from cluster.machine.state import State
 from cluster.machine.tables import Job, SpecRow
 
@@ -224,7 +225,8 @@ class _InputBuilder:
         if job.state == lifecycle.RUNNING:
             self._running.append((job, constraints))
         elif id(spec) not in self._excluded_specs:
-            self._count_waiting(spec, constraints, job.id, job.run_at_ms, 1)
+            due_ms = _after_budgets(job.run_at_ms, holding_budgets(self._state, spec.lane, job.id))
+            self._count_waiting(spec, constraints, job.id, due_ms, 1)
 
     def _read_span(self, span: QueueEntry) -> None:
         """Counts a range of jobs that differ at most in their keys. Working by range
@@ -234,11 +236,14 @@ class _InputBuilder:
             by_keys = Counter(map(self._keys_by_job.get, span.ids()))
         for row, jobs in by_keys.items():
             if jobs:
+                has_budgets = self._state.tables.limits.budget_calendars
+                keys = row.keys.keys if row is not None and has_budgets else ()
+                budgets = holding(budget_checks(self._state, span.spec_row.lane, keys))
                 self._count_waiting(
                     span.spec_row,
                     self._constraints_of(span.spec_row.lane, span.id, row),
                     span.id,
-                    span.run_at_ms,
+                    _after_budgets(span.run_at_ms, budgets),
                     jobs,
                 )
 
@@ -436,3 +441,8 @@ def build_input(
         set() if has_full_day else builder.steady_queues(), pools.uncertain_from_ms,
         kinds.small_samples, builder.due,
     )  # fmt: skip
+
+
+def _after_budgets(due_ms: int, budgets: list[BudgetCheck]) -> int:
+    """A job that waits for a budget counts as due when the next period begins."""
+    return max([due_ms, *(each.resets_ms for each in budgets)])

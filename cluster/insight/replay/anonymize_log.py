@@ -36,12 +36,13 @@ UNMASKED_FIELDS = {
     "gap", "kind", "lane", "missed", "names", "on", "on_holiday", "outcome", "outside", "overlap",
     "protocol", "queue", "queues", "release", "releases", "repeat", "role", "schedule_id",
     "schedule_ids", "scope", "signal", "status", "sticky_by", "strategy", "tasks", "timezone",
-    "watch",
+    "watch", "period",
 }  # fmt: skip
 # Types whose `name` is that of a queue, a task, a kind of key or a calendar, and stays unmasked.
 UNMASKED_NAME_TYPES = (
     "Breaker", "CalendarEntry", "Control", "DeleteCalendar", "JobKey", "JobSpec", "Limit", "Owed",
     "PutCalendar", "SetBreaker", "SetControl", "SetLimit", "LoweredLimit", "LimitScope",
+    "AccountSpending",
 )  # fmt: skip
 UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id")} | {
     *((kind, "name") for kind in UNMASKED_NAME_TYPES),

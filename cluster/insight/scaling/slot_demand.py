@@ -22,6 +22,7 @@ from cluster.insight.scaling.worker_pools import ScalingPool, WorkerPools
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck, job_limit_checks
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
+from cluster.machine.limits.budgets import holding_budgets
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.state import State
 from cluster.machine.time.jobs_due_soon import JobProfile
@@ -205,6 +206,7 @@ class DemandGroup(NamedTuple):
     jobs: float
     due_ms: int = 0
     values: float = 1.0
+    waits_for_budget: bool = False
     avoided_slots: int = 0  # See `RetryLane`.
 
 
@@ -220,10 +222,13 @@ def count_waiting(ready: ReadyQueues, state: State) -> Yielding[list[DemandGroup
         if not jobs:
             continue
         if isinstance(lane, RetryLane):
-            by_keys = yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)
+            by_keys = yield from _group_by_keys(state, lane, jobs)
             groups += [each._replace(avoided_slots=lane.avoided_slots) for each in by_keys]
         elif isinstance(lane, KeyLine):
-            groups.append(DemandGroup(JobProfile.of(lane.key, lane.row), jobs))
+            head = lane.head() if tables.limits.budget_calendars else None
+            waits = head is not None and bool(holding_budgets(state, lane.key, head[2]))
+            kind = JobProfile.of(lane.key, lane.row)
+            groups.append(DemandGroup(kind, jobs, waits_for_budget=waits))
         elif tables.job_keys.jobs:
             groups += yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)
         else:
@@ -231,24 +236,23 @@ def count_waiting(ready: ReadyQueues, state: State) -> Yielding[list[DemandGroup
     return groups
 
 
-def _group_by_keys(
-    lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]
-) -> Yielding[list[DemandGroup]]:
-    samples, weights = Counter[KeyRow | None](), Counter[KeyRow | None]()
+def _group_by_keys(state: State, lane: Lane, jobs: int) -> Yielding[list[DemandGroup]]:
+    keyed = state.tables.job_keys.jobs
+    samples = Counter[tuple[KeyRow | None, bool]]()  # by keys, and whether a budget holds the job
+    weights = Counter[tuple[KeyRow | None, bool]]()
     for entry in [*islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE_SIZE)]:
         ids = range(entry.id, entry.end, max((entry.end - entry.id) // SAMPLE_SIZE, 1))
         for job_id in ids:
-            row = keyed.get(job_id)
-            samples[row] += 1
-            weights[row] += entry.live / len(ids)  # type: ignore[assignment]
+            sample = keyed.get(job_id), bool(holding_budgets(state, lane.key, job_id))
+            samples[sample] += 1
+            weights[sample] += entry.live / len(ids)  # type: ignore[assignment]
         if len(ids) > 1:
             yield
     groups, scale = list[DemandGroup](), jobs / (sum(weights.values()) or 1)
-    for row, weight in weights.items():
+    for (row, waits), weight in weights.items():
         share = weight * scale
-        groups.append(
-            DemandGroup(JobProfile.of(lane.key, row), share, 0, share if samples[row] == 1 else 1.0)
-        )
+        values = share if samples[row, waits] == 1 else 1.0
+        groups.append(DemandGroup(JobProfile.of(lane.key, row), share, 0, values, waits))
         if not len(groups) % LANES_PER_YIELD:
             yield
     yield
@@ -274,6 +278,8 @@ class LimitHeadroom:
         queue_paused, task_paused = tables.controls.pauses(kind.queue, kind.name)
         if not may_start(GateInputs(queue_paused, task_paused)):
             return 0.0, "queue_paused" if queue_paused else "task_paused"
+        if group.waits_for_budget:
+            return 0.0, "budget_spent"
         limit_demands = job_limit_checks(tables, (kind.queue, kind.name), kind.asks)
         granted, gate = slots, ""
         for demand in limit_demands:

@@ -14,6 +14,7 @@ from cluster.machine.base.dict_with_sorted_index import (
     names_after,
     update_indexes,
 )
+from cluster.machine.limits.budget_tables import Account
 from cluster.machine.limits.table import LimitSubject, is_scoped, without_scope
 from cluster.machine.task_declarations import declarations
 
@@ -79,16 +80,18 @@ def key_limits(
     state: State, prefix: str, after: tuple[str, str], limit: int
 ) -> YieldingSearch[list[Limit]]:
     """Return a page of the limits on keys that start with `prefix`, sorted by key and value. It
-    includes the keys that code limits, and the values whose adaptive limit is lowered or whose
-    declared breaker is open, even if they have no limit of their own."""
+    includes the keys that code limits, and the values that have a lowered adaptive limit, an open
+    declared breaker or a charged budget, even if they have no limit of their own."""
     limits = state.tables.limits
-    yield from update_indexes([limits.by_subject, limits.lowered])
+    accounts = state.tables.budget_spending.by_account
+    yield from update_indexes([limits.by_subject, limits.lowered, accounts])
     cursor = LimitSubject("key", *after)
     first = max(cursor, LimitSubject("key", prefix))
     scoped = chain(limits.in_code, limits.lowered, state.tables.breakers.open)
     in_code = sorted(each for each in _plain_keys(scoped) if each >= first)
     lowered = (each for each in limits.lowered.keys_from(first) if not is_scoped(each.name))
-    merged = merge(limits.by_subject.keys_from(first), lowered, in_code)
+    charged = (LimitSubject("key", *each[:2]) for each in accounts.keys_from(Account(*first[1:])))
+    merged = merge(limits.by_subject.keys_from(first), lowered, in_code, charged)
     subjects = takewhile(
         lambda subject: subject.kind == "key" and subject.name.startswith(prefix),
         (subject for subject, _ in groupby(merged)),

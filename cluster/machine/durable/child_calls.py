@@ -79,6 +79,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
 from cluster.machine.jobs.links.priority_inheritance import raise_priority
 from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_REJECT
+from cluster.machine.limits.budgets import exempt_undos
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
@@ -467,6 +468,7 @@ def _create_undos(state: State, completed: list[Called], effects: Effects) -> Yi
             previous_id = create_after(state, previous_id, called.undo, called.outcome, effects)
         else:
             previous_id = create_callbacks(state, called.undo, [called.outcome], effects)[0]
+        exempt_undos(state, (previous_id,))
         if count % JOBS_PER_YIELD == 0:
             yield
     return previous_id

@@ -15,6 +15,7 @@ from cluster.machine.command_results import NONE_REFUSED, PerJobCodes, Rejected,
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
+from cluster.machine.jobs.create_cancel_expire import fail_pending_job
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.side_data_for_history import needs_lookup
 from cluster.machine.jobs.has_side_table_entries import has_any
@@ -24,6 +25,7 @@ from cluster.machine.jobs.storage.attempt_start import start_attempts
 from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.jobs.storage.running_jobs import CompletionSummary
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
+from cluster.machine.limits.budgets import BUDGET_SPENT
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -57,7 +59,10 @@ def assign_jobs(state: State, command: AssignJobs, effects: Effects) -> Result:
     worker, ids = state.tables.workers.get(command.worker_id), command.job_ids
     if worker is None or worker.draining:
         return Rejected.UNKNOWN_WORKER
-    refused = start_attempts(state, ids, [command.worker_id] * len(ids), effects)
+    over_budget: dict[int, str] = {}
+    refused = start_attempts(state, ids, [command.worker_id] * len(ids), effects, over_budget)
+    if over_budget:
+        _fail_over_budget(state, over_budget, effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
@@ -76,8 +81,16 @@ def assign_many(state: State, command: AssignMany, effects: Effects) -> Result:
             list(compress(ids, is_available)),
             list(compress(worker_ids, is_available)),
         )
-    refused = start_attempts(state, ids, worker_ids, effects)
+    over_budget: dict[int, str] = {}
+    refused = start_attempts(state, ids, worker_ids, effects, over_budget)
+    if over_budget:
+        _fail_over_budget(state, over_budget, effects)
     return Settled(unassigned + refused) if unassigned or refused else NONE_REFUSED
+
+
+def _fail_over_budget(state: State, messages: dict[int, str], effects: Effects) -> None:
+    for job in filter(None, state.mutable_jobs([*messages])):
+        fail_pending_job(state, job, BUDGET_SPENT, messages[job.id], effects)
 
 
 def _worker_id_per_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:

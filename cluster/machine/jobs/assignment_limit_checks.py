@@ -17,6 +17,7 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.limits import budgets
 from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.declared_limits import Lane
 from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject
@@ -27,14 +28,14 @@ from cluster.machine.workers.job_requirements import Wants, meets_requirements
 _name_of, _running_of = attrgetter("name"), attrgetter("running")
 
 
-def admission_filter(state: State) -> _Admission | None:
+def admission_filter(state: State, over_budget: dict[int, str] | None = None) -> _Admission | None:
     """Return a function, valid for one command, that takes a spec, job ids and their workers and
     returns the ids that may start. Returns None if there are no pauses, limits or keys, so that all
-    may."""
+    may. `over_budget` gets the error message of each refused job that a budget fails."""
     tables = state.tables
     has_gates = tables.controls.has_pauses or len(tables.limits) or tables.breakers.open
     if has_gates or tables.job_keys.jobs or tables.limits.has_tasks_in_code:
-        return _Admission(state)
+        return _Admission(state, {} if over_budget is None else over_budget)
     return None
 
 
@@ -152,7 +153,8 @@ def worker_can_run(tables: Tables, worker_id: int, wants: Wants) -> bool:
 
 
 class _Admission:
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, over_budget: dict[int, str]) -> None:
+        self._over_budget = over_budget
         self._state = state
         self._tables = tables = state.tables
         self._now_ns = state.now_ms * MS_NS
@@ -340,12 +342,23 @@ class _Admission:
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         if not all(demand.headroom(tables, self._now_ns) for demand in limit_demands):
             return False
+        if tables.limits.budget_calendars and not self._charge_budgets(lane, job_id):
+            return False
         self._record_starts(limit_demands, (job_id,))
         if job_id in tables.functions.declarations.by_job and not is_resuming:
             self._note_further_start(job_id)
         if tables.limits.has_keys_in_code:
             tables.declared_limits.count_keys(lane, job_id, +1)
         return True
+
+    def _charge_budgets(self, lane: Lane, job_id: int) -> bool:
+        """Charge a job that nothing else holds back. Return False if a budget refuses it."""
+        closed = budgets.closed_budgets(self._state, lane, job_id)
+        if not closed:
+            budgets.charge_start(self._state, lane, job_id)
+        elif failing := [check for check in closed if check.fails_jobs]:
+            self._over_budget[job_id] = budgets.spent_text(failing[0])
+        return not closed
 
     def _note_further_start(self, job_id: int) -> None:
         """A durable function's next report also replaces the estimate of this start."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
+from cluster.machine.limits.budgets import holding_budgets
 from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
@@ -90,6 +91,7 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
                 asks = state.tables.declared_limits.with_scoped(lane, subject_costs(view.keys))
                 blocking = _blocking_kinds(state, key_limit_checks(state.tables, asks), is_resuming)
                 view.is_key_full = "key" in blocking
+                view.waits_for_budget = bool(holding_budgets(state, lane, view.id))
                 view.is_broken = view.is_broken or "breaker" in blocking
             view.is_broken = view.is_broken and not passes_breakers(state, view.id)
             if view.is_offered and (view.wants is not None or _has_restrictions(state)):

@@ -49,6 +49,7 @@ def strictest(declared: Sequence[ReleaseLimit]) -> Limit:
         rate=_strictest_rate([each.rate for each in limits if each.rate.count]),
         breaker=min((each.breaker for each in breakers), default=0),
         probe_ms=max((each.probe_ms or PROBE_MS for each in breakers), default=0),
+        budgets=tuple(dict.fromkeys(budget for each in limits for budget in each.budgets)),
     )
 
 
@@ -78,6 +79,8 @@ def binding(declared: Sequence[ReleaseLimit], field: LimitField) -> ReleaseLimit
 def _allowance(limit: Limit, field: LimitField) -> tuple[int, ...]:
     if field == "rate":
         return -limit.rate.interval_ns, limit.rate.tolerance_ns
+    if field == "budget":
+        return tuple(each.units for each in limit.budgets)
     if field == "breaker":
         return (limit.breaker,)
     return limit.concurrency, not limit.is_adaptive

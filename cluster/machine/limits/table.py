@@ -24,12 +24,13 @@ from cluster.machine.access.tenant_task_names import (
     tenant_task_prefix,
 )
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12, LEVEL_17
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12, LEVEL_17, LEVEL_18
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
+from quorate.wire.parsing.budgets import Period
 from quorate.wire.parsing.rates import UNITS_MS
 
 if TYPE_CHECKING:
@@ -57,7 +58,8 @@ Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 Value = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
 Ns = Annotated[int, Meta(ge=0, le=DEBT_MAX_NS)]
 # The parts of a declared limit that an operator can override separately.
-LimitField = Literal["concurrency", "rate", "breaker"]
+LimitField = Literal["concurrency", "rate", "breaker", "budget"]
+Calendar = tuple[Period, str]  # the period and the time zone of a budget
 
 
 def scope_name(tenant: str, application: str) -> str:
@@ -151,6 +153,24 @@ def rate_text(rate: Rate) -> str | None:
     return f"{rate.count}/{units if units > 1 else ''}{unit}"
 
 
+class Budget(Struct, array_like=True, frozen=True, gc=False):
+    """The `units` that each value of a key may spend in a calendar period: see `budgets`. With
+    `fails`, further jobs fail instead of waiting."""
+
+    units: Annotated[int, Meta(ge=1)]
+    period: Period
+    timezone: Name = "UTC"
+    fails: bool = False
+
+    @property
+    def calendar(self) -> Calendar:
+        return self.period, self.timezone
+
+    @property
+    def text(self) -> str:
+        return f"{self.units}/{self.period}"
+
+
 class Limit(Struct, array_like=True, frozen=True, gc=False):
     """The limits of one subject. `concurrency` is the maximum of running jobs (0: unlimited). For a
     queue, `fair_by` is the key whose values share the queue fairly. For such a value, `weight` is
@@ -172,6 +192,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     sticky_by: Value = ""  # for a queue: jobs with equal values of this key use the same worker
     is_adaptive: bool = False  # outage errors lower `concurrency`: see `adaptive_concurrency`
     unlimited: tuple[LimitField, ...] = ()  # lifts what the code or the key's own limit sets
+    budgets: tuple[Budget, ...] = ()  # for a key; several only if its releases differ
 
     @property
     def subject(self) -> LimitSubject:
@@ -181,7 +202,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     def is_default(self) -> bool:
         options = (self.concurrency, self.rate.count, self.weight, self.fair_by, self.paused_ms)
         order = (self.aging_ms, self.by_deadline, self.sticky_by)
-        return not (any(options) or self.breaker or any(order) or self.unlimited)
+        return not (any(options) or self.breaker or any(order) or self.unlimited or self.budgets)
 
     @property
     def fields(self) -> tuple[LimitField, ...]:
@@ -190,6 +211,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
             "concurrency": self.concurrency,
             "rate": self.rate.count,
             "breaker": self.breaker,
+            "budget": len(self.budgets),
         }
         return tuple(name for name, value in values.items() if value or name in self.unlimited)
 
@@ -201,6 +223,8 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
             limit = replace(limit, rate=NO_RATE)
         if "breaker" in fields:
             limit = replace(limit, breaker=0, probe_ms=0)
+        if "budget" in fields:
+            limit = replace(limit, budgets=())
         return limit
 
     def filled_in(self, fallback: Limit) -> Limit:
@@ -218,6 +242,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
             note=self.note if self.paused_ms else fallback.note,
             breaker=self.breaker or fallback.breaker,
             probe_ms=self.probe_ms or fallback.probe_ms,
+            budgets=self.budgets or fallback.budgets,
         )
 
     @property
@@ -270,6 +295,7 @@ class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
     sticky_by: Value | None = None
     is_adaptive: bool | None = None
     unlimited: tuple[LimitField, ...] = ()  # among the fields that this command sets to 0
+    budgets: tuple[Budget, ...] | None = None
 
 
 class Limits(KeyedTable[LimitSubject, Limit]):
@@ -314,6 +340,9 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.lowered = PaginatedDict[LimitSubject, int]()  # the values of `LoweredLimits`
         self._lowered_values: Counter[str] = Counter()  # the number of lowered values of each key
         self.usage = TenantUsage()
+        self.budget_calendars: set[Calendar] = set()  # those of all budgets, also in code
+        self._row_calendars = Counter[Calendar]()
+        self._code_calendars: set[Calendar] = set()
 
     def find(self, subject: LimitSubject) -> Limit:
         return self._rows.get(subject) or Limit(*subject)
@@ -382,7 +411,14 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.has_keys_in_code = any(subject.kind == "key" for subject in limits)
         self.has_breakers_in_code = any(limit.breaker for limit in limits.values())
         self.has_adaptive_in_code = any(limit.is_adaptive for limit in limits.values())
-        self.keys_need_checks = self.has_keys_in_code or self.keys_with_rate_or_pause > 0
+        self._code_calendars = {each.calendar for row in limits.values() for each in row.budgets}
+        self._note_key_checks()
+
+    def _note_key_checks(self) -> None:
+        self.budget_calendars = self._code_calendars.union(self._row_calendars)
+        self.keys_need_checks = bool(
+            self.has_keys_in_code or self.keys_with_rate_or_pause or self.budget_calendars
+        )
 
     @property
     def has_adaptive(self) -> bool:
@@ -437,7 +473,10 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.breakers += bool(row.breaker) - bool(old.breaker)
         self.adaptive += row.is_adaptive - old.is_adaptive
         self.keys_with_rate_or_pause += row.has_key_rate_or_pause - old.has_key_rate_or_pause
-        self.keys_need_checks = self.has_keys_in_code or self.keys_with_rate_or_pause > 0
+        if row.budgets != old.budgets:
+            self._row_calendars += Counter(each.calendar for each in row.budgets)
+            self._row_calendars -= Counter(each.calendar for each in old.budgets)
+        self._note_key_checks()
         self._put(row)
         self.usage.add(row.subject.owner, len(self._rows) - rows_before)
         if row.is_tenant_task_limit:
@@ -531,9 +570,10 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     sticky_by = old.sticky_by if command.sticky_by is None else command.sticky_by
     is_adaptive = old.is_adaptive if command.is_adaptive is None else command.is_adaptive
     is_adaptive = is_adaptive and concurrency > 0 and command.kind in ("task", "key")
+    budgets = old.budgets if command.budgets is None else command.budgets
     row = Limit(
         *old.subject, concurrency, rate, weight, fair_by, paused_ms, note, breaker, probe_ms,
-        aging_ms, by_deadline, sticky_by, is_adaptive, _unlimited_after(old, command),
+        aging_ms, by_deadline, sticky_by, is_adaptive, _unlimited_after(old, command), budgets,
     )  # fmt: skip
     table.put(row)
     state.tables.lowered_limits.follow_change(row.subject)
@@ -556,7 +596,13 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
 
 
 def _unlimited_after(old: Limit, command: SetLimit) -> tuple[LimitField, ...]:
-    kept = [name for name in old.unlimited if getattr(command, name) is None]
+    given = {
+        "concurrency": command.concurrency,
+        "rate": command.rate,
+        "breaker": command.breaker,
+        "budget": command.budgets,
+    }
+    kept = [name for name in old.unlimited if given[name] is None]
     return tuple(sorted({*kept, *command.unlimited}))
 
 
@@ -566,6 +612,8 @@ def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
     details = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
     if row.breaker:
         details["breaker"] = row.breaker
+    if row.budgets:
+        details["budgets"] = to_builtins(row.budgets)
     if state.level >= LEVEL_11:
         details |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
     name = task_name_for_audit(state, " ".join(subject).strip())
@@ -580,7 +628,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
         if is_tenant_owned or is_task or (kind, name) == ("tenant", tenant):
             reset = SetLimit(
                 kind, name, value, 0, NO_RATE, 0, "", paused=False, breaker=0, probe_ms=0,
-                aging_ms=0, by_deadline=False, sticky_by="",
+                aging_ms=0, by_deadline=False, sticky_by="", budgets=(),
             )  # fmt: skip
             set_limit(state, reset, effects)
             yield
@@ -597,7 +645,13 @@ RESOURCE_TYPE = ResourceType(
             "SetLimit.is_adaptive",
             "Limit.unlimited",
             "SetLimit.unlimited",
-        )
+        ),
+        LEVEL_18: (
+            "Limit.budgets",
+            "SetLimit.budgets",
+            "Limit.unlimited=budget",
+            "SetLimit.unlimited=budget",
+        ),
     },
     audited={SetLimit: "change"},
     audit_view=_audit_view,

@@ -261,6 +261,10 @@ class TenantRemoval:
             if self._removes_setting(subject.owner):
                 tables.starts.forget(subject)
             yield
+        for account in [*tables.budget_spending.by_account]:
+            if self._removes_setting(prefix_owner(account.name)):
+                tables.budget_spending.drop(account)
+            yield
         tables.count_tenants()
         tables.job_keys.freed = []
 
@@ -320,7 +324,10 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
         "broker_records",
     ),
     TenantRemoval.incidents: ("incidents", "incident_responses", "alert_escalations"),
-    TenantRemoval.limits: ("controls", "limits", "lowered_limits", "breakers", "starts"),
+    TenantRemoval.limits: (
+        *("controls", "limits", "lowered_limits", "breakers", "starts"),
+        "budget_spending",
+    ),
     TenantRemoval.tenants: (
         "tenants",
         "payload_keys",
@@ -333,6 +340,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
 }
 # The sections that both cells keep, and why.
 KEPT_SECTIONS = {
+    "budget_periods": "A calendar belongs to no tenant.",
     **dict.fromkeys(
         (
             "access",

@@ -27,7 +27,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_keys
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.create_delay_discard import DUE_HANDLERS
-from cluster.machine.limits import adaptive_concurrency, lowered_limits
+from cluster.machine.limits import adaptive_concurrency, budget_tables, lowered_limits
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import table as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
@@ -92,6 +92,7 @@ EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Yielding[None] |
     MAILBOX: mailboxes.expire,
     UNDO: _undo_expired,
     lowered_limits.TIMER_PREFIX: adaptive_concurrency.recover,
+    budget_tables.TIMER_PREFIX: budget_tables.end_period,
 }
 
 

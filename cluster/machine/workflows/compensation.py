@@ -13,6 +13,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_callbacks
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
+from cluster.machine.limits.budgets import exempt_undos
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.commands import StepPlan
@@ -82,7 +83,9 @@ def create_undo_jobs(
     assert plan.undo is not None
     undo = with_compensation_queue(state, plan.undo, plan.spec.queue)
     undo = replace(undo, spec=with_workflow_tags(undo.spec, flow, plan))
-    return create_callbacks(state, undo, outcomes, effects, flow.logical)
+    job_ids = create_callbacks(state, undo, outcomes, effects, flow.logical)
+    exempt_undos(state, job_ids)
+    return job_ids
 
 
 def compensate_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> None:

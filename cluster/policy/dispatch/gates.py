@@ -31,6 +31,7 @@ class GateInputs(Struct, frozen=True, gc=False):
     is_room: bool = True
     is_tenant_full: bool = False
     is_held_for_memory: bool = False
+    waits_for_budget: bool = False
 
 
 class ExhaustedResource(NamedTuple):
@@ -74,6 +75,7 @@ GATES: dict[str, Gate] = {
     "queue_paused": Gate(lambda facts: facts.is_queue_paused, None),
     "task_paused": Gate(lambda facts: facts.is_name_paused, None),
     "no_worker": Gate(lambda facts: not facts.is_offered, None),
+    "budget_spent": Gate(lambda facts: facts.waits_for_budget, None),
     "queue_limit": Gate(lambda facts: facts.is_queue_full, _limit("queue")),
     "task_limit": Gate(lambda facts: facts.is_name_full, _limit("task")),
     "key_limit": Gate(lambda facts: facts.is_key_full, _limit("key")),

@@ -21,7 +21,8 @@ class Limits(Pageable[LimitView]):
     async def get(
         self, key: str, value: str | None = None, *, consistency: Consistency | None = None
     ) -> LimitView:
-        """Returns the limit that applies to each value of `key`, or the limit of one `value`."""
+        """Returns the limit that applies to each value of `key`, or the limit of one `value`.
+        For a value with a budget, the answer has `spent`, `left` and `resets_at`."""
         return await self._request(
             LimitView, "GET", _path(key, value), params={"consistency": consistency}
         )
@@ -38,6 +39,9 @@ class Limits(Pageable[LimitView]):
         breaker: int | Literal["unlimited"] | None = None,
         probe_seconds: float | None = None,
         adaptive: bool = False,
+        budget: str | None = None,
+        timezone: str | None = None,
+        when_spent: Literal["wait", "fail"] | None = None,
     ) -> LimitView:
         """Replaces the limit for each value of `key`, or for one `value`. Each field that you give
         overrides the one that the code declares, also with "unlimited".
@@ -48,8 +52,21 @@ class Limits(Pageable[LimitView]):
             weight: The value's share of a queue that is shared fairly by this key. The default is
                 1.
             breaker: See `TaskNames.change`, also for `probe_seconds` and `adaptive`.
+            budget: See `Scheduler.limit`, also for `timezone` and `when_spent`. Those two default
+                to the options of the budget that you override. What is spent stays spent.
         """
-        body = LimitRequest(concurrency, rate, burst, weight, breaker, probe_seconds, adaptive)
+        body = LimitRequest(
+            concurrency,
+            rate,
+            burst,
+            weight,
+            breaker,
+            probe_seconds,
+            adaptive,
+            budget,
+            timezone,
+            when_spent,
+        )
         return await self._request(LimitView, "PUT", _path(key, value), body)
 
     async def pause(self, key: str, value: str, *, note: str = "") -> LimitView:

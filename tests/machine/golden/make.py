@@ -14,6 +14,7 @@ Each was held at an old level, without the commands and fields of later levels, 
 That release replayed them and wrote the expected results.
 
 `shard-change` is one short run at level 18, which begins and ends a change of the shard map.
+`budget` is another, which spends from a budget in two periods.
 
     PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """

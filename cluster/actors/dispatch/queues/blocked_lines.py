@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any
 
-from cluster.actors.dispatch.queues.keyed_lane import KeyLine
+from cluster.actors.dispatch.queues.keyed_lane import BudgetLine, KeyLine
 from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.limit_waitlists import LimitOrders, Party
@@ -33,6 +33,7 @@ Cause = tuple[str, ...]
 OVERLOAD = ("overload",)
 PAUSE = "pause"  # Followed by the queue and the task.
 KEPT = "kept"  # Followed by a queue, a priority and a subject. See `keep_place_from`.
+BUDGET = "budget"  # Followed by the subject of a key value.
 RESUMING = "resuming"  # Followed by a subject. Its rate does not count resuming functions.
 
 
@@ -95,6 +96,8 @@ class BlockedLines:
             self._wait_for(subject, line, head, limits)
             return self._block(line, cause, opens_ms)
         if isinstance(line, KeyLine):
+            if limits.has_budgets and self._moves_to_budget_line(line, limits):
+                return 0
             room = min(room, self.room_for_keys(line, head))
             if room and self._kept and (cause := self._kept_cause(line, head, limits)):
                 self._wait_for(LimitSubject._make(cause[3:]), line, head, limits)
@@ -105,11 +108,20 @@ class BlockedLines:
         self.moved_jobs += moved
         return 0 if moved else room
 
+    def _moves_to_budget_line(self, line: KeyLine, limits: Headroom) -> bool:
+        moved = 0 if isinstance(line, BudgetLine) else line.keyed.move_over_budget(line, limits)
+        self.moved_jobs += moved
+        if not line:
+            self.leave(line)
+        return moved > 0
+
     def room_for_keys(self, line: KeyLine, head: HeadKey) -> int:
         """Do what `room` does, but only for the limits of the line's keys."""
         limits = self._ready.headroom
         if limits is None or line.row is None:
             return COUNT_MAX
+        if type(line) is BudgetLine and (spent := limits.holding_budget(line.key, head[2])):
+            return self._block(line, (BUDGET, *spent))
         if line.is_resuming:
             room, subject, opens_ms = limits.for_resuming(
                 line.key, line.row.asks, passes_breakers=line.passes_breakers
@@ -332,13 +344,16 @@ class BlockedLines:
         self._to_check.update(dict.fromkeys(self._lane_limits))
         for cause in self._closed if limit.kind in ("key", "tenant") else ():
             is_limit = isinstance(cause, LimitSubject) or cause[0] == RESUMING
-            if is_limit and (limit.kind == "tenant" or cause[-2] == limit.name):
+            is_changed = is_limit and (limit.kind == "tenant" or cause[-2] == limit.name)
+            if is_changed or (cause[0] == BUDGET and limit.value in ("", cause[-1])):
                 self._to_check[cause] = None
 
     def note_freed(self, usages: Iterable[KeyUsage | LimitSubject]) -> None:
         """Note that these limits may have capacity again."""
         for usage in [each for each in usages if each.is_awaited] if self._closed else ():
             subject = usage if isinstance(usage, LimitSubject) else usage.subject
+            if subject is usage and (BUDGET, *subject) in self._closed:
+                self._to_check[BUDGET, *subject] = None
             if subject.kind != "key" or (RESUMING, *subject) in self._closed:
                 causes = filter(self._closed.__contains__, (subject, (RESUMING, *subject)))
                 self._to_check.update(dict.fromkeys(causes))

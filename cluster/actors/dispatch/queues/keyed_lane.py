@@ -32,7 +32,7 @@ STALE_MIN = 1_024
 SHORT_LINE_MAX = 8  # entries
 MOVED_AT_ONCE = 250  # Jobs that one call moves from the FIFO to the lines of their keys.
 
-# Tells the lines of a lane apart: their keys, which are paired with the class of a `ResumingLine`.
+# Tells the lines of a lane apart: their keys, which are paired with the class of a special line.
 LineIdentity = KeyRow | tuple[type, KeyRow | None] | None
 
 
@@ -174,6 +174,17 @@ class CleanUpLine(ResumingLine):
         self.keyed.context.changed.append(self)
 
 
+class BudgetLine(KeyLine):
+    """The jobs of a lane that have the same keys, and have had to wait for a budget. They have a
+    line of their own, so that they do not hold up retries and undos."""
+
+    __slots__ = ()
+
+    @property
+    def identity(self) -> LineIdentity:
+        return BudgetLine, self.row
+
+
 class KeyedLane:
     """The ready jobs of one queue and task that have keys, or the worker requirements `wants`."""
 
@@ -255,6 +266,8 @@ class KeyedLane:
             priority, _, first = head
             row = row_of(first)
             is_free = limits is None or row is None or limits.may_start(self.key, row)
+            if is_free and limits is not None and limits.has_budgets:
+                is_free = limits.holding_budget(self.key, first) is None
             if is_free and not self.fair_by and row not in self._lines:
                 break
             end = first + 1
@@ -263,6 +276,27 @@ class KeyedLane:
                 end += 1  # The following jobs often have the same keys.
             self._line(row).add(self.fifo.move_first(priority, end))
             moved += end - first
+        return moved
+
+    def move_over_budget(self, line: KeyLine, limits: Headroom) -> int:
+        """Move the jobs that wait for a budget from the head of a line to their `BudgetLine`.
+        Return about how many were moved."""
+        moved = 0
+        while moved < MOVED_AT_ONCE and (head := line.head()) is not None:
+            if limits.holding_budget(self.key, head[2]) is None:
+                break
+            entry = line.unpack().move_first(head[0], head[2] + MOVED_AT_ONCE)
+            new_line = BudgetLine(self, line.row)
+            waiting = self._lines.setdefault(new_line.identity, new_line)
+            priority = entry.spec_row.spec.priority
+            if waiting.as_lane().has_later(priority, entry):
+                waiting.unpack().insert(priority, [entry])
+                self.context.changed.append(waiting)
+            else:
+                waiting.add(entry)
+            moved += entry.live
+        if moved and not line:
+            del self._lines[line.identity]
         return moved
 
     def set_first_aside(self, head: HeadKey) -> None:
@@ -398,6 +432,8 @@ class KeyedLane:
 
     def jobs_ahead(self, row: KeyRow, job: Job) -> int:
         """Count the jobs ahead of this one in its line."""
+        if not job.attempt and (waiting := self._lines.get((BudgetLine, row))):
+            return jobs_before(waiting.as_lane(), job)
         lane = self._lines[row].as_lane() if self.is_in_key_line(row, job) else self.fifo
         return jobs_before(lane, job)
 

@@ -23,11 +23,18 @@ from cluster.machine.jobs.assignment_limit_checks import (
     running_with_key,
     without_breakers,
 )
-from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, KeyUsages, SubjectCosts
+from cluster.machine.jobs.keys.limit_key_table import (
+    JobKey,
+    KeyRow,
+    KeyUsage,
+    KeyUsages,
+    SubjectCosts,
+)
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
+from cluster.machine.limits.budgets import budget_checks, holding_budgets
 from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.declared_limits import NO_LIMITS
-from cluster.machine.limits.table import MS_NS, LimitSubject, is_scoped
+from cluster.machine.limits.table import MS_NS, LimitSubject, is_scoped, without_scope
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -56,6 +63,7 @@ class Headroom:
             LimitSubject, KeyUsage
         ] = {}  # In-flight counters for queue and task limits.
         self.token_waits = TokenWaits()  # shared with `ReadyQueues`
+        self.has_budgets = False  # `ReadyQueues` refreshes it when limits change.
         self.tenants = frozenset[str]()
         self._keys_mark: object = None  # The version of the API keys that `tenants` was read from.
 
@@ -64,6 +72,9 @@ class Headroom:
         """Whether any limit or open circuit breaker exists. If not, callers skip all checks."""
         tables = self._state().tables
         return len(tables.limits) > 0 or bool(tables.breakers.open or tables.limits.in_code)
+
+    def refresh_budgets(self) -> None:
+        self.has_budgets = bool(self._state().tables.limits.budget_calendars)
 
     def forget(self) -> None:
         """Drop all in-flight reservations."""
@@ -217,6 +228,17 @@ class Headroom:
             return self.for_keys(self.with_scoped(lane, row.asks))[0] > 0
         return tables.limits.allows_one_more(row.places, count_uncommitted=True)
 
+    def holding_budget(self, lane: LaneKey, job_id: int) -> LimitSubject | None:
+        """Return the key value for whose budget a job waits. Assignments in flight do not count,
+        because the state machine refuses those that come too late."""
+        checks = holding_budgets(self._state(), lane, job_id)
+        if not checks:
+            return None
+        return checks[0].subject._replace(name=without_scope(checks[0].subject.name))
+
+    def has_budget(self, lane: LaneKey, keys: Sequence[JobKey]) -> bool:
+        return bool(budget_checks(self._state(), lane, keys))
+
     def for_keys(self, asks: SubjectCosts) -> Room:
         """Return the room for jobs with these keys."""
         return self._for_all(key_limit_checks(self._state().tables, asks))
@@ -347,6 +369,8 @@ class Headroom:
                 asks = () if row is None else tables.declared_limits.with_scoped(lane, row.asks)
                 job_demands = key_limit_checks(tables, asks)
                 if not all(self.room_under(demand)[0] for demand in job_demands):
+                    break
+                if self.has_budgets and self.holding_budget(lane, job_id):
                     break
                 self._reserve((job_id,), lane_demands + job_demands)
             elif type(row) is KeyUsage:

@@ -218,6 +218,7 @@ class ReadyQueues:
         if headroom is None:
             return
         self.headroom = headroom if headroom.is_limited else None
+        headroom.refresh_budgets()
         self.sticky = headroom.sticky
         self.accounts.keep_queues(headroom.fair_by)
         if headroom.has_weights != self.has_weights:
@@ -710,6 +711,8 @@ class ReadyQueues:
         headroom = self.headroom
         if headroom is None:
             return True
+        if headroom.has_budgets and headroom.has_budget((spec.queue, spec.name), keys):
+            return False
         if not ahead and headroom.counts_only_running and not self._keys.is_in_use(keys):
             return True
         asks = headroom.with_scoped((spec.queue, spec.name), subject_costs(keys))

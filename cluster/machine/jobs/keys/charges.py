@@ -13,10 +13,24 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.machine.limits.budget_tables import BudgetPeriod
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.keys.limit_key_table import JobKey
     from cluster.machine.jobs.storage.rows import Job
+
+
+class BudgetCharge(Struct, array_like=True, frozen=True, gc=False):
+    """The budget periods that a job's first start was charged to, under one key. `units` is the
+    estimate, or else the total that `reported_attempt` has reported."""
+
+    value: str
+    scope: str
+    periods: tuple[BudgetPeriod, ...]
+    units: int
+    reported_attempt: int = 0
 
 
 class Charge(Struct, array_like=True, frozen=True, gc=False):
@@ -24,6 +38,11 @@ class Charge(Struct, array_like=True, frozen=True, gc=False):
 
     attempt: int
     units: dict[str, int]
+    budgets: dict[str, BudgetCharge] = {}
+    is_undo: bool = False  # No budget applies to the job.
+
+
+NO_CHARGE = Charge(0, {})
 
 
 class Charges:
@@ -36,7 +55,7 @@ class Charges:
         """Store a reported total. Return the units still to charge, which may be negative."""
         row = self.by_job.get(job.id)
         units = row.units if row is not None and (is_durable or row.attempt == job.attempt) else {}
-        self.by_job[job.id] = Charge(job.attempt, {**units, key.name: total})
+        self._put_units(job, {**units, key.name: total})
         return total - units.get(key.name, key.cost)
 
     def add(self, job: Job, charged: Iterable[tuple[JobKey, int]]) -> None:
@@ -46,12 +65,31 @@ class Charges:
         for key, more in charged:
             units[key.name] = units.get(key.name, key.cost) + more
         if units:
-            self.by_job[job.id] = Charge(job.attempt, units)
+            self._put_units(job, units)
 
     def begin_run(self, job: Job, keys: tuple[JobKey, ...]) -> None:
         """Start the totals of a restarted function (continue-as-new) from zero."""
         if keys:
-            self.by_job[job.id] = Charge(job.attempt, {key.name: 0 for key in keys})
+            self._put_units(job, {key.name: 0 for key in keys})
+            for name, charge in self.by_job[job.id].budgets.items():
+                self.put_budget(job.id, name, replace(charge, units=0))
+
+    def _put_units(self, job: Job, units: dict[str, int]) -> None:
+        row = self.by_job.get(job.id, NO_CHARGE)
+        self.by_job[job.id] = replace(row, attempt=job.attempt, units=units)
+
+    def budget_of(self, job_id: int, name: str) -> BudgetCharge | None:
+        return self.by_job.get(job_id, NO_CHARGE).budgets.get(name)
+
+    def put_budget(self, job_id: int, name: str, charge: BudgetCharge) -> None:
+        row = self.by_job.get(job_id, NO_CHARGE)
+        self.by_job[job_id] = replace(row, budgets={**row.budgets, name: charge})
+
+    def is_undo(self, job_id: int) -> bool:
+        return self.by_job.get(job_id, NO_CHARGE).is_undo
+
+    def mark_undo(self, job_id: int) -> None:
+        self.by_job[job_id] = replace(NO_CHARGE, is_undo=True)
 
     def drop(self, job_ids: Iterable[int]) -> None:
         for job_id in job_ids:

@@ -1,4 +1,4 @@
-"""Corrects a key's rate limiter when a running job reports its actual cost."""
+"""Corrects a key's rate limiter and budget when a running job reports its actual cost."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
+from cluster.machine.limits.budgets import correct_charge
 from cluster.machine.limits.table import MS_NS
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ def correct_cost(state: State, command: CorrectCost, effects: Effects) -> Result
         return Rejected.UNKNOWN_KEY
     if state.level >= LEVEL_18:
         is_durable = job.id in tables.functions.declarations.by_job
+        correct_charge(state, job, key, command.cost, is_durable=is_durable)
         units = tables.job_keys.charges.replace_total(job, key, command.cost, is_durable=is_durable)
         if not units:
             return DONE

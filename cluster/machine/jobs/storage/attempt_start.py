@@ -37,12 +37,16 @@ Admit = Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]]
 
 
 def start_attempts(
-    state: State, ids: Sequence[int], worker_ids: Sequence[int], effects: Effects
+    state: State,
+    ids: Sequence[int],
+    worker_ids: Sequence[int],
+    effects: Effects,
+    over_budget: dict[int, str] | None = None,
 ) -> list[int]:
     """Start the next attempt of each job on its worker in `worker_ids`. Returns the refused job
-    ids."""
+    ids. For `over_budget`, see `admission_filter`."""
     table, index, overdue = state.tables.jobs, 0, _OverdueTimers(state)
-    admit = admission_filter(state)
+    admit = admission_filter(state, over_budget)
     refused: list[int] = []
     last_run_start = len(ids) - SHARE_JOBS_MIN if state.uses_fast_paths else -1
     previous = None  # While the specs of single rows alternate, a search for a run is wasted.

@@ -1,0 +1,82 @@
+"""Turns requests into budgets, and shows what a key value has spent."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TypedDict
+
+from cluster.actors.services_for_api import Services
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.name_validation import validation_error
+from cluster.machine.cells import own_cell
+from cluster.machine.limits.budgets import BudgetCheck, budgets_of
+from cluster.machine.limits.table import Budget, Limit, LimitSubject
+from cluster.machine.shards import shard_map
+from cluster.machine.state import State
+from quorate.wire.limits import WhenSpent, budget_fault
+from quorate.wire.parsing.budgets import period_around, units_and_period
+
+DEFAULTS = Budget(1, "d")
+
+
+class BudgetFields(TypedDict, total=False):
+    budget: str
+    timezone: str
+    when_spent: WhenSpent
+
+
+class SpendingFields(TypedDict, total=False):
+    spent: int
+    left: int
+    resets_at: datetime | None
+
+
+def budget_from(
+    text: str, timezone: str | None, when_spent: WhenSpent | None, defaults: Budget = DEFAULTS
+) -> Budget:
+    """Raises ProblemError if the fields are no budget."""
+    if fault := budget_fault(text, timezone):
+        raise validation_error("/budget", fault)
+    fails = defaults.fails if when_spent is None else when_spent == "fail"
+    return Budget(*units_and_period(text), timezone or defaults.timezone, fails)
+
+
+def replaced_budget(state: State, subject: LimitSubject) -> Budget:
+    """Returns the budget from which an override takes the options that it leaves out. With another
+    time zone, the override would count from zero."""
+    limits = state.tables.limits
+    replaced = [limits.declared(subject), *map(limits.as_in_code, limits.scoped_subjects(subject))]
+    return next((budget for limit in replaced for budget in limit.budgets), DEFAULTS)
+
+
+def budget_fields(limit: Limit) -> BudgetFields:
+    """Of the budgets of several releases, shows the smallest."""
+    if not limit.budgets:
+        return {}
+    budget = min(limit.budgets, key=lambda each: each.units)
+    when_spent: WhenSpent = "fail" if budget.fails else "wait"
+    return {"budget": budget.text, "timezone": budget.timezone, "when_spent": when_spent}
+
+
+def spending_fields(services: Services, subjects: list[LimitSubject]) -> SpendingFields:
+    """Describes the budget with the least left, among those in force for these key values."""
+    state = services.raft.state
+    checks = [check for each in subjects if each.value for check in budgets_of(state, each)]
+    if not checks:
+        return {}
+    check = min(checks, key=lambda each: (each.left, -each.resets_ms))
+    if not check.spent and _is_counted_elsewhere(state, subjects[0]):
+        return {}
+    resets_at = time_field(resets_ms(services, check))
+    return {"spent": check.spent, "left": check.left, "resets_at": resets_at}
+
+
+def _is_counted_elsewhere(state: State, subject: LimitSubject) -> bool:
+    shards = shard_map(state)
+    if shards is None or shards.key != subject.name:
+        return False
+    return shards.cell_of(subject.value) != own_cell(state)
+
+
+def resets_ms(services: Services, check: BudgetCheck) -> int:
+    return check.resets_ms or period_around(services.raft.now_ms, *check.budget.calendar)[1]
