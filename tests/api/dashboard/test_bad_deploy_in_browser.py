@@ -16,8 +16,10 @@ from dashboard_shop import ask
 from cluster import Node, Settings
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.jobs.dead_letters import dead_letter_routes
+from cluster.api.jobs.many import bulk_cancel_retry_status
 from quorate import Client
 from quorate.testing import free_port
+from quorate.wire.bulk_operations import IDS_MAX
 from tests import nightly
 
 pytestmark = [
@@ -81,9 +83,8 @@ async def test_one_cause_of_many_is_found_fixed_and_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # At either size, the replay takes more than one request.
-    monkeypatch.setattr(
-        dead_letter_routes, "IDS_MAX", nightly.size(2_000, dead_letter_routes.IDS_MAX)
-    )
+    for module in (dead_letter_routes, bulk_cancel_retry_status):
+        monkeypatch.setattr(module, "IDS_MAX", nightly.size(2_000, IDS_MAX))
     fixed, others = 25_000 // DIVISOR, 15_000 // DIVISOR
     async with node_of(tmp_path) as (node, url), Client([url]) as client:
         every = orders()
