@@ -30,7 +30,7 @@ class Taker:
         self._pools = DispatchPools()
         self._session = Session(1, None, 0, 0)
         registry = SimpleNamespace(capacity=self._pools, sessions={})
-        self._matcher = Matcher(SimpleNamespace(state=state), registry, ready, headroom)
+        self._matcher = Matcher(SimpleNamespace(state=state, now_ms=0), registry, ready, headroom)
 
     def take(
         self, count: int, queues: Sequence[str] = ("*",), tasks: Sequence[str] = ("mail",)
