@@ -101,8 +101,8 @@ const isUncertain = (error) => error.status === 0 || (error.status >= 500 && err
 
 /** Whether the repeat of a successful request may get this refusal. Routes that only set a state
  * keep no response for the idempotency key, and say that the state is set already. */
-const mayFollowSuccess = (error) =>
-  [404, 409].includes(error.status) && !["already_applied", "unconfirmed"].includes(error.code);
+const mayFollowSuccess = (error) => [404, 409, 412].includes(error.status)
+  && !["already_applied", "unconfirmed"].includes(error.code);
 
 /** Sends a request, and repeats it for a while if the node or the leader is away. `unsettled` keeps
  * the idempotency key of each request until the cluster has given a definite response. So a request
