@@ -186,3 +186,8 @@ async def test_why_and_the_notice_cover_steps() -> None:
         assert "(OSError)" in notice.text
         await world.settle()
     assert statuses(world) == {"completed": 40}
+
+
+async def test_functions_under_a_rate_leave_a_broken_worker() -> None:
+    found = await functions_with_a_broken_step(0, 2, 30, rate="2/s", max_retries=1)
+    assert found == {"completed": 30}

@@ -495,14 +495,12 @@ class ReadyQueues:
         """Insert retries that were set aside at their old positions."""
         others: list[JobEntry] = []
         for job in jobs:
-            if self._add_if_cleaning_up(job):
-                continue
             key = job.spec_row.lane
             is_resuming = self._functions.is_suspended(job.id, job.attempt)
             is_plain = job.id not in self._keys.jobs and self.context.order(key[0]) == NO_ORDER
-            if is_resuming and is_plain:
+            if is_resuming and is_plain and not self._passes_breakers(job.id):
                 self._lane(key).insert(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST, [job])
-            else:
+            elif not self._add_if_resuming(job):
                 others.append(job)
         self._insert(others)
 
