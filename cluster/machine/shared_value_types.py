@@ -65,6 +65,7 @@ class KeyChange(Struct, array_like=True, frozen=True, gc=False):
     name: str
     value: str = ""
     cost: Count = 1
+    is_one_given: bool = False  # as in `JobKey`
 
 
 KeyChanges = tuple[KeyChange, ...]

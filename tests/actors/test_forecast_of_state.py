@@ -25,8 +25,9 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
+from cluster.machine.limits.budget_tables import Account, BudgetPeriod, OpenBudgetPeriod
 from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import Limit, SetLimit, rate_of
+from cluster.machine.limits.table import Budget, Limit, SetLimit, rate_of
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -350,3 +351,13 @@ def test_only_the_runs_that_start_take_slots(every_ms: int, overlap: str, slots:
     limit = SetLimit("queue", "mail", concurrency=2)
     found = told(state_of(limit, _schedule(every_ms, overlap), jobs("mail", 2_000)))
     assert 2_000 - found.waiting[-1] == pytest.approx(720 * (2 - slots), rel=0.2)
+
+
+def test_a_job_that_waits_for_a_budget_ends_in_the_next_period() -> None:
+    state = state_of(SetLimit("key", "customer", budgets=(Budget(5, "d"),)))
+    resets_ms = NOW_MS + 3 * HOUR_MS
+    tell(state, OpenBudgetPeriod(BudgetPeriod("d", "UTC", 0, resets_ms)))
+    state.tables.budget_spending.add(Account("customer", "ann", "d", "UTC"), "", 5)
+    tell(state, jobs("api", 1), KeyJobs([KeySet((JobKey("customer", "ann", 5),))], [1]))
+    (api,) = told(state).queues
+    assert api.empty_ms == pytest.approx(resets_ms, abs=0.3 * HOUR_MS)

@@ -82,3 +82,19 @@ async def test_a_rate_on_a_sharded_task_is_refused_before_and_after_the_map(tmp_
         await shop.shard()
         with pytest.raises(QuorateError, match="each cell would apply its concurrency or rate"):
             await shop.deploy("4", rate="5/s")
+
+
+async def test_a_budget_is_counted_in_the_values_cell_and_a_new_map_names_it(
+    tmp_path: Path,
+) -> None:
+    async with running_shop(tmp_path, "c2") as shop:
+        await shop.admin.limits.set("customer", budget="10/month")
+        stays = shop.customer_in("home")
+        moves = shop.customer_in("c2")
+        for customer in (stays, moves):
+            job = await shop.web.ship.submit(customer, 1, costs={"customer": 7})
+            await job.result()
+            assert (await shop.admin.limits.get("customer", customer)).left == 3
+        change = await shop.shard("home")
+        assert any(f"budgets of customer {moves} restart" in each for each in change.warnings)
+        assert (await shop.admin.limits.get("customer", moves)).left == 10

@@ -222,7 +222,7 @@ def _needs_fields(needs: Needs | None) -> dict[str, Any]:
     keys, wants = ((), None) if needs.keys is None else (needs.keys.keys, needs.keys.wants)
     return {
         "keys": {without_tenant(key.name): key.value for key in keys},
-        "costs": {without_tenant(key.name): key.cost for key in keys if key.cost != 1},
+        "costs": {without_tenant(key.name): key.cost for key in keys if key.has_cost},
         "locks": [*map(without_tenant, needs.locks)],
         **({} if wants is None else placement_fields(wants)),
         "description": notes.description,

@@ -10,7 +10,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, KeySet
+from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, GivenCost, JobKey, KeySet
 from cluster.machine.views import JobView
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, release_of, with_release
 from quorate.wire.jobs import JobChangesRequest, JobPatchRequest, JobRequest
@@ -87,7 +87,10 @@ def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobK
     for name, value in keys.items():
         check_label(name, "/keys")
         check_label(value, f"/keys/{name}")
-    return tuple(JobKey(with_tenant(n), v, costs.get(n, 1)) for n, v in sorted(keys.items()))
+    return tuple(
+        JobKey(with_tenant(name), value, int(costs.get(name, 1)), costs.get(name) is GivenCost.ONE)
+        for name, value in sorted(keys.items())
+    )
 
 
 def requested_release(request: JobRequest | JobChangesRequest) -> str:

@@ -175,7 +175,7 @@ class ValidatedOptionsCache:
             for at, key in enumerate(plan.keys):
                 if not is_label(value := keys[plan.key_names[at]]):
                     return None
-                job.keys += (JobKey(key.name, value, key.cost),)
+                job.keys += (JobKey(key.name, value, key.cost, key.is_one_given),)
         if plan.shards is not None and not plan.shards.has(job):
             return None  # The ordinary route refuses or forwards the job.
         if metadata is not None or description is not None:

@@ -17,6 +17,7 @@ from cluster.insight.forecast.historical_job_statistics import (
     TaskStatistics,
 )
 from cluster.insight.forecast.key_and_lock_grouping import (
+    BUDGET_KEY_NAME,
     NO_CONSTRAINTS,
     Constraints,
     KeyGroups,
@@ -30,6 +31,7 @@ from cluster.machine.shared_value_types import PRIORITY_DEFAULT
 from cluster.machine.state import State
 from cluster.policy.dispatch import GateInputs, blocking_gates
 
+UNPACED_MS = 0.001  # an interval between starts that delays no job
 ASSUMED_RUN_MS = 10_000.0  # run time assumed for a task that has never finished
 
 
@@ -112,6 +114,10 @@ class JobKinds:
         for subject, cost in key_costs:
             if subject in self._key_groups.capacities:
                 limits.append((self._shared_limit(subject, "key_limit"), cost))
+            elif subject.name == BUDGET_KEY_NAME:
+                wait_ms = int(subject.value) - self._now_ms
+                limit = ModelLimit("budget_spent", interval_ms=UNPACED_MS, free_ms=wait_ms)
+                limits.append((self._add_limit(limit), cost))
         if requirements is not None and requirements.resources:
             concurrency = sum(
                 forecast_pools.groups[pool].jobs_that_fit(requirements) for pool in pools

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from cluster.insight.forecast.discrete_time_model import ENDLESS
 from cluster.machine.jobs.assignment_limit_checks import key_limit_checks
 from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
+from cluster.machine.limits.budgets import BudgetCheck
 from cluster.machine.limits.table import MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants
@@ -22,6 +23,7 @@ from cluster.machine.workers.job_requirements import Wants
 KEYS_MAX = 50  # key values and locks that are modelled individually
 DISTINCT_COST_MAX = 5  # costs of at least this much are replaced by their mean
 LOCK_KEY_NAME = "\0lock"  # the pseudo key name under which locks are modelled
+BUDGET_KEY_NAME = "\0budget"  # a pseudo key, whose value is the time at which a budget resets
 
 # What distinguishes a job within its queue and task: its keys, worker requirements and locks.
 Constraints = tuple[SubjectCosts, Wants | None, tuple[str, ...]]
@@ -57,7 +59,8 @@ class KeyGroups:
                 job_counts[lock_subject(name)] += count
         groups = defaultdict[tuple[str, LimitAllowance], list[LimitSubject]](list)
         for subject, _ in job_counts.most_common()[KEYS_MAX:]:
-            groups[subject.name, self.capacity_of(subject)].append(subject)
+            if subject.name != BUDGET_KEY_NAME:
+                groups[subject.name, self.capacity_of(subject)].append(subject)
         group_by_subject: dict[LimitSubject, LimitSubject] = {}
         for number, ((name, capacity), members) in enumerate(groups.items()):
             group = LimitSubject("key", name, f"\0{number}")
@@ -103,6 +106,15 @@ class KeyGroups:
             )  # its limit and its breaker
         row = self._tables.locks.by_name.get(subject.value)
         return LimitAllowance(row.size if row is not None else 1)
+
+
+def with_budget_wait(constraints: Constraints, holding: list[BudgetCheck]) -> Constraints:
+    """Lets a job wait for the next period of the budgets that hold it back now."""
+    if not holding:
+        return constraints
+    key_costs, requirements, locks = constraints
+    subject = LimitSubject("key", BUDGET_KEY_NAME, str(max(each.resets_ms for each in holding)))
+    return (*key_costs, (subject, 1)), requirements, locks
 
 
 def lock_subject(name: str) -> LimitSubject:

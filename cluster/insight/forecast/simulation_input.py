@@ -21,12 +21,16 @@ from cluster.insight.forecast.discrete_time_model import JobCohort, ModelInput, 
 from cluster.insight.forecast.excluded_queues_and_tasks import is_excluded
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.job_classification import JobKinds
-from cluster.insight.forecast.key_and_lock_grouping import NO_CONSTRAINTS, Constraints
+from cluster.insight.forecast.key_and_lock_grouping import (
+    NO_CONSTRAINTS,
+    Constraints,
+    with_budget_wait,
+)
 from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, all_spans, sub_span
-from cluster.machine.limits.budgets import BudgetCheck, budget_checks, holding, holding_budgets
+from cluster.machine.limits.budgets import budget_checks, holding, holding_budgets
 from cluster.machine.state import State
 from cluster.machine.tables import Job, SpecRow
 
@@ -225,8 +229,9 @@ class _InputBuilder:
         if job.state == lifecycle.RUNNING:
             self._running.append((job, constraints))
         elif id(spec) not in self._excluded_specs:
-            due_ms = _after_budgets(job.run_at_ms, holding_budgets(self._state, spec.lane, job.id))
-            self._count_waiting(spec, constraints, job.id, due_ms, 1)
+            budgets = holding_budgets(self._state, spec.lane, job.id)
+            constraints = with_budget_wait(constraints, budgets)
+            self._count_waiting(spec, constraints, job.id, job.run_at_ms, 1)
 
     def _read_span(self, span: QueueEntry) -> None:
         """Counts a range of jobs that differ at most in their keys. Working by range
@@ -236,14 +241,15 @@ class _InputBuilder:
             by_keys = Counter(map(self._keys_by_job.get, span.ids()))
         for row, jobs in by_keys.items():
             if jobs:
-                has_budgets = self._state.tables.limits.budget_calendars
-                keys = row.keys.keys if row is not None and has_budgets else ()
-                budgets = holding(budget_checks(self._state, span.spec_row.lane, keys))
+                constraints = self._constraints_of(span.spec_row.lane, span.id, row)
+                if row is not None and self._state.tables.limits.budget_calendars:
+                    checks = budget_checks(self._state, span.spec_row.lane, row.keys.keys)
+                    constraints = with_budget_wait(constraints, holding(checks))
                 self._count_waiting(
                     span.spec_row,
-                    self._constraints_of(span.spec_row.lane, span.id, row),
+                    constraints,
                     span.id,
-                    _after_budgets(span.run_at_ms, budgets),
+                    span.run_at_ms,
                     jobs,
                 )
 
@@ -441,8 +447,3 @@ def build_input(
         set() if has_full_day else builder.steady_queues(), pools.uncertain_from_ms,
         kinds.small_samples, builder.due,
     )  # fmt: skip
-
-
-def _after_budgets(due_ms: int, budgets: list[BudgetCheck]) -> int:
-    """A job that waits for a budget counts as due when the next period begins."""
-    return max([due_ms, *(each.resets_ms for each in budgets)])

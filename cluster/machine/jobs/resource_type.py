@@ -150,6 +150,8 @@ RESOURCE_TYPE = ResourceType(
         ),
         LEVEL_18: (
             "KeyedJob.charge",
+            "JobKey.is_one_given",
+            "KeyChange.is_one_given",
             "JobSpec.has_own_retries",
             "FailByOutage.not_before_ms",
             "Dependents.supersedes",

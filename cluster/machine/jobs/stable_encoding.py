@@ -39,7 +39,7 @@ from cluster.machine.schedules.commands import (
     TriggerDatedSchedule,
 )
 from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
-from cluster.machine.shared_value_types import JobChanges, JobSpec, RetrySpec
+from cluster.machine.shared_value_types import JobChanges, JobSpec, KeyChange, RetrySpec
 from cluster.machine.task_declarations import Declaration
 from cluster.machine.undo.commands import BeginUndo, Undo
 from cluster.machine.workers.attempt_cost import Use
@@ -63,6 +63,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     RetrySpec: "strategy base_ms max_ms jitter",
     JobChanges: "payload queue priority max_retries timeout_ms",
     JobKey: "name value cost",
+    KeyChange: "name value cost",
     KeySet: "keys wants",
     Wants: "resources requires avoids prefers",
     Needs: "locks keys notes",

@@ -276,3 +276,59 @@ async def test_the_test_kit_runs_an_undo_whose_budget_is_spent() -> None:
     with eager(app, raises=False) as jobs:
         await agent.submit()
     assert [job.status for job in jobs if job.name == "retract"] == ["completed"]
+
+
+async def test_jobs_that_wait_for_a_budget_need_no_workers(site: Site) -> None:
+    ask = await started(site, budget="1/month")
+    await ask.submit_many(["ann"] * 50)
+    await asyncio.sleep(30)
+    (pool,) = (await site.client.transport.json("GET", "/v1/scaling"))["items"]
+    assert (pool["held_by"], pool["held_jobs"]) == (["budget_spent"], 49)
+    assert pool["wanted_slots"] == 0
+
+
+async def test_a_deploy_keeps_the_count_and_the_smaller_budget_holds(site: Site) -> None:
+    old = site.app()
+    ask = metered(old, budget="400/month")
+    worker = await site.start(old, release="1")
+    jobs = [await ask.submit("ann") for _ in range(3)]
+    new = site.app()
+    metered(new, budget="800/month")
+    await site.start(new, release="2")
+    assert await statuses(site, jobs) == ["completed", "budget_spent", "budget_spent"]
+    await site.stop(worker)
+    await asyncio.sleep(30)
+    assert await statuses(site, jobs) == ["completed", "completed", "budget_spent"]
+
+
+@pytest.mark.parametrize("way", ["declared", "submitted", "batch", "called", "step"])
+async def test_a_cost_of_one_counts(site: Site, way: str) -> None:
+    app = site.app()
+    app.limit("customer", budget="2/month")
+    costs = {"customer": 1}
+    declared: dict[str, Any] = {"costs": costs} if way in ("declared", "step") else {}
+
+    @app.task(keys={"customer": Argument("customer")}, **declared)
+    async def ask(customer: str) -> str:
+        return customer
+
+    @app.task()
+    async def agent(ctx: Context) -> None:
+        await ctx.call("ask", ask.with_options(costs=costs), "ann")
+
+    flow = app.workflow("asking")
+    flow.add(ask, payload={"customer": "ann"})
+    await site.start(app)
+    for _ in range(3):
+        if way == "declared":
+            await site.client.submit("ask", {"customer": "ann"})
+        elif way == "submitted":
+            await ask.submit("ann", costs=costs)
+        elif way == "batch":
+            await ask.submit_many(["ann"] * 20, costs=costs)
+        elif way == "called":
+            await agent.submit()
+        else:
+            await flow.submit()
+    await asyncio.sleep(5)
+    assert await spent(site) == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 
@@ -41,4 +42,29 @@ async def test_the_lists_show_both_values(
         assert "up to 6 (adaptive) (shop)" in listed
         assert "unlimited; up to 6 (adaptive) (shop, overridden)" in listed
         assert "has no override; declared: concurrency" in await run("limits delete host slow")
+        await app.close()
+
+
+@pytest.mark.slow
+async def test_the_commands_show_and_override_a_budget(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(command: str) -> str:
+        monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+        await asyncio.to_thread(main, [*command.split(), "--nodes", url])
+        return "".join(capsys.readouterr())
+
+    async with local_node() as url:
+        app = Scheduler(url, name="shop")
+        app.limit("customer", budget="1000/month", timezone="Asia/Tokyo")
+        ask = app.task("ask", keys={"customer": "ann"}, costs={"customer": 321})(lambda: None)
+        async with Worker(app):
+            await (await ask.submit()).result()
+        for command in ("limits list", "limits show customer ann"):
+            shown = await run(command)
+            assert "1000/month in Asia/Tokyo (shop)" in shown
+            assert {"321", "679"} <= {*shown.split()}
+        printed = await run("limits set customer ann --budget 2000/month --when-spent fail")
+        assert "has a budget of 2000/month in Asia/Tokyo that fails further jobs" in printed
+        assert json.loads(await run("limits show customer ann --json"))["left"] == 1679
         await app.close()

@@ -1,4 +1,4 @@
-// Pauses, limits and circuit breakers of tasks and keys.
+// Pauses, limits, budgets and circuit breakers of tasks and keys.
 import { Action, Dialog } from "./actions.js";
 import { query } from "./api.js";
 import { Fields, useForm } from "./fields.js";
@@ -63,6 +63,7 @@ function limitFields(row) {
       ...field("breaker", "Circuit breaker", "limit", "failures in a row that open it"),
       min: 1,
     },
+    budget: row.key != null && field("budget", "Budget", "name", "no budget; 100000/d, 9000/month"),
   };
 }
 
@@ -89,8 +90,8 @@ function NewLimit() {
       attributes: { placeholder: "empty: each value separately" },
     },
   });
-  const limits = useForm(limitFields({}));
   const { kind, name = "", value } = subject.values;
+  const limits = useForm(limitFields(kind === "key" ? { key: name } : {}));
   return html`<${Dialog} title="New limit" verb="Set"
       to=${targetsOf(kind === "key" ? { key: name, value } : { name }).change}
       act=${(run) => run.send(limits.changes, { creates: "/name" })}
@@ -98,11 +99,24 @@ function NewLimit() {
     <${Fields} form=${subject} /><${Fields} form=${limits} /><//>`;
 }
 
+function budgetText({ budget, timezone, when_spent: whenSpent }) {
+  const zone = timezone === "UTC" ? "" : ` in ${timezone}`;
+  const failing = whenSpent === "fail" ? " that fails further jobs" : "";
+  return `budget ${budget}${zone}${failing}`;
+}
+
+function Spending({ each }) {
+  if (each.spent == null) return null;
+  return html`${each.left === 0 && html`<span class="status held">budget spent</span> `}
+    ${`${each.spent} spent, ${each.left} left, resets `}<${Time} at=${each.resets_at} />${" · "}`;
+}
+
 function phrasesOf(each) {
   return [
     each.concurrency && `${brief(each.concurrency)} at a time`,
     each.current_concurrency ? `adaptive, now ${brief(each.current_concurrency)}` : each.adaptive && "adaptive", each.rate,
     each.breaker && `circuit breaker after ${each.breaker} ${each.breaker === 1 ? "failure" : "failures"}`, each.weight && `weight ${each.weight}`,
+    each.budget && budgetText(each),
   ].filter(Boolean);
 }
 
@@ -118,6 +132,7 @@ function Said({ each }) {
   const said = [...phrasesOf(each), ...unlimited, ...(each.declared_limits || []).map(declaredText)];
   return html`${each.paused && html`<span class="status held">paused</span> `}
     ${openedAt(each) && html`<span class="status failed">breaker open</span> <${Time} at=${openedAt(each)} />${" · "}`}
+    <${Spending} each=${each} />
     <span class="soft">${[openedAt(each) && "probing with one job at a time", each.note, ...said].filter(Boolean).join(" · ")}</span>`;
 }
 

@@ -42,6 +42,7 @@ export const Time = ({ at }) =>
 const WORDS = {
   scheduled: "scheduled", retrying: "retrying", no_worker: "no worker",
   queue_limit: "queue limit", task_limit: "task limit", tenant_limit: "tenant limit", dependencies: "waits for jobs", waiting: "waiting",
+  budget_spent: "budget spent",
 };
 const BY_ITSELF = ["ready", "scheduled", "retrying", "queue_limit", "task_limit", "tenant_limit", "dependencies", "waiting"];
 

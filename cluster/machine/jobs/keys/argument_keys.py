@@ -12,11 +12,19 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import DecodeError, Struct, json
+from msgspec.structs import astuple
 
 from cluster.machine.access.tenant_records import tenant_names
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, JobKeys, KeySet
+from cluster.machine.jobs.keys.limit_key_table import (
+    KEYS_MAX,
+    GivenCost,
+    JobKey,
+    JobKeys,
+    KeySet,
+    marked_costs,
+)
 from cluster.machine.shared_value_types import JobSpec, KeyChange, KeyChanges
 from cluster.machine.task_declarations import declarations, row_name
 from quorate.wire.key_paths import key_in
@@ -36,8 +44,12 @@ class ArgumentKey(NamedTuple):
 
 
 def argument_keys(
-    tenant: str, paths: Mapping[str, list[list[str]]] | None, costs: Mapping[str, int] | None
+    tenant: str,
+    paths: Mapping[str, list[list[str]]] | None,
+    costs: Mapping[str, int] | None,
+    level: int,
 ) -> list[ArgumentKey]:
+    costs = marked_costs(costs) if costs and level >= LEVEL_18 else costs
     prefix = f"{tenant}." if tenant else ""
     return [
         ArgumentKey(prefix + name, each, (costs or {}).get(name, 1))
@@ -50,13 +62,14 @@ def key_changes(
 ) -> KeyChanges:
     """Return how a job's keys change with its payload. While an argument stays the same, its key
     keeps the value that a caller may have chosen."""
-    costs = {key.name: key.cost for key in keys}
+    costs = {key.name: key.marked_cost for key in keys}
     changes = []
     for name, paths, cost in declared:
         value = key_in(payload, paths)
         old_value = key_in(old_payload, paths) if name in costs else None
         if value != old_value:
-            changes.append(KeyChange(name, value or "", costs.get(name, cost)))
+            kept = costs.get(name, cost)
+            changes.append(KeyChange(name, value or "", int(kept), kept is GivenCost.ONE))
     return tuple(changes)
 
 
@@ -64,7 +77,7 @@ def replacing_keys(old: Iterable[JobKey], new: KeySet | None) -> KeyChanges:
     """Return the changes that turn the old keys into the new keys."""
     removals = [KeyChange(key.name) for key in old]
     keys = () if new is None else new.keys
-    return (*removals, *(KeyChange(key.name, key.value, key.cost) for key in keys))
+    return (*removals, *(KeyChange(*astuple(key)) for key in keys))
 
 
 def changed_keys(keys: Iterable[JobKey], changes: KeyChanges) -> tuple[JobKey, ...]:
@@ -72,7 +85,7 @@ def changed_keys(keys: Iterable[JobKey], changes: KeyChanges) -> tuple[JobKey, .
     for change in changes:
         by_name.pop(change.name, None)
         if change.value and len(by_name) < KEYS_MAX:
-            by_name[change.name] = JobKey(change.name, change.value, change.cost)
+            by_name[change.name] = JobKey(*astuple(change))
     return tuple(by_name[name] for name in sorted(by_name))
 
 
@@ -151,7 +164,9 @@ def readable_keys(state: State, spec: JobSpec) -> list[ArgumentKey]:
         row = declarations(state).find(row_name(declarer, spec.name))
         for variant in () if row is None else _variants(row.definition):
             if _applies_in(state, variant, served):
-                return argument_keys(tenant, variant.options.key_paths, variant.options.costs)
+                return argument_keys(
+                    tenant, variant.options.key_paths, variant.options.costs, state.level
+                )
     return []
 
 

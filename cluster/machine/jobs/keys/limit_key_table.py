@@ -7,7 +7,8 @@ therefore share a block, and a job without keys costs nothing.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum
 from itertools import chain, compress, repeat
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -35,6 +36,17 @@ KEYS_MAX = limits.KEYS_MAX  # per job
 ONE_KEY = 2  # the length of a tuple with one name and one value
 
 
+class GivenCost(IntEnum):
+    """Tells a cost of 1 that a job has been given from the default, while its keys are built."""
+
+    ONE = 1
+
+
+def marked_costs(costs: Mapping[str, int]) -> dict[str, int]:
+    """Call it only from feature level 18 on."""
+    return {name: GivenCost.ONE if cost == 1 else cost for name, cost in costs.items()}
+
+
 class JobKey(Struct, array_like=True, frozen=True, gc=False):
     """One limit key of a job. `cost` is how many starts the job counts as under the key's rate
     limit."""
@@ -42,6 +54,7 @@ class JobKey(Struct, array_like=True, frozen=True, gc=False):
     name: Name
     value: Name
     cost: Count = 1
+    is_one_given: bool = False  # The job's `costs` name this key, with the cost 1.
 
     @property
     def subject(self) -> LimitSubject:
@@ -50,7 +63,11 @@ class JobKey(Struct, array_like=True, frozen=True, gc=False):
     @property
     def has_cost(self) -> bool:
         """Whether the job has `costs` for this key."""
-        return self.cost != 1
+        return self.cost != 1 or self.is_one_given
+
+    @property
+    def marked_cost(self) -> int:
+        return GivenCost.ONE if self.is_one_given else self.cost
 
 
 class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
@@ -61,7 +78,7 @@ class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
 
     @property
     def at(self) -> At:
-        if self.wants is not None or any(key.cost != 1 for key in self.keys):
+        if self.wants is not None or any(key.cost != 1 or key.is_one_given for key in self.keys):
             return self
         return tuple(chain.from_iterable([(key.name, key.value) for key in self.keys]))
 
@@ -326,7 +343,7 @@ class JobKeys:
     def add(self, job_id: int, keys: tuple[JobKey, ...]) -> None:
         """Give keys to a job that has neither keys nor worker requirements."""
         key = keys[0]
-        if len(keys) > 1 or key.cost != 1:
+        if len(keys) > 1 or key.cost != 1 or key.is_one_given:
             self.put(job_id, KeySet(keys))
             return
         values = self._values.get(key.name) or self._values_of(key.name)
@@ -337,7 +354,11 @@ class JobKeys:
         """Do `add` for each of these jobs that has keys."""
         if {*map(len, keys)} == {1}:
             name = keys[0][0].name
-            values = [key.value for (key,) in keys if key.name == name and key.cost == 1]
+            values = [
+                key.value
+                for (key,) in keys
+                if key.name == name and key.cost == 1 and not key.is_one_given
+            ]
             if len(values) == len(keys):
                 self.attach_all(job_ids, self.rows_of((name,), (values,)))
                 return
