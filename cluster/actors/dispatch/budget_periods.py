@@ -26,7 +26,10 @@ class BudgetPeriodOpener(Actor):
         super().__init__()
         self._raft = raft
         self._proposer = proposer
-        raft.on_effects(lambda effects, index: self.tell(None), "limits_changed", leader_only=True)
+        raft.on_effects(self._on_limits_changed, "limits_changed", leader_only=True)
+
+    def _on_limits_changed(self, *_: object) -> None:
+        self.tell(None)
 
     async def on_start(self) -> None:
         self.tell(None)

@@ -230,7 +230,7 @@ def count_waiting(ready: ReadyQueues, state: State) -> Yielding[list[DemandGroup
             kind = JobProfile.of(lane.key, lane.row)
             groups.append(DemandGroup(kind, jobs, waits_for_budget=waits))
         elif tables.job_keys.jobs:
-            groups += yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)
+            groups += yield from _group_by_keys(state, lane, jobs)
         else:
             groups.append(DemandGroup(JobProfile(*lane.key), jobs))
     return groups
