@@ -331,8 +331,10 @@ class MemoryNode(SingleNode):
         job_keys, row = self.state.tables.job_keys, self.state.tables.jobs.row(job.job_id)
         if row is None:
             return
-        if not has_replayed:
-            job_keys.charges.drop([row.id])
+        if has_replayed:
+            job_keys.charges.continue_budgets(row)
+        else:
+            job_keys.charges.forget_totals(row)
         further = [(key, key.cost if has_replayed else 0) for key in job_keys.of(row.id)]
         job_keys.charges.add(row, further)
         for name, amount in used.items():

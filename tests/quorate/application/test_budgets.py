@@ -256,6 +256,30 @@ async def test_the_test_kit_enforces_budgets() -> None:
         assert (await app.client.limits.get("customer", "ann")).left == 0
 
 
+@pytest.mark.parametrize(("is_durable", "spent"), [(False, 80), (True, 50)])
+async def test_the_test_kit_corrects_a_budget(is_durable: bool, spent: int) -> None:
+    """The reports of a plain job's attempts add up. A function reports the total of its run."""
+    app = Scheduler(name="shop")
+    app.limit("customer", budget="400/month")
+
+    @app.task(**METERED)
+    async def ask(customer: str, ctx: Context) -> None:
+        if is_durable:
+            await ctx.run("outline", str)
+            ctx.used("customer", 30)
+            await ctx.event("approved", timeout="1d")
+        elif ctx.attempt == 1:
+            ctx.used("customer", 30)
+            raise ConnectionError
+        ctx.used("customer", 50)
+
+    with eager(app) as jobs:
+        await ask.submit("ann")
+        await app.client.events.send("approved")
+        assert jobs[0].status == "completed"
+        assert (await app.client.limits.get("customer", "ann")).spent == spent
+
+
 async def test_the_test_kit_runs_an_undo_whose_budget_is_spent() -> None:
     app = Scheduler(name="shop")
     app.limit("customer", budget="400/month")

@@ -74,6 +74,15 @@ class Charges:
             for name, charge in self.by_job[job.id].budgets.items():
                 self.put_budget(job.id, name, replace(charge, units=0))
 
+    def forget_totals(self, job: Job) -> None:
+        """For the test kit: this attempt's totals start anew. The charged budgets stay."""
+        self._put_units(job, {})
+
+    def continue_budgets(self, job: Job) -> None:
+        """For the test kit: this attempt's report replaces those of the earlier attempts."""
+        for name, charge in self.by_job.get(job.id, NO_CHARGE).budgets.items():
+            self.put_budget(job.id, name, replace(charge, reported_attempt=job.attempt))
+
     def _put_units(self, job: Job, units: dict[str, int]) -> None:
         row = self.by_job.get(job.id, NO_CHARGE)
         self.by_job[job.id] = replace(row, attempt=job.attempt, units=units)
