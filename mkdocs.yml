@@ -79,6 +79,7 @@ nav:
           - use/client.md
       - Long processes:
           - use/functions.md
+          - use/agents.md
           - use/repairs.md
           - use/mailboxes.md
           - use/workflows.md

@@ -1,7 +1,7 @@
 import js from "@eslint/js";
 import globals from "globals";
 
-const IN_BROWSER = ["cluster/**/*.js", "docs/**/*.js"];
+const IN_BROWSER = ["cluster/**/*.js", "docs/**/*.js", "examples/**/static/*.js"];
 
 export default [
   js.configs.recommended,

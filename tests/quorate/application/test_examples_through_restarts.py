@@ -68,12 +68,19 @@ class Case(NamedTuple):
 MIGRATE = "example.execute_from_command_line(['site', 'migrate'])"
 SHIP = Case("await example.ship.submit_many(['1', '2'])", 2, shows="order 2 shipped")
 START_PROVIDER = (
-    "from aiohttp.test_utils import TestServer; from llm_provider import Provider; "
+    "from aiohttp.test_utils import TestServer; from assistant.provider import Provider; "
     "server = TestServer(Provider().application()); await server.start_server(); "
     "example.PROVIDER = f'http://127.0.0.1:{server.port}'"
 )
 CASES = {
     "agent": Case("await example.support.submit({'order': 8})", shows="30 euros are"),
+    "assistant.agent": Case(
+        "await database.main(); await example.write_mail.submit(uuid4(), 'ann', 'free', 'jobs')",
+        completed=3,
+        shows="'sent'",
+        setup="from uuid import uuid4; from assistant import database\n"
+        f"@app.hooks.worker_start\nasync def provide():\n    {START_PROVIDER}",
+    ),
     "crawl": Case(
         "for page in range(3): await example.fetch.submit('a', page, locks=['a'])", 3, shows="a/2"
     ),
@@ -95,11 +102,6 @@ CASES = {
     "order": Case("await example.order.submit(3)", 4, failed=1, shows="shelf-3 is free again"),
     "photos": Case(
         "example.take_photos('.', 2, 60); await example.photos.submit('.')", 4, shows="2 of 2"
-    ),
-    "llm": Case(
-        "await example.write_article.submit('jobs')",
-        shows="its turn",
-        setup=f"@app.hooks.worker_start\nasync def provide():\n    {START_PROVIDER}",
     ),
     "pipeline": Case("await example.nightly.submit(7)", 4, shows="'c2': 1521"),
     "pydantic_agent": Case("await example.support.submit('Where?')", shows="the bank pays"),
@@ -129,6 +131,7 @@ async def running_worker(folder: Path, url: str, grace: float) -> AsyncIterator[
         "PYTHONPATH": f"{ROOT}:{EXAMPLES}:{folder}",
         "QUORATE_NODES": url,
         "TMPDIR": str(folder),
+        "DATABASE_URL": f"sqlite+aiosqlite:///{folder}/assistant.db",
         "SITE_DATABASE": str(folder / "site.db"),
         "SITE_DATABASE_URL": f"sqlite:///{folder}/site.db",
     }
@@ -170,7 +173,8 @@ def test_every_example_has_a_case() -> None:
     files = [*EXAMPLES.glob("*.py"), *EXAMPLES.glob("*/*.py")]
     assert {".".join(file.relative_to(EXAMPLES).with_suffix("").parts) for file in files} == {
         *CASES,
-        "llm_provider",  # It has no jobs.
+        # These define no tasks.
+        *(f"assistant.{name}" for name in ("__init__", "database", "provider", "web")),
     }
 
 
@@ -187,7 +191,8 @@ class TestRestart:
         assert case.shows in str([effects, [job.output for job in jobs]])
         repeated = [effect for effect, count in Counter(effects).items() if count > 1]
         # These are durable functions, which leave the stopping worker and are replayed.
-        assert repeated == (["start 1"] if module in ("agent", "llm", "pydantic_agent") else [])
+        is_durable = module in ("agent", "assistant.agent", "pydantic_agent")
+        assert repeated == (["start 1"] if is_durable else [])
 
     async def test_the_newsletter_sends_each_mail_once(self, tmp_path: Path) -> None:
         case = Case("await example.newsletter.submit(4)", setup=MIGRATE)
