@@ -13,8 +13,10 @@ from cluster.machine.limits.budgets import BudgetCheck, budgets_of
 from cluster.machine.limits.table import Budget, Limit, LimitSubject
 from cluster.machine.shards import shard_map
 from cluster.machine.state import State
-from quorate.wire.limits import WhenSpent, budget_fault
-from quorate.wire.parsing.budgets import period_around, units_and_period
+from cluster.policy.budget_calendars import period_around
+from quorate.wire.limits import WhenSpent
+from quorate.wire.parsing.budgets import units_and_period
+from quorate.wire.parsing.cron.zones import load_zone
 
 DEFAULTS = Budget(1, "d")
 
@@ -35,10 +37,13 @@ def budget_from(
     text: str, timezone: str | None, when_spent: WhenSpent | None, defaults: Budget = DEFAULTS
 ) -> Budget:
     """Raises ProblemError if the fields are no budget."""
-    if fault := budget_fault(text, timezone):
-        raise validation_error("/budget", fault)
+    try:
+        units, period = units_and_period(text)
+        zone = load_zone(timezone or defaults.timezone)
+    except ValueError as error:
+        raise validation_error("/budget", str(error)) from None
     fails = defaults.fails if when_spent is None else when_spent == "fail"
-    return Budget(*units_and_period(text), timezone or defaults.timezone, fails)
+    return Budget(units, period, zone.name, fails)
 
 
 def replaced_budget(state: State, subject: LimitSubject) -> Budget:

@@ -9,6 +9,8 @@ import msgspec
 from ..errors import TaskDefinitionError
 from ..wire import decoders
 from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
+from ..wire.parsing.cron.errors import TimingError
+from ..wire.parsing.cron.zones import load_zone
 
 if TYPE_CHECKING:
     from .app import Scheduler
@@ -21,7 +23,9 @@ def declared_limit(title: str, **fields: Any) -> DeclaredLimit:
     """Raises TaskDefinitionError if the fields are no valid limit."""
     try:
         limit = decoders.convert(fields, DeclaredLimit)
-    except msgspec.ValidationError as error:
+        if limit.timezone:
+            load_zone(limit.timezone)
+    except (msgspec.ValidationError, TimingError) as error:
         raise TaskDefinitionError(f"{title}: the limit is invalid: {error}") from None
     if fault := limit.fault():
         raise TaskDefinitionError(f"{title}: {fault}")

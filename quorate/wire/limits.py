@@ -9,7 +9,6 @@ from msgspec import UNSET, Meta, UnsetType
 from .base import Answer, Request, Time
 from .cross_field_rules import FieldRules, at_least_one, only_with
 from .parsing.budgets import BUDGET_TEXT, units_and_period
-from .parsing.cron.zones import load_zone
 from .parsing.rates import RATE_TEXT, count_and_period
 from .parsing.size_limits import COUNT_MAX
 
@@ -106,16 +105,6 @@ WhenSpent = Annotated[
 BUDGET_OPTIONS_NEED_BUDGET = "`timezone` and `when_spent` belong to a budget: give `budget` too"
 
 
-def budget_fault(budget: str, timezone: str | None) -> str:
-    """Returns why these fields are no budget, or ""."""
-    try:
-        units_and_period(budget)
-        load_zone(timezone or "UTC")
-    except ValueError as error:
-        return str(error)
-    return ""
-
-
 class LimitChange(Request):
     """Changes limits. Omitted fields stay the same, and null removes a limit."""
 
@@ -206,9 +195,11 @@ class DeclaredLimit(Request):
         try:
             if self.rate is not None:
                 count_and_period(self.rate)
+            if self.budget is not None:
+                units_and_period(self.budget)
         except ValueError as error:
             return str(error)
-        return "" if self.budget is None else budget_fault(self.budget, self.timezone)
+        return ""
 
 
 class DeclaredLimitView(Answer):

@@ -9,6 +9,7 @@ async def test_one_job_at_a_time_for_each_customer(api: Api) -> None:
     worker = await api.worker(slots=9)
     said = await api("PUT", "/v1/limits/customer", {"concurrency": 1})
     assert said.json == {
+        **dict.fromkeys(("budget", "timezone", "when_spent", "spent", "left", "resets_at")),
         "adaptive": False, "current_concurrency": None, "unlimited": [], "declared_limits": [],
         "key": "customer", "value": None, "concurrency": 1, "rate": None, "burst": None,
         "weight": None, "paused": False, "note": None, "running": None,

@@ -23,7 +23,8 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
 from cluster.machine.upgrade_restore_clock_commands import SetTimeBack
-from quorate.wire.parsing.budgets import Period, period_around
+from cluster.policy.budget_calendars import period_around
+from quorate.wire.parsing.budgets import Period
 from tests.machine_driver import reloaded, tell
 
 HOUR_MS = 3_600_000

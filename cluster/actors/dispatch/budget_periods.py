@@ -13,8 +13,8 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
 from cluster.machine.limits.table import Calendar
+from cluster.policy.budget_calendars import period_around
 from cluster.raft_state import RaftState
-from quorate.wire.parsing.budgets import period_around
 
 RETRY_S = 0.1
 

@@ -8,9 +8,19 @@ from typing import Any
 
 import pytest
 
-from quorate import Argument, BudgetSpent, Context, NonRetryable, Retry, Scheduler
+from quorate import (
+    Argument,
+    BudgetSpent,
+    Client,
+    Context,
+    NonRetryable,
+    QuorateError,
+    Retry,
+    Scheduler,
+)
+from quorate.deploys.deploying import deploy
 from quorate.errors import TaskDefinitionError, ValidationError
-from quorate.testing import eager
+from quorate.testing import eager, local_node
 from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
@@ -356,3 +366,29 @@ async def test_a_cost_of_one_counts(site: Site, way: str) -> None:
             await flow.submit()
     await asyncio.sleep(5)
     assert await spent(site) == 2
+
+
+async def test_level_17_refuses_budgets_and_accepts_a_cost_of_one() -> None:
+    async with local_node(feature_level_max=17) as url, Client(url) as client:
+        await client.submit("note", {}, keys={"customer": "ann"}, costs={"customer": 1})
+        await client.limits.set("customer", concurrency=1)
+        await client.limits.delete("customer")
+        with pytest.raises(QuorateError, match="level 18"):
+            await client.limits.set("customer", budget="5/d")
+        app = Scheduler(url, name="shop")
+        metered(app)
+        with pytest.raises(QuorateError, match="level 18"):
+            await deploy(app, client, release="1")
+        await app.close()
+
+
+async def test_a_job_that_waits_for_a_held_job_is_no_deadlock(site: Site) -> None:
+    app = site.app()
+    ask = metered(app, budget="1/h", concurrency=1)
+
+    @app.task(max_retries=0, timeout="2h")
+    async def twice() -> list[str]:
+        return [await (await ask.submit("ann")).result() for _ in range(2)]
+
+    await site.start(app)
+    assert await (await twice.submit()).result(timeout=7_200) == ["ann", "ann"]
