@@ -82,17 +82,17 @@ Pointer = Annotated[
 
 
 class PatchOperation(Request):
-    """An operation of a JSON Patch (RFC 6902). `add` and `replace` take `value`, which may be null.
-    `move` takes `from`, and is refused if it would overwrite a field."""
+    """An operation of a JSON Patch (RFC 6902). `add`, `replace` and `test` take `value`, which may
+    be null. `move` takes `from`, and is refused if it would overwrite a field."""
 
-    op: Literal["add", "replace", "remove", "move"]
+    op: Literal["add", "replace", "remove", "move", "test"]
     path: Pointer
     value: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
     from_: Pointer | None = field(name="from", default=None)
 
     def __post_init__(self) -> None:
-        if (self.value is not UNSET) != (self.op in ("add", "replace")):
-            raise ValueError("`add` and `replace` need `value`, and other operations have none")
+        if (self.value is not UNSET) != (self.op in ("add", "replace", "test")):
+            raise ValueError("`add`, `replace` and `test` need `value`, and the others have none")
         if (self.from_ is not None) != (self.op == "move"):
             raise ValueError("`move` needs `from`, and other operations have none")
         if self.from_ is not None and self.path.startswith(f"{self.from_}/"):

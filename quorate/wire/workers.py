@@ -151,6 +151,12 @@ class WorkerView(Answer):
     ] = []
     cpu_cores: CpuCores | None = None
     memory_bytes: MemoryBytes | None = None
+    running_but_waiting: Annotated[
+        int, Meta(description="How many of its jobs are functions that wait, and hold no slot.")
+    ] = 0
+    rests_from: Annotated[
+        list[str], Meta(description="The tasks that it keeps failing, and gets only as probes.")
+    ] = []
 
 
 class WorkersAnswer(Page[WorkerView]): ...

@@ -19,6 +19,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ
 from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes
 from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.workers.list_and_drain_routes import waiting_functions
 from cluster.machine import views
 from cluster.machine.durable.questions import questions
 from cluster.machine.state import State
@@ -63,12 +64,8 @@ def counts_of(services: Services) -> Counts:
 
 
 def _waiting_on_workers(state: State) -> int:
-    """Counts the running durable functions that have an open wait, and so hold no slot."""
-    functions = state.tables.functions.by_job
-    if not functions:
-        return 0
     running = (job_id for row in state.tables.workers.values() for job_id in row.running)
-    return sum(job_id in functions and bool(functions[job_id].waits) for job_id in running)
+    return waiting_functions(state, running)
 
 
 def encode_counts_event(index: int, counts: Counts) -> bytes:

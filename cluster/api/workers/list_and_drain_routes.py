@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
+from itertools import chain
 from typing import Any
 
 from cluster.actors.services_for_api import Services
@@ -23,6 +25,7 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.shared_query_types import WorkersQuery
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.state import State
 from cluster.machine.views import WorkerView
 from cluster.machine.workers import table
 from cluster.machine.workers.capability_labels import own_labels
@@ -42,6 +45,20 @@ def unknown_worker(worker_id: int) -> ProblemError:
         "unknown_worker",
         f"no worker has the id w{worker_id}; a worker that had it must register again",
     )
+
+
+def waiting_functions(state: State, job_ids: Iterable[int]) -> int:
+    """Counts the durable functions among running jobs that have an open wait, and so no slot."""
+    functions = state.tables.functions.by_job
+    if not functions:
+        return 0
+    return sum(job_id in functions and bool(functions[job_id].waits) for job_id in job_ids)
+
+
+def _rests_from(services: Services, worker_id: int) -> list[str]:
+    failing = chain.from_iterable(services.registry.rests.failing_workers())
+    lanes = (each.lane for each in failing if each.worker_id == worker_id)
+    return sorted({task for queue, task in lanes if PRINCIPAL.get().sees(queue)})
 
 
 def render_worker(services: Services, view: WorkerView) -> wire.WorkerView:
@@ -76,6 +93,8 @@ def render_worker(services: Services, view: WorkerView) -> wire.WorkerView:
         overrunning_jobs=[str(job_id) for job_id in services.registry.overrunning_jobs(view.id)],
         cpu_cores=cpu_cores,
         memory_bytes=memory_bytes,
+        running_but_waiting=waiting_functions(services.raft.state, view.running),
+        rests_from=_rests_from(services, view.id),
     )
 
 

@@ -61,12 +61,13 @@ def known_tasks(
     beginnings: Collection[str] = ("",),
     *,
     only_limited: bool = False,
+    also: Collection[str] = (),
 ) -> YieldingSearch[list[str]]:
-    """Return a page of the names of tasks that are paused, limited or declared."""
+    """Return a page of the names of tasks that are paused, limited, declared or in `also`."""
     limited = state.tables.controls.tasks, state.tables.limits.tasks
     declared = state.tables.limits.tasks_in_code if only_limited else declarations(state).tasks
-    tables = (*limited, declared)
-    return names_after(tables, after, limit, beginnings)
+    names = yield from names_after((*limited, declared), after, limit, beginnings)
+    return sorted({*names, *(name for name in also if name > after)})[:limit]
 
 
 def _plain_keys(subjects: Iterable[LimitSubject]) -> Iterator[LimitSubject]:

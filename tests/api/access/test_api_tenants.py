@@ -470,3 +470,11 @@ async def test_a_tenant_sees_the_limits_that_hold_for_all_tenants(tenants: Tenan
     await tenants("cluster", "PATCH", "/v1/tasks/t", {"concurrency": 1, "paused": True})
     (row,) = (await tenants.get("red", "/v1/tasks?limited=true"))["items"]
     assert row["for_all_tenants"] == {"paused": True, "concurrency": 1, "rate": None}
+
+
+async def test_a_limit_for_all_tenants_is_listed_for_those_with_such_jobs(tenants: Tenants) -> None:
+    await tenants("cluster", "PATCH", "/v1/tasks/t", {"paused": True})
+    await tenants("red", "POST", "/v1/jobs", {"name": "t"})
+    (row,) = (await tenants.get("red", "/v1/tasks?limited=true"))["items"]
+    assert (row["name"], row["for_all_tenants"]["paused"]) == ("t", True)
+    assert not (await tenants.get("blue", "/v1/tasks?limited=true"))["items"]

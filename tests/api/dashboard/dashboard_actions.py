@@ -278,6 +278,12 @@ async def change_schedule(scene: Scene) -> None:
     assert stored["version"] == before["version"] + 1
 
 
+@case("deleteSchedule")
+async def delete_schedule(scene: Scene) -> None:
+    await scene.perform(await scene.schedule())
+    assert scene.name not in [each["id"] for each in await scene.items("schedules")]
+
+
 @case("pauseSchedule", has_form=True)
 async def pause_schedule(scene: Scene) -> None:
     await scene.perform(await scene.schedule(), {"note": MARKUP})

@@ -9,6 +9,7 @@ from dashboard_actions import CASES, dashboard_routes
 
 from cluster.api.dashboard.static_pages import STATIC
 from cluster.api.route_table import TABLE
+from quorate.wire.durable_values import DECISIONS, REFUSED_RESULT
 
 LIBRARIES = {"preact.js", "hooks.js", "htm.js", "lossless-json.js"}
 API_IMPORT = r'import \{{[^}}]*\b{}\b[^}}]*\}} from "./api.js"'
@@ -36,6 +37,11 @@ def test_only_the_shared_parts_do_this(pattern: str) -> None:
     assert re.search(pattern, example)
     users = {file.name for file in STATIC.glob("*.js") if re.search(pattern, file.read_text())}
     assert users - LIBRARIES == owners
+
+
+def test_the_list_of_steps_knows_every_internal_record() -> None:
+    listed = (STATIC / "steps.js").read_text().partition("INTERNAL = ")[2].partition("]")[0]
+    assert {*re.findall(r'"([^"]+)"', listed)} == {*DECISIONS, REFUSED_RESULT}
 
 
 def test_every_route_of_the_dashboard_exists() -> None:

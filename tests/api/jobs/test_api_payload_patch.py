@@ -79,12 +79,19 @@ def test_other_values_keep_their_spelling():
     assert result == with_traceparent(SINGLE_ARGUMENT + b'"a/b":[0,2,3],%b}' % kept, trace)
 
 
+def test_a_test_ignores_the_spelling_of_a_value():
+    payload = rb'{"a":{"y": "\u00e9", "x": 1}}'
+    assert patched(payload, {"op": "test", "path": "/a", "value": {"x": 1, "y": "é"}}) == payload
+
+
 @pytest.mark.parametrize(
     ("payload", "operation"),
     [
         (b'{"a":1,"b":2}', {"op": "move", "from": "/a", "path": "/b"}),
         (b'{"a":1}', {"op": "replace", "path": "/b", "value": 1}),
         (b'{"a":1}', {"op": "add", "path": "/a/b", "value": 1}),
+        (b'{"a":true}', {"op": "test", "path": "/a", "value": 1}),
+        (b'{"a":1e400}', {"op": "test", "path": "/a", "value": 1}),
         (b"[1]", {"op": "remove", "path": "/1"}),
         (b"[1]", {"op": "remove", "path": "/-1"}),
         (b"null", {"op": "add", "path": "/a", "value": 1}),
@@ -104,7 +111,8 @@ def test_a_change_that_would_be_a_guess_is_refused(payload, operation):
         {"op": "add", "path": "", "value": 1},
         {"op": "move", "path": "/a"},
         {"op": "move", "from": "/a", "path": "/a/b"},
-        {"op": "test", "path": "/a", "value": 1},
+        {"op": "test", "path": "/a"},
+        {"op": "copy", "from": "/a", "path": "/b"},
     ],
 )
 async def test_a_malformed_change_is_refused(api, operation):
@@ -127,8 +135,12 @@ async def test_a_key_cannot_overwrite_payloads_that_it_may_not_read(api):
         ("POST", f"/v1/jobs/{dead}/clone", {"payload": {}}),
         ("PATCH", f"/v1/jobs/{pending}", {"payload": {}}),
         ("PATCH", "/v1/schedules/s", {"payload": None}),
+        ("PUT", "/v1/schedules/s", {"name": "t", "every_seconds": 9_999}),
     ]:
         assert (await api(method, path, body, **operator)).code == "forbidden", path
+    assert (await api.get("/v1/schedules/s", **admin))["payload"] == 1
+    new = {"name": "t", "every_seconds": 9_999, "payload": 2}
+    assert (await api("PUT", "/v1/schedules/new", new, **operator)).status == 201
     merge = {"all": True, "payload_merge": {"a": 1}}
     preview = await api("POST", REPLAY, {**merge, "dry_run": True}, **operator)
     assert b"EURO" not in preview.raw

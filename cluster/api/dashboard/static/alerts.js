@@ -8,6 +8,7 @@ import { usePoll } from "./live.js";
 import { Given, Time, link } from "./parts.js";
 import { routes } from "./routes.js";
 
+const RESOLVED_SHOWN = 20;
 const SCOPES = ["schedule", "task", "queue"];
 const clockOf = (seconds) => new Date(Number(seconds) * 1000).toISOString().slice(11, 16);
 const secondsOf = (clock) => Date.parse(`1970-01-01T${clock}Z`) / 1000 || 86_400;
@@ -166,14 +167,33 @@ function Acknowledge({ incident }) {
   return html`<${Action} to=${routes.acknowledge(incident.id)}>Acknowledge<//>`;
 }
 
-function Incidents() {
-  const poll = usePoll("/v1/incidents?limit=20", 5000);
-  return html`<section class="block"><header><h2>Recent incidents</h2></header>
-    <${Given} poll=${poll} empty="No alert has fired yet.">
-      <table class="plain">${poll.data?.items.map((each) => html`<tr key=${each.id}>
+/** Says what the incident is about. Once its cause has ended, that is its earlier text. */
+function Story({ incident, rule }) {
+  const { text, reason, clear_since: clearSince, over_at: overAt } = incident;
+  const resolvesAt = clearSince && rule
+    && new Date(Date.parse(clearSince) + rule.quiet_seconds * 1000).toISOString();
+  return html`<span class="soft">${reason ? `${reason} · ${text}` : text}</span>
+    ${!overAt && resolvesAt && html`<p>The cause ended <${Time} at=${clearSince} />. Unless it
+      ${" "}returns, the quiet period ends <${Time} at=${resolvesAt} />.</p>`}
+    ${!overAt && rule?.note && html`<p class="advice">What to do: ${rule.note}</p>`}`;
+}
+
+/** Lists all open incidents, and then the latest resolved ones. */
+function Incidents({ rules }) {
+  const poll = usePoll("/v1/incidents?open=true&limit=500", 5000, "leader");
+  const open = poll.data?.items ?? [];
+  const openIds = new Set(open.map((each) => each.id));
+  const recent = usePoll(`/v1/incidents?limit=${Math.min(open.length + RESOLVED_SHOWN, 500)}`, 5000);
+  const resolved = recent.data?.items.filter((each) => each.over_at && !openIds.has(each.id)) ?? [];
+  const items = [...open, ...resolved];
+  return html`<section class="block"><header><h2>Open and recent incidents</h2></header>
+    ${poll.data?.next_cursor && html`<p class="soft">The newest 500 open incidents are shown.</p>`}
+    <${Given} poll=${{ ...poll, data: poll.data && { items } }} empty="No alert has fired yet.">
+      <table class="plain incidents">${items.map((each) => html`<tr key=${each.id}>
         <td><${Time} at=${each.began_at} /></td>
-        <td class="text">${each.alert}${each.subject && html` <b>${each.subject}</b>`} <span class="soft">${each.text}</span>
-          ${each.escalated_at && html` <span class=${each.over_at ? "soft" : "status failed"}>escalated</span>`}</td>
+        <td class="text">${each.alert}${each.subject && html` <b>${each.subject}</b>`}
+          ${each.escalated_at && html` <span class=${each.over_at ? "soft" : "status failed"}>escalated</span>`}${" "}
+          <${Story} incident=${each} rule=${rules.find((rule) => rule.name === each.alert)} /></td>
         <td class="text right"><${Acknowledge} incident=${each} /></td>
         <td class="soft right">${each.over_at ? `resolved after ${duration((Date.parse(each.over_at) - Date.parse(each.began_at)) / 1000)}`
           : each.job_ids.length > 0 && html`<a href=${link("jobs", { job: each.job_ids.at(-1) })}>last notification</a>`}</td></tr>`)}</table><//>
@@ -197,7 +217,7 @@ export function Alerts() {
             <td class="text wide">${each.notify.join(", ") || html`<span class="soft">nobody</span>`}
               ${each.escalation && html` <span class="soft">then ${each.escalation.notify.join(", ")} after ${duration(each.escalation.after_seconds)}</span>`}</td>
             <td class="right buttons">
-              <${Action} class="wide" to=${routes.changeAlert(each.name)} opens=${EditAlert}
+              <${Action} to=${routes.changeAlert(each.name)} opens=${EditAlert}
                 given=${{ channels: known, alert: each }} disabled=${!channels.data}>Edit…<//>
               <${Action} to=${routes.deleteAlert(each.name)} opens=${Delete}
                 given=${{ noun: "alert", name: each.name }}>Delete…<//></td></tr>`;
@@ -218,5 +238,5 @@ export function Alerts() {
       <div class="pages">
         <${Action} to=${routes.createChannel()} opens=${NewChannel}>New channel…<//></div>
     </section>
-    <${Incidents} />`;
+    <${Incidents} rules=${poll.data?.items ?? []} />`;
 }

@@ -7,7 +7,7 @@ import { usePoll } from "./live.js";
 import { Given, Time, go, link } from "./parts.js";
 import { routes } from "./routes.js";
 
-const STATUSES = { current: "completed", live: "running" };
+const STATUSES = { current: "completed", live: "running", canary: "running" };
 
 /** Returns the applications, or none if this key may not read them. Only the leader knows their problems. */
 export function useApps(everyMs, level = "leader", limit = 500) {
@@ -32,12 +32,15 @@ function Pin({ app, version }) {
     ${!version.workers && html`<p class="warning">This version has no workers. Its scheduled jobs may wait until one starts.</p>`}<//>`;
 }
 
-function Version({ app, version }) {
+function Version({ app, version, releases }) {
+  const release = releases.find((each) => each.name === (version.release ?? version.id));
+  // A release can have several versions, of which only one is current.
+  const state = release && release.state !== "current" ? release.state : version.state;
   const isPinned = version.id === app.pinned;
   const attempts = version.completed + version.failed;
   return html`<tr>
     <td class="text name" title=${version.id}>${version.release || version.id}${version.release && html` <span class="soft wide">${version.id}</span>`}</td>
-    <td><span class=${`status ${STATUSES[version.state] || ""}`}>${version.state}</span>${isPinned && html` <b class="warning">pinned</b>`}</td>
+    <td><span class=${`status ${STATUSES[state] || ""}`}>${state}</span>${isPinned && html` <b class="warning">pinned</b>`}</td>
     <td class="right">${count(version.workers)}</td>
     <td class="right wide">${count(version.running_jobs)}</td>
     <td class="right wide">${count(version.bound_runs)}</td>
@@ -58,6 +61,8 @@ function Declarations({ items }) {
 }
 
 function App({ app }) {
+  const path = `/v1/apps/${encodeURIComponent(app.name)}`;
+  const releases = usePoll(app.deployed ? path : "", 3000, "leader").data?.releases ?? [];
   return html`<section class="block">
     <header><h2>${app.name}</h2><span class="soft">${counted(app.workers, "worker")}, ${counted(app.unfinished_jobs, "unfinished job")}</span></header>
     ${problemsOf(app).map((text) => html`<p class="trouble">${text}</p>`)}
@@ -65,7 +70,8 @@ function App({ app }) {
       <thead><tr><th>Version</th><th>State</th><th class="right">Workers</th><th class="right wide">Running jobs</th>
         <th class="right wide" title="Workflow runs in progress that this version can continue and the current version cannot">Bound runs</th>
         <th class="right">Failure rate</th><th class="right wide">Last deployed</th><th /></tr></thead>
-      <tbody>${app.versions.map((version) => html`<${Version} key=${version.id} app=${app} version=${version} />`)}</tbody></table>
+      <tbody>${app.versions.map((version) => html`<${Version} key=${version.id} app=${app} version=${version}
+        releases=${releases} />`)}</tbody></table>
     ${app.declarations.length > 0 && html`<${Declarations} items=${app.declarations} />`}
   </section>`;
 }

@@ -118,20 +118,30 @@ const BREAK = 4; // The width of a break in the time axis, in percent.
 const IDLE_MS = 5000;
 const TICKS_MS = [1, 2, 5, 10, 20, 50, 100, 200, 500, ...[1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200].map((s) => s * 1000)];
 
+/** Joins the spans of time that overlap, or that are at most `gapMs` apart. */
+function merged(spans, gapMs = 0) {
+  const periods = [];
+  for (const { from, until } of spans.toSorted((a, b) => a.from - b.from)) {
+    const last = periods.at(-1);
+    if (last && from - last.until <= gapMs) last.until = Math.max(last.until, until);
+    else periods.push({ from, until: Math.max(until, from + 1) });
+  }
+  return periods;
+}
+
+const lengthOf = (periods) => periods.reduce((sum, each) => sum + each.until - each.from, 0);
+
+/** Returns the spans of a bar that the time axis must show. */
+function busySpans(bar) {
+  if (!bar.runs) return [bar];
+  return [...bar.runs, ...[bar.from, bar.until].map((ms) => ({ from: ms, until: ms }))];
+}
+
 /** Returns the periods of the time axis, and a function from a time to its position in percent. A step may be rerun days
  * after the others, so the axis has a break wherever nothing ran for longer than all steps were busy. */
 function timeAxis(bars) {
-  const merged = (gapMs) => {
-    const periods = [];
-    for (const { from, until } of bars.toSorted((a, b) => a.from - b.from)) {
-      const last = periods.at(-1);
-      if (last && from - last.until <= gapMs) last.until = Math.max(last.until, until);
-      else periods.push({ from, until: Math.max(until, from + 1) });
-    }
-    return periods;
-  };
-  const lengthOf = (periods) => periods.reduce((sum, each) => sum + each.until - each.from, 0);
-  const periods = merged(Math.max(IDLE_MS, lengthOf(merged(0))));
+  const spans = bars.flatMap(busySpans);
+  const periods = merged(spans, Math.max(IDLE_MS, lengthOf(merged(spans))));
   const gap = Math.min(BREAK, 40 / periods.length);
   const scale = (100 - gap * (periods.length - 1)) / lengthOf(periods);
   periods.forEach((period, at) => (period.left = lengthOf(periods.slice(0, at)) * scale + at * gap));
@@ -154,7 +164,8 @@ function ticksOf(periods) {
 }
 
 /** `bars` is [{id, status, from, runsFrom, until}], with times in milliseconds. A bar is queued until `runsFrom`. If it has
- * not started, `from` is NaN. A bar may have a `name` to show in place of its id, and `isWait` if no code runs in it. */
+ * not started, `from` is NaN. A bar may have a `name` to show in place of its id, and `isWait` if no code runs in it.
+ * A bar of several jobs has their `runs`, as [{from, until}]. With `isUntimed`, only its ends are known. */
 export function Gantt({ bars, chosen, choose }) {
   const started = bars.filter((bar) => bar.from);
   if (!started.length) return html`<p class="empty">No step has started yet.</p>`;
@@ -165,18 +176,24 @@ export function Gantt({ bars, chosen, choose }) {
     <div class="scale">${ticks.map(({ ms, text }) => html`<span style=${{ left: `${x(ms)}%` }}>${text}</span>`)}
       ${periods.slice(1).map((each, at) => html`<i style=${{ left: `${each.left - gap}%`, width: `${gap}%` }}
         title=${`Nothing ran for ${duration((each.from - periods[at].until) / 1000)}`} />`)}</div>
-    ${bars.map(({ id, name = id, status, from, isWait, ...bar }) => {
+    ${bars.map(({ id, name = id, status, from, isWait, isUntimed, ...bar }) => {
       const until = Math.max(bar.until, from);
       const runsFrom = Math.min(Math.max(bar.runsFrom, from), until);
-      const [queued, ran] = [runsFrom - from, until - runsFrom].map((ms) => duration(ms / 1000));
-      const spent = isWait ? `waited ${ran}` : `queued ${queued}, ran ${ran}`;
+      const runs = bar.runs ? merged(bar.runs) : [{ from: runsFrom, until }];
+      const ran = duration(lengthOf(runs) / 1000);
+      const idle = duration(Math.max(until - from - lengthOf(runs), 0) / 1000);
+      const timed = `${bar.runs ? "idle" : "queued"} ${idle}, ran ${ran}`;
+      const spent = isWait ? `waited ${ran}` : isUntimed ? `took ${ran}` : timed;
+      const solid = (run) =>
+        html`<i class=${isWait ? `wait ${status}` : status} style=${between(run.from, run.until)} />`;
       const about = `${name}: ${status}${from ? `, started ${pointTime(from)}, ${spent}` : ""}`;
       return html`<button key=${id} aria-pressed=${id === chosen} title=${about} aria-label=${about} onClick=${() => choose(id)}>
         <span>${name}</span>
-        <span class="track">${from > 0 && html`<i class="queued" style=${between(from, runsFrom)} /><i class=${isWait ? `wait ${status}` : status} style=${between(runsFrom, until)} />`}</span>
-        <span class="soft right">${from ? duration((until - from) / 1000) : status}</span></button>`;
+        <span class="track">${from > 0 && html`<i class="queued"
+          style=${between(from, bar.runs ? until : runsFrom)} />${runs.map(solid)}`}</span>
+        <span class="soft right">${from ? (bar.runs ? ran : duration((until - from) / 1000)) : status}</span></button>`;
     })}</div>
-    <p class="legend soft"><span><i class="cell queued" />queued or in earlier attempts</span>
+    <p class="legend soft"><span><i class="cell queued" />queued, idle or in earlier attempts</span>
       ${bars.some((bar) => bar.isWait) && html`<span><i class="cell wait" />sleep or wait</span>`}
       ${periods.length > 1 && html`<span><i class="cell idle" />idle time, left out</span>`}</p>`;
 }

@@ -1,7 +1,9 @@
 // The Cluster screen: nodes, releases, worker pools and workers.
+import { useState } from "./hooks.js";
 import { Action, Dialog } from "./actions.js";
 import { query } from "./api.js";
 import { Cells } from "./cells.js";
+import { QuickSearch } from "./controls.js";
 import { count, duration, inLine } from "./format.js";
 import { html } from "./html.js";
 import { runTime } from "./jobs.js";
@@ -70,13 +72,17 @@ function Storage({ storage }) {
         ${spaces.map((sizes) => html`<td class="right">${sizes[kind] ? size(sizes[kind]) : "–"}</td>`)}</tr>`)}</tbody></table></section>`;
 }
 
+const takenSlots = (worker) => worker.running - (worker.running_but_waiting ?? 0);
+
 function Slots({ worker }) {
-  const used = Math.min(worker.running / worker.slots, 1) * 64;
-  return html`<svg class="slots" width="64" height="6" role="img" aria-label=${`${worker.running} of ${worker.slots} slots`}>
+  const used = Math.min(takenSlots(worker) / worker.slots, 1) * 64;
+  return html`<svg class="slots" width="64" height="6" role="img" aria-label=${`${takenSlots(worker)} of ${worker.slots} slots`}>
     <rect class="none" width="64" height="6" rx="3" /><rect class="running" width=${used} height="6" rx="3" /></svg>`;
 }
 
 const JOBS_MAX = 50;
+
+const isResting = (worker) => worker.rests_from?.length > 0;
 
 /** Lists the jobs that a worker is running. */
 function Busy({ worker }) {
@@ -84,7 +90,9 @@ function Busy({ worker }) {
   const known = new Map(running.map((job) => [job.id, job]));
   const ids = worker.running_jobs;
   return html`<tr class="opened"><td colspan="5">
-    ${!ids.length && html`<${Empty}>This worker is idle.<//>`}
+    ${isResting(worker) && html`<p class="warning">This worker keeps failing${" "}
+      ${worker.rests_from.join(", ")}, so it gets only a few such jobs, as probes.</p>`}
+    ${!ids.length && html`<${Empty}>This worker runs no job.<//>`}
     <table class="plain">${ids.slice(0, JOBS_MAX).map((id) => {
       const job = known.get(id);
       return html`<tr key=${id}><td><button class="link" onClick=${() => go({ job: id })}>${id}</button></td>
@@ -128,25 +136,44 @@ const NO_WORKER = "No worker is registered, so nothing runs. Start one with quor
 const NO_VISIBLE_WORKER = "This key cannot see workers that also serve other queues than its own. " +
   "Such workers may be running its jobs.";
 
+/** Returns the workers that match the search. The worker that a link names comes first if it is on
+ * another page. */
+function useShownWorkers(page, search, chosenId) {
+  const isElsewhere = chosenId && page && !page.some((worker) => worker.id === chosenId);
+  const path = isElsewhere ? `/v1/workers/${encodeURIComponent(chosenId)}` : "";
+  const { data: chosen, isOld } = usePoll(path, 2000, "leader");
+  const matches = (worker) => [worker.id, worker.name, ...worker.queues]
+    .some((text) => text.toLowerCase().includes(search.toLowerCase()));
+  return [...(isElsewhere && chosen && !isOld ? [chosen] : []), ...(page ?? [])].filter(matches);
+}
+
 function Workers({ fields }) {
-  const poll = usePoll(`/v1/workers?${query({ limit: 100, cursor: fields.from })}`, 2000, "leader");
-  return html`<section class="block"><header><h2>Workers</h2></header>
+  const [search, setSearch] = useState("");
+  const limit = search ? 500 : 100;
+  const poll = usePoll(`/v1/workers?${query({ limit, cursor: fields.from })}`, 2000, "leader");
+  const workers = useShownWorkers(poll.data?.items, search, fields.worker);
+  return html`<section class="block"><header><h2>Workers</h2>
+      <${QuickSearch} data-filter label="Find a worker" placeholder="Find a worker" text=${search}
+        search=${setSearch} /></header>
     <${Given} poll=${poll} empty=${isScoped() ? NO_VISIBLE_WORKER : NO_WORKER}>
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th>Worker</th><th>Slots</th><th class="wide">Queues and labels</th><th class="right">Last seen</th><th /></tr></thead>
-        <tbody>${poll.data?.items.map((worker) => html`<tr key=${worker.id} tabindex="0" aria-expanded=${fields.worker === worker.id}
+        <tbody>${workers.map((worker) => html`<tr key=${worker.id} tabindex="0" aria-expanded=${fields.worker === worker.id}
             onClick=${(event) => event.target.closest("button") || go({ worker: fields.worker === worker.id ? "" : worker.id }, false)}>
           <td class="text name">${worker.name || worker.id} ${worker.name && worker.name !== worker.id && html`<span class="soft">${worker.id}</span>`}
             ${worker.status !== "active" && html` <span class="status held">${worker.status}</span>`}
+            ${isResting(worker) && html` <span class="status held">resting</span>`}
             ${worker.blocked_seconds && html` <span class="status failed" title="A task is blocking the worker's Python interpreter">blocked for ${duration(worker.blocked_seconds)}</span>`}</td>
-          <td><${Slots} worker=${worker} /> ${count(worker.running)}<span class="soft"> / ${count(worker.slots)}</span></td>
+          <td><${Slots} worker=${worker} /> ${count(takenSlots(worker))}<span class="soft"> / ${count(worker.slots)}</span></td>
           <td class="text soft wide">${[worker.queues.join(", "), ...Object.entries(worker.labels).map((label) => label.join("="))].join(" · ")}</td>
           <td class="right"><${Time} at=${worker.last_seen_at} /></td>
           <td class="right buttons"><${Action} to=${routes.drainWorker(worker.id)} opens=${Drain}
             given=${{ worker }} disabled=${worker.status !== "active"}>Drain…<//></td></tr>
           ${fields.worker === worker.id && html`<${Busy} key=${`${worker.id}+`} worker=${worker} />`}`)}</tbody>
       </table><//>
-    <div class="pages">${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}</div>
+    <div class="pages">
+      ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
+      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}</div>
   </section>`;
 }
 

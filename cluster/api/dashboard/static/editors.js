@@ -22,7 +22,12 @@ function useNames(path) {
 
 /** Returns the fields that describe a job, filled in from a stored schedule if there is one. */
 function useTaskFields(stored = {}) {
-  const tasks = [...useNames("/v1/tasks?limit=200"), ...useNames("/v1/jobs?limit=50&preview=1")];
+  const workers = usePoll("/v1/workers?limit=100", 0).data?.items ?? [];
+  const tasks = [
+    ...workers.flatMap((worker) => worker.tasks).filter((name) => name !== "*"),
+    ...useNames("/v1/tasks?limit=200"),
+    ...useNames("/v1/jobs?limit=50&preview=1"),
+  ];
   return {
     name: { title: "Task", kind: "name", initial: stored.name, isRequired: true, suggestions: tasks },
     queue: {
@@ -242,9 +247,18 @@ function Declared({ schedule }) {
   return path && html`<p class="warning">This schedule is declared in the code of ${path}. The next worker that starts will revert your changes, so make them in the code too.</p>`;
 }
 
+/** Returns the outcome for a saved schedule that has warnings, such as an unknown task. */
+function warningsOf({ id, warnings }) {
+  if (!warnings?.length) return undefined;
+  return review(html`<p>Saved the schedule ${id}.</p>
+    ${warnings.map((text) => html`<p class="warning">${text}</p>`)}`);
+}
+
 async function createSchedule(run, request) {
   try {
-    go({ schedule: (await run.send(request)).id });
+    const created = await run.send(request);
+    go({ schedule: created.id });
+    return warningsOf(created);
   } catch (error) {
     if (error.code !== "conflict") throw error;
     const existing = await read(schedulePath(request.id)).catch(() => null);
@@ -256,7 +270,9 @@ async function createSchedule(run, request) {
 /** Saves changes unless the schedule is newer than `seen.current`. Then the user may save again. */
 async function saveSchedule(run, seen, changes) {
   try {
-    await run.send(changes, { headers: { "If-Match": `"${seen.current.version}"` } });
+    const saved = await run.send(changes, { headers: { "If-Match": `"${seen.current.version}"` } });
+    const startsOtherWork = WORK.some((name) => name !== "payload" && name in changes);
+    return startsOtherWork ? warningsOf(saved) : undefined;
   } catch (error) {
     if (error.code !== "version_mismatch") throw error;
     const before = seen.current;

@@ -1,18 +1,19 @@
 // The Failures screen: dead letters grouped by cause, so that a cause can be fixed and its jobs replayed.
 import { Action } from "./actions.js";
 import { query } from "./api.js";
-import { Purge, Replay } from "./bulk.js";
+import { Purge } from "./bulk.js";
 import { count, jobs, payloadLine } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Given, Time, go, link, onRowKey } from "./parts.js";
+import { Replay } from "./replay.js";
 import { routes } from "./routes.js";
 
 const whose = (group) => group.tenant && html`<span class="soft">${group.tenant}</span> `;
 
 function Opened({ group }) {
   const poll = usePoll(`/v1/dlq?${query({ group: group.group, limit: 8, preview: 500 })}`, 4000);
-  const common = { filter: { group: group.group }, total: group.count };
+  const common = { filter: { group: group.group } };
   return html`<tr class="opened"><td colspan="5">
     <pre tabindex="0">${group.error_type}${group.example && `: ${group.example}`}</pre>
     <div class="buttons">

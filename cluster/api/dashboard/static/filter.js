@@ -1,15 +1,34 @@
 // Parses and writes the text of the filter box, such as `queue:mail error:"no card" name:charge`.
 
-export const FIELDS = ["queue", "name", "tag", "error", "metadata", "description", "args", "group"];
+export const FIELDS = [
+  "queue", "name", "tag", "error", "metadata", "description", "args", "created_by", "group",
+];
 const TOKEN = /(?:([a-z_]+):)?(?:([^\s"=]*=)?"((?:[^"\\]|\\.)*)"|(\S+))/gi;
 
-export class FilterError extends Error {}
+/** `offers` are filters that the user may have meant. */
+export class FilterError extends Error {
+  constructor(message, offers = []) {
+    super(message);
+    this.offers = offers;
+  }
+}
 
-/** `{queue, name, tag, error, metadata, description, args, group}`, where metadata and args are lists, or `{id}` for a number or a UUID alone. Throws FilterError. */
+/** Refuses several words without a field, such as `order 42`, and offers searches by argument. */
+function refuseWords(text) {
+  const words = text.trim().split(/\s+/);
+  if (words.length < 2 || /[:"]/.test(text)) return;
+  const isPair = words.length === 2 && !text.includes("=");
+  const searches = [isPair ? [words.join("=")] : words, [words.join(" ")]];
+  const message = "A word without a prefix is a task's name, and a job has only one.";
+  throw new FilterError(message, searches.map((args) => write({ args })));
+}
+
+/** `{queue, name, tag, error, metadata, description, args, created_by, group}`, where metadata and args are lists, or `{id}` for a number or a UUID alone. Throws FilterError. */
 export function parse(text) {
   const found = {};
   if (/^\s*#?\d+\s*$/.test(text)) return { id: text.replace(/\D/g, "") };
   if (/^\s*[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}\s*$/.test(text)) return { id: text.trim() };
+  refuseWords(text);
   for (const [, field = "name", prefix = "", quoted, word] of text.matchAll(TOKEN)) {
     if (word?.endsWith(":")) throw new FilterError(`“${word}” needs a value, like queue:mail`);
     const key = field.toLowerCase();
@@ -31,6 +50,9 @@ export function parse(text) {
     found[key] = value;
   }
   if (found.args && (found.error || found.group)) throw new FilterError("“args:” cannot be combined with an error: choose the status Failed instead");
+  if (found.created_by && (found.error || found.group)) {
+    throw new FilterError("“created_by:” cannot be combined with an error");
+  }
   return found;
 }
 

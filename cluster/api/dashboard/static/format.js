@@ -13,6 +13,9 @@ const zonedClock = new Intl.DateTimeFormat(undefined, {
   hour: "2-digit", minute: "2-digit", hourCycle: "h23", timeZoneName: "short",
 });
 const day = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric", month: "short" });
+const dayAndYear = new Intl.DateTimeFormat(undefined, {
+  weekday: "short", day: "numeric", month: "short", year: "numeric",
+});
 
 export const count = (value) => (value == null ? "–" : whole.format(value));
 export const brief = (value) => (value < 10_000 ? whole.format(value) : short.format(value));
@@ -51,7 +54,11 @@ export const pointTime = (time) =>
 /** Replaces the ISO timestamps in a sentence with local times. */
 export const readable = (text) => text?.replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, pointTime);
 /** Names the browser's time zone, because a schedule shown next to it may use another one. */
-export const dayTime = (time) => `${day.format(new Date(time))} ${zonedClock.format(new Date(time))}`;
+export function dayTime(time) {
+  const date = new Date(time);
+  const isThisYear = date.getFullYear() === new Date(now()).getFullYear();
+  return `${(isThisYear ? day : dayAndYear).format(date)} ${zonedClock.format(date)}`;
+}
 const inZones = new Map();
 /** Formats a time in a schedule's time zone, as in 2026-03-29 02:00. Swedish happens to write times this way. */
 export function minuteIn(time, timeZone) {

@@ -86,23 +86,32 @@ function onGridKey(event) {
   event.preventDefault();
 }
 
-/** Returns the dates that neighbouring runs cover, given the oldest first. */
-function rangeOf(runs, timezone) {
-  const [first] = runs;
-  const from = first.is_range ? dateIn(first.interval_start, timezone) : first.date;
-  return { from, to: runs.at(-1).date };
+const justAfter = (time) => new Date(Date.parse(time) + 1).toISOString();
+
+/** Returns the `times` that select exactly these neighbouring columns, given the oldest first,
+ * their `dates`, and a `name` for them. A date may have many runs. */
+function rangeOf(columns, timezone) {
+  const { run: first, name } = columns[0];
+  const last = columns.at(-1);
+  const from = first.is_range ? justAfter(first.interval_start) : first.nominal_at;
+  const firstName = first.is_range ? minuteIn(first.interval_start, timezone) : name;
+  return {
+    times: { from, to: justAfter(last.run.nominal_at) },
+    dates: { from: first.is_range ? dateIn(from, timezone) : first.date, to: last.run.date },
+    name: firstName === last.name ? firstName : `${firstName} to ${last.name}`,
+  };
 }
 
 /** `rerun` has the properties of the dialog that reruns dates. */
 function Table({ columns, steps, chosenRun, chosenStep, schedule, rerun }) {
-  const backfill = (runs) => openDialog(Backfill, routes.backfill(schedule.id), {
+  const backfill = (run) => openDialog(Backfill, routes.backfill(schedule.id), {
     schedule,
-    range: rangeOf(runs, schedule.timezone),
+    range: rangeOf(columns.filter((column) => column.run === run), schedule.timezone),
   });
   // A run that was rerun days later lasted for days. Its bar is cut off, so that the others remain comparable.
   const durations = columns.filter(({ run }) => hasRun(run)).map((each) => each.seconds).sort((a, b) => a - b);
   const longest = Math.min(durations.at(-1) ?? 0, OUTLIER * durations[durations.length >> 1] || Infinity);
-  const open = (run, step = "") => !hasRun(run) ? backfill([run]) : go(run.workflow_id ? { workflow: run.workflow_id, step, job: "" } : { job: run.job_id });
+  const open = (run, step = "") => !hasRun(run) ? backfill(run) : go(run.workflow_id ? { workflow: run.workflow_id, step, job: "" } : { job: run.job_id });
   const classOf = (run, index) => `${chosenRun && chosenRun === (run.workflow_id || run.job_id) ? "chosen" : ""} ${
     index && columns[index - 1].group !== columns[index].group ? "first" : ""}`;
   const classes = columns.map(({ run }, index) => classOf(run, index));
@@ -142,10 +151,9 @@ function Reasons({ runs, schedule }) {
     else groups.push([column]);
   });
   return groups.length > 0 && html`<ul class="date-reasons" aria-label="Dates that have not succeeded">${groups.map((group) => {
-    const [{ run, name }, last] = [group[0], group.at(-1).name];
-    const first = run.is_range ? minuteIn(run.interval_start, timezone) : name;
-    const given = { schedule, range: rangeOf(group.map((each) => each.run), timezone) };
-    return html`<li key=${run.nominal_at}><i class=${cellClass(run)} /><b>${first === last ? first : `${first} to ${last}`}</b>
+    const [{ run }] = group;
+    const given = { schedule, range: rangeOf(group, timezone) };
+    return html`<li key=${run.nominal_at}><i class=${cellClass(run)} /><b>${given.range.name}</b>
       <span>${hasRun(run) ? run.text : `${run.status}: ${run.text}`}${run.is_skipped && " (skipped)"}</span>
       ${run.is_late && html`<span class="status failed">late</span>`}
       ${!hasRun(run) && run.reason !== "waiting" && html`<${Action} class="link"

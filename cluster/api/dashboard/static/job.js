@@ -2,7 +2,7 @@
 import { useEffect, useState } from "./hooks.js";
 import { Action, done } from "./actions.js";
 import { now } from "./api.js";
-import { Cancel, Replay } from "./bulk.js";
+import { Cancel } from "./bulk.js";
 import { Change } from "./change.js";
 import { write } from "./filter.js";
 import { between, celeryArguments, duration, money, pointTime, readable } from "./format.js";
@@ -13,6 +13,7 @@ import { Mailbox } from "./mailbox.js";
 import { Copy, Drawer, Json, Status, Time, Trouble, go, link } from "./parts.js";
 import { Asked } from "./questions.js";
 import { repair } from "./repairs.js";
+import { Replay } from "./replay.js";
 import { routes } from "./routes.js";
 import { Steps } from "./steps.js";
 
@@ -109,14 +110,14 @@ async function clone(run) {
 function JobActions({ job }) {
   const isPending = job.status === "pending";
   const isLater = isPending && ["scheduled", "retrying"].includes(job.reason);
-  const selection = { ids: [job.id], total: 1, exampleId: job.id };
+  const selection = { ids: [job.id] };
   const runNow = async (run) => {
     await run.send({ delay_seconds: 0 });
     return done(`Job ${job.id} is due now.`);
   };
   return html`<div class="buttons">
     ${job.status === "failed" && html`<${Action} class="main" to=${routes.replayJobs()}
-      opens=${Replay} given=${selection}>Replay…<//>`}
+      opens=${Replay} given=${{ ...selection, exampleId: job.id }}>Replay…<//>`}
     ${isLater && html`<${Action} class="main" to=${routes.changeJob(job.id)} act=${runNow}>
       Run now<//>`}
     ${isPending && html`<${Action} to=${routes.changeJob(job.id)} opens=${Change}
@@ -146,13 +147,14 @@ export function Job({ id, close }) {
     ${!job.finished_at && html`<${Asked} jobId=${job.id} />`}
     <${Why} key=${`${job.status}-why`} job=${job} />
     ${isRunning && job.progress && html`<p class="progress"><progress value=${job.progress.fraction ?? undefined} /> ${job.progress.message}</p>`}
-    ${job.error_message && html`<p class="error"><b>${job.error_type}</b> ${job.error_message}${
+    ${job.error_message && html`<p class="error">${job.status !== "failed" && job.status !== "cancelled"
+      && "An earlier attempt failed: "}<b>${job.error_type}</b> ${job.error_message}${
       !job.isHidden && !isRunning && html`<${Cause} key=${`${job.id}-${job.attempt}`} job=${job} />`}</p>`}
     ${job.warnings?.map((text) => html`<p class="warning">${text}</p>`)}
     <${Mailbox} key=${`${job.id}-${Boolean(job.finished_at)}-mailbox`} job=${job} />
     ${!job.isHidden && html`<${Steps} key=${`${job.id}-steps`} job=${job} />`}
     ${events && html`<${Timeline} events=${events} />`}
-    <${Logs} key=${job.status} id=${job.id} isRunning=${isRunning} />
+    <${Logs} key=${job.status} id=${job.id} isRunning=${isRunning} attempts=${job.attempt} />
     ${job.isHidden ? html`<p class="empty">This key may not see payloads, results and logs.</p>` : html`<${Payload} job=${job} />`}
     ${job.status === "completed" && !job.isHidden && html`<${Json} title="Result" value=${job.output} file=${`job-${job.id}-result.json`} />`}
     <${Facts} job=${job} />

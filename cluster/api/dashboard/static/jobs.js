@@ -2,7 +2,7 @@
 import { useEffect, useMemo, useState } from "./hooks.js";
 import { Action } from "./actions.js";
 import { now, query } from "./api.js";
-import { Cancel, Purge, Replay } from "./bulk.js";
+import { Cancel, Purge } from "./bulk.js";
 import { SearchBox, Tick } from "./controls.js";
 import { SubmitJob } from "./editors.js";
 import { FilterError, parse, write } from "./filter.js";
@@ -10,6 +10,7 @@ import { between, brief, count, duration, jobs, payloadLine } from "./format.js"
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Given, Status, Time, go, onRowKey } from "./parts.js";
+import { Replay } from "./replay.js";
 import { routes } from "./routes.js";
 import { SearchProgress, useSearch } from "./search.js";
 
@@ -20,8 +21,8 @@ function read(text) {
   try {
     return { fields: parse(text || ""), error: "" };
   } catch (error) {
-    if (error instanceof FilterError) return { fields: {}, error: error.message };
-    throw error;
+    if (!(error instanceof FilterError)) throw error;
+    return { fields: {}, error: error.message, offers: error.offers };
   }
 }
 
@@ -32,16 +33,19 @@ function pathOf(fields, status, cursor, error) {
   if (error || fields.args) return "";
   const wanted = { ...fields, limit: LIMIT, cursor, preview: 500 };
   // List the dead letters, which match the count and can be replayed. The history also has purged jobs.
-  if (status === "failed") return `/v1/dlq?${query(wanted)}`;
+  if (status === "failed" && !fields.created_by) return `/v1/dlq?${query(wanted)}`;
   return `/v1/jobs?${query({ ...wanted, status })}`;
 }
 
 const searchPathOf = ({ args, ...fields }, status) => (args ? `/v1/jobs/search?${query({ ...fields, argument: args, status, preview: 500 })}` : "");
 
-/** Polls the number of matching jobs. A search by argument has none, so it offers no action on all matches. */
+/** Polls the number of matching jobs. A search by argument or creator has none, so it offers no
+ * action on all matches. */
 function useCounts(fields, isWanted = true) {
-  const { data } = usePoll(isWanted && !fields.args ? `/v1/jobs/count?${query({ ...fields, id: "" })}` : "", 2000);
-  return fields.args ? null : data;
+  const isCountable = !fields.args && !fields.created_by;
+  const path = `/v1/jobs/count?${query({ ...fields, id: "" })}`;
+  const { data } = usePoll(isWanted && isCountable ? path : "", 2000);
+  return isCountable ? data : null;
 }
 
 function applyFilter(text, isEnter) {
@@ -83,6 +87,9 @@ function Row({ job, isChosen, choose }) {
     <td class="right soft wide">${job.id}</td></tr>`;
 }
 
+const isLive = (job) => !job.finished_at;
+const isDead = (job) => job.status === "failed";
+
 /** The toolbar of actions for the selected jobs, or for all jobs that match. */
 function Actions({ chosen, items, fields, status, clear }) {
   const [isAll, setAll] = useState(false);
@@ -93,34 +100,29 @@ function Actions({ chosen, items, fields, status, clear }) {
   const live = { pending: counts?.pending, running: counts?.running, "": counts && counts.pending + counts.running }[shown] ?? 0;
   const dead = ["failed", ""].includes(shown) ? (counts?.failed ?? 0) : 0;
   const picked = items.filter((job) => chosen.has(job.id));
-  const liveIds = picked.filter((job) => !job.finished_at).map((job) => job.id);
-  const deadIds = picked.filter((job) => job.status === "failed").map((job) => job.id);
-  const toCancel = isAll ? live : liveIds.length;
-  const toReplay = isAll ? dead : deadIds.length;
+  const liveIds = picked.filter(isLive).map((job) => job.id);
+  const deadIds = picked.filter(isDead).map((job) => job.id);
+  const unticked = items.filter((job) => !chosen.has(job.id));
+  const exclude = unticked.map((job) => job.id);
+  const toCancel = isAll ? live - unticked.filter(isLive).length : liveIds.length;
+  const toReplay = isAll ? dead - unticked.filter(isDead).length : deadIds.length;
   const canAll = !isAll && chosen.size === items.length && live + dead > items.length;
-  const toBeCancelled = {
-    total: toCancel,
-    ids: isAll ? undefined : liveIds,
-    filter: { ...fields, status: shown || undefined },
-    told: isAll ? `This cancels all jobs${write(fields) && ` that match ${write(fields)}`}.` : "",
-    onDone: clear,
-  };
-  const deadLetters = {
-    total: toReplay,
-    ids: isAll ? undefined : deadIds,
-    filter: fields,
-    exampleId: deadIds[0],
-    onDone: clear,
-  };
+  const exception = exclude.length ? `, except ${count(exclude.length)} unticked` : "";
+  const matching = write(fields) && ` that match ${write(fields)}`;
+  const about = `This cancels the ${shown || "pending and running"} jobs${matching}${exception}.`;
+  const toBeCancelled = isAll
+    ? { filter: { ...fields, status: shown || undefined }, exclude, about }
+    : { ids: liveIds };
+  const deadLetters = isAll ? { filter: fields, exclude } : { ids: deadIds };
   return html`<div class="actions" role="toolbar" aria-label="Selected jobs">
-    <b>${isAll ? `All ${jobs(live + dead)} that match` : `${count(chosen.size)} selected`}</b>
+    <b>${isAll ? `All ${jobs(live + dead)} that match${exception}` : `${count(chosen.size)} selected`}</b>
     ${canAll && html`<button class="quiet" onClick=${() => setAll(true)}>Select all ${count(live + dead)} that match</button>`}
     ${toCancel > 0 && html`<${Action} to=${routes.cancelJobs()} opens=${Cancel}
-      given=${toBeCancelled}>Cancel ${count(toCancel)}<//>`}
+      given=${{ ...toBeCancelled, onDone: clear }}>Cancel ${count(toCancel)}<//>`}
     ${toReplay > 0 && html`<${Action} to=${routes.replayJobs()} opens=${Replay}
-        given=${deadLetters}>Replay ${count(toReplay)}…<//>
-      <${Action} to=${routes.purgeJobs()} opens=${Purge} given=${deadLetters}>
-        Purge ${count(toReplay)}<//>`}
+        given=${{ ...deadLetters, onDone: clear }}>Replay ${count(toReplay)}…<//>
+      <${Action} to=${routes.purgeJobs()} opens=${Purge}
+        given=${{ ...deadLetters, onDone: clear }}>Purge ${count(toReplay)}<//>`}
     <button class="quiet" onClick=${clear}>Clear selection</button>
   </div>`;
 }
@@ -132,8 +134,23 @@ function NoMatch({ fields: { name, ...others } }) {
   return html`No job matches. <button onClick=${() => go({ filter, from: "" })}>Search arguments for “${name}”</button>`;
 }
 
+/** The example names a task that exists, because a name must match as a whole. */
+function placeholderOf(job) {
+  const example = job ? `${write({ name: job.name })} or ` : "";
+  return `A job's id, or a filter such as ${example}args:order=42`;
+}
+
+/** A function stays on its worker for the first minute of a wait, and has the status running. */
+function WaitingOnWorkers({ live, status }) {
+  const waiting = live.counts?.running_but_waiting;
+  if (!waiting || !["pending", "running"].includes(status)) return null;
+  return html`<p class="soft lead">Waiting without a slot, in all queues: ${jobs(waiting)}.
+    ${" "}A function that has just begun to wait is listed under${" "}
+    <button class="link" onClick=${() => go({ status: "running", from: "" })}>Running</button>.</p>`;
+}
+
 export function Jobs({ fields: address, live }) {
-  const { fields, error } = useMemo(() => read(address.filter), [address.filter]);
+  const { fields, error, offers = [] } = useMemo(() => read(address.filter), [address.filter]);
   const status = isByError(fields) ? "failed" : address.status || "";
   const [chosen, setChosen] = useState(new Set());
   // Stop refreshing the list while jobs are selected.
@@ -157,10 +174,13 @@ export function Jobs({ fields: address, live }) {
   const isWhole = items.length > 0 && items.every((job) => chosen.has(job.id));
   return html`
     <${SearchBox} label="Filter" text=${address.filter} error=${error} apply=${applyFilter}
-      suggestions=${suggest} placeholder="args:order=42 queue:mail name:send error:timeout, or an id" />
+      suggestions=${suggest} placeholder=${placeholderOf(items[0])} />
+    ${offers.length > 0 && html`<div class="pages scan">${offers.map((filter) => html`<button
+      onClick=${() => go({ filter, from: "" })}>Search arguments: ${filter}</button>`)}</div>`}
     <div class="toolbar"><${Chips} status=${status} fields=${fields} live=${live} />
       <${Action} to=${routes.submitJob()} opens=${SubmitJob}>Submit a job…<//></div>
     <${Actions} chosen=${chosen} items=${items} fields=${fields} status=${status} clear=${clear} />
+    <${WaitingOnWorkers} live=${live} status=${status} />
     <${SearchProgress} search=${search} />
     ${!error && html`<${Given} poll=${poll} empty=${status || address.filter ? noMatch : "No job yet. Submit one from Python, with quorate submit or POST /v1/jobs."}>
       <table class="list" onKeyDown=${onRowKey}>

@@ -127,10 +127,16 @@ function declaredText(each) {
 
 const openedAt = (each) => [each, ...(each.declared_limits || [])].map((limit) => limit.breaker_opened_at).find(Boolean);
 
+function sharedText({ paused, ...limits }) {
+  return `for all tenants: ${[paused && "paused", ...phrasesOf(limits)].filter(Boolean).join(", ")}`;
+}
+
 function Said({ each }) {
+  const shared = each.for_all_tenants;
   const unlimited = (each.unlimited || []).map((name) => `no ${name} limit`);
   const said = [...phrasesOf(each), ...unlimited, ...(each.declared_limits || []).map(declaredText)];
-  return html`${each.paused && html`<span class="status held">paused</span> `}
+  return html`${(each.paused || shared?.paused) && html`<span class="status held">paused</span> `}
+    ${shared && html`<b>${sharedText(shared)}</b>${" "}`}
     ${openedAt(each) && html`<span class="status failed">breaker open</span> <${Time} at=${openedAt(each)} />${" · "}`}
     <${Spending} each=${each} />
     <span class="soft">${[openedAt(each) && "probing with one job at a time", each.note, ...said].filter(Boolean).join(" · ")}</span>`;
@@ -140,13 +146,13 @@ function Row({ each }) {
   const { change, pause, resume, closeBreaker } = targetsOf(each);
   return html`<tr>
     <td class="text name">${each.key ? nameOf(each) : html`<a href=${link("jobs", { filter: write({ name: each.name }) })}>${each.name}</a>`}</td>
-    <td class="text main"><${Said} each=${each} /></td>
+    <td class="text main wraps"><${Said} each=${each} /></td>
     <td class="right buttons">
       ${closeBreaker && openedAt(each) && html`<${Action} to=${closeBreaker}
         act=${(run) => run.send({ open: false })}>Close breaker<//>`}
       ${pause && html`<${PauseOrResume} name=${nameOf(each)} isPaused=${each.paused}
         pause=${pause} resume=${resume} />`}
-      <${Action} class="wide" to=${change} opens=${Edit} given=${{ row: each }}>Limits…<//></td></tr>`;
+      <${Action} to=${change} opens=${Edit} given=${{ row: each }}>Limits…<//></td></tr>`;
 }
 
 export function Limits() {

@@ -55,7 +55,7 @@ export function Cause({ job }) {
   return line.startsWith("Caused by ") && html`<br />${line}`;
 }
 
-export function Logs({ id, isRunning }) {
+export function Logs({ id, isRunning, attempts }) {
   const { data } = usePoll(`/v1/jobs/${id}/logs`, isRunning ? 1000 : 0, "leader");
   const [wanted, want] = useState(0);
   const [text, search] = useState("");
@@ -69,7 +69,8 @@ export function Logs({ id, isRunning }) {
     if (box.current && isAtEnd.current) box.current.scrollTop = box.current.scrollHeight;
   }, [shown?.text]);
   if (!shown) return isRunning && html`<section class="block"><header><h3>Log</h3></header><p class="empty">The job has not logged anything yet.</p></section>`;
-  return html`<section class="block"><header><h3>Log</h3>
+  const title = attempts > 1 ? `Log of attempt ${shown.attempt} of ${attempts}` : "Log";
+  return html`<section class="block"><header><h3>${title}</h3>
       ${items.length > 1 && html`<div class="choice">${items.map((item) => html`<button aria-pressed=${item === shown}
         onClick=${() => want(item.attempt)} title=${`Attempt ${item.attempt}`}>${item.attempt}</button>`)}</div>`}
       <${QuickSearch} label="Search the log" placeholder="Search" text=${text} search=${search} />

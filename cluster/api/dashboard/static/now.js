@@ -96,13 +96,15 @@ export function Now({ live }) {
     <${Problems} />
     <div class="two"><${Failed} /><${Next} /></div>`;
   if (!counts) return html`<p class="empty">…</p>`;
-  const free = Math.max(counts.slots - counts.jobs.running, 0);
+  // A function that has just begun to wait still has the status running, but it holds no slot.
+  const waitingOnWorkers = counts.running_but_waiting ?? 0;
+  const free = Math.max(counts.slots - counts.jobs.running + waitingOnWorkers, 0);
   return html`
     <div class="figures">
       <${Figure} name="Completed" value=${rate(rates.completed)} unit="/s" href=${link("jobs", { status: "completed" })}
         note=${`${brief(counts.jobs.completed)} so far`} />
-      <${Figure} name="Waiting" value=${brief(counts.jobs.pending)} href=${link("jobs", { status: "pending" })}
-        note=${waits} />
+      <${Figure} name="Waiting" value=${brief(counts.jobs.pending + waitingOnWorkers)}
+        href=${link("jobs", { status: "pending" })} note=${waits} />
       <${Figure} name="Failed" value=${brief(counts.dead_letters)} href=${link("failures")} isBad=${counts.dead_letters > 0}
         note=${rates.failed ? `${rate(rates.failed)}/s now` : "no new failures"} />
       <${Figure} name="Free slots" value=${count(free)} unit=${` of ${count(counts.slots)}`} href=${link("cluster")}

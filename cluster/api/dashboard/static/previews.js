@@ -7,10 +7,11 @@ import { writeJson } from "./json.js";
 const TYPING_MS = 250;
 
 /** Posts a dry run to a target of routes.js whenever the body changes, and returns `{data, error,
- * isCurrent}`. Until `isCurrent` is true, the result belongs to an earlier body. Without a body,
- * nothing is sent. */
+ * isCurrent, again}`. Until `isCurrent` is true, the result belongs to an earlier body. Without a
+ * body, nothing is sent. */
 export function usePreview(to, body, query = "") {
-  const wanted = body && writeJson([to.path, body]);
+  const [round, setRound] = useState(0);
+  const wanted = body && writeJson([to.path, body, round]);
   const [found, set] = useState({});
   useEffect(() => {
     if (!wanted) return undefined;
@@ -29,7 +30,9 @@ export function usePreview(to, body, query = "") {
       clearTimeout(timer);
     };
   }, [wanted]);
-  return wanted ? { data: found.data, error: found.error, isCurrent: found.wanted === wanted } : {};
+  if (!wanted) return {};
+  const again = () => setRound(round + 1);
+  return { data: found.data, error: found.error, isCurrent: found.wanted === wanted, again };
 }
 
 /** Shows an error after the title of the field that it refers to. */

@@ -1,10 +1,11 @@
 // The Queues screen: the backlog, limits and pauses of each queue.
-import { Action, Dialog, done } from "./actions.js";
+import { Action, Dialog } from "./actions.js";
 import { query } from "./api.js";
+import { CancelSelection } from "./bulk.js";
 import { Spark } from "./chart.js";
 import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
-import { brief, count, duration, jobs } from "./format.js";
+import { brief, duration } from "./format.js";
 import { html } from "./html.js";
 import { Limits as Others } from "./limits.js";
 import { usePoll } from "./live.js";
@@ -32,21 +33,8 @@ function Limits({ queue }) {
     <${Fields} form=${form} /><//>`;
 }
 
-function Purge({ queue }) {
-  const total = waiting(queue);
-  const act = async (run) => {
-    let cancelled = 0;
-    for (let left = Math.ceil(total / 10_000) + 1; left > 0; left -= 1) {
-      const answer = await run.send();
-      cancelled += answer.cancelled;
-      run.report(`${count(cancelled)} of ${count(Math.max(total, cancelled))}`);
-      if (!answer.more) break;
-    }
-    return done(`Cancelled ${jobs(cancelled)}.`);
-  };
-  return html`<${Dialog} title=${`Cancel ${jobs(total)} of ${queue.name}?`} verb=${`Cancel ${jobs(total)}`} isBad act=${act}>
-    <p>All waiting jobs of this queue are cancelled. Running jobs continue.</p><//>`;
-}
+const Purge = ({ to, queue }) => html`<${CancelSelection} to=${to} selection=${{}}
+  about=${`This cancels the waiting jobs of ${queue.name}. Running jobs continue.`} />`;
 
 function Row({ queue, line }) {
   const isEvery = queue.name === EVERY;
@@ -61,9 +49,9 @@ function Row({ queue, line }) {
     <td class="right buttons">
       <${PauseOrResume} name=${nameOf(queue)} isPaused=${queue.paused}
         pause=${routes.pauseQueue(queue.name)} resume=${routes.resumeQueue(queue.name)} />
-      ${!isEvery && html`<${Action} class="wide" to=${routes.changeQueue(queue.name)}
+      ${!isEvery && html`<${Action} to=${routes.changeQueue(queue.name)}
           opens=${Limits} given=${{ queue }}>Limits…<//>
-        <${Action} class="wide" to=${routes.purgeQueue(queue.name)} opens=${Purge}
+        <${Action} to=${routes.purgeQueue(queue.name)} opens=${Purge}
           given=${{ queue }} disabled=${!waiting(queue)}>Purge…<//>`}</td></tr>`;
 }
 

@@ -21,6 +21,16 @@ async function save(asked) {
   setTimeout(() => URL.revokeObjectURL(link.href), 10_000);
 }
 
+const CREATOR = "by="; // A report by tag lists a job's creator with this prefix.
+
+function jobsLink(by, name) {
+  const isCreator = by === "tag" && name.startsWith(CREATOR);
+  const fields = isCreator
+    ? { created_by: name.slice(CREATOR.length) }
+    : { [by === "task" ? "name" : by]: name };
+  return link("jobs", { filter: write(fields) });
+}
+
 const Choice = ({ name, value, options }) => html`<div class="choice">${options.map(([key, text]) => html`<button
   aria-pressed=${value === key} onClick=${() => go({ [name]: key })}>${text}</button>`)}</div>`;
 
@@ -37,12 +47,12 @@ export function Report({ fields }) {
       <${Action} act=${() => save(asked)}>CSV<//>
     </div>
     <${Given} poll=${poll} empty="No job finished in this period.">
-      <table class="list">
+      <div class="scrolls"><table class="list report">
         <thead><tr><th>${asked.by[0].toUpperCase() + asked.by.slice(1)}</th>${head("jobs")}${head("failed")}<th class="right wide">Success</th>
           ${head("slowest")}<th class="right wide">p95</th><th class="right wide">Mean wait</th>${head("busy")}
           ${isPriced && html`${head("cost")}${head("waste")}<th class="right wide">Per million jobs</th><th class="right wide">Savings</th>`}</tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.name}>
-          <td class="text name">${each.name && asked.by !== "tenant" ? html`<a href=${link("jobs", { filter: write({ [asked.by === "task" ? "name" : asked.by]: each.name }) })}>${each.name}</a>` : each.name || html`<span class="soft">others</span>`}</td>
+          <td class="text name">${each.name && asked.by !== "tenant" ? html`<a href=${jobsLink(asked.by, each.name)}>${each.name}</a>` : each.name || html`<span class="soft">others</span>`}</td>
           <td class="right">${brief(each.completed + each.failed + each.cancelled + each.skipped)}</td>
           <td class="right">${count(each.failed)}</td>
           <td class="right wide">${each.success_rate == null ? "–" : `${(Math.floor(each.success_rate * 1000) / 10).toFixed(1)} %`}</td>
@@ -53,6 +63,6 @@ export function Report({ fields }) {
           ${isPriced && html`<td class="right">${money(each.cost_micros)}</td><td class="right">${money(each.waste_micros)}</td>
             <td class="right wide">${money(each.million_jobs_micros)}</td>
             <td class="right wide">${money(each.priced ? each.saved_off_peak_micros + each.saved_preemptible_micros : null)}</td>`}</tr>`)}</tbody>
-      </table>
+      </table></div>
       ${poll.data?.notes.map((each) => html`<p class="soft">${each[0].toUpperCase() + each.slice(1)}.</p>`)}<//>`;
 }

@@ -32,7 +32,8 @@ const rangeFields = (from, to, parallel) => ({
 });
 
 const Dates = ({ timezone, form }) => html`<${Fields} form=${form} names=${["from", "to"]} />
-  <p class="soft hint">Both dates are included, in the time zone ${timezone}.</p>
+  ${form.fields.has("from")
+    && html`<p class="soft hint">Both dates are included, in the time zone ${timezone}.</p>`}
   <${Fields} form=${form} names=${["max_parallel"]} />`;
 
 // -- backfill ----------------------------------------------------------------------------------
@@ -41,10 +42,16 @@ const ORDERS = [["oldest_first", "Oldest first"], ["newest_first", "Newest first
 
 export function Backfill({ to, schedule, range }) {
   const today = dateIn(now(), schedule.timezone);
-  const initial = range ?? { from: daysBefore(today, 7), to: daysBefore(today, 1) };
+  const initial = range?.dates ?? { from: daysBefore(today, 7), to: daysBefore(today, 1) };
   const parallel = schedule.depends_on_past ? 1 : schedule.max_active_runs || 10;
+  const scopes = [["chosen", `Only ${range?.name}`], ["dates", "A range of dates"]];
+  const extent = useForm({
+    scope: range && { title: "Runs", kind: "choice", options: scopes, initial: "chosen" },
+  });
+  const isChosen = extent.values.scope === "chosen";
   const form = useForm({
     ...rangeFields(initial.from, initial.to, parallel),
+    ...(isChosen && { from: false, to: false }),
     order: { title: "Order", kind: "choice", options: ORDERS, initial: "oldest_first" },
     note: { title: "Note", kind: "text", attributes: { maxlength: 1000, placeholder: "optional" } },
     skip_succeeded: {
@@ -53,10 +60,12 @@ export function Backfill({ to, schedule, range }) {
       initial: true,
     },
   });
-  const preview = usePreview(to, form.isValid && { ...form.values, note: undefined });
+  const body = { ...form.values, ...(isChosen && range.times) };
+  const preview = usePreview(to, form.isValid && { ...body, note: undefined });
   const total = preview.isCurrent && preview.data?.count;
   return html`<${Dialog} title=${`Backfill ${schedule.id}`} verb=${total ? `Start ${counted(total, "run")}` : "Start runs"} isReady=${Boolean(total)}
-      act=${(run) => repair(run, form.values)}>
+      act=${(run) => repair(run, body)}>
+    <${Fields} form=${extent} />
     <${Dates} timezone=${schedule.timezone} form=${form} />
     <${Fields} form=${form} names=${["order", "note", "skip_succeeded"]} />
     <${Preview} title="Dry run" preview=${preview} form=${form} hint=${form.isValid ? "…" : "Choose both dates."}>${(data) => {
@@ -114,10 +123,10 @@ export function RerunStale({ to, schedule }) {
 }
 
 export function Skip({ to, schedule, range }) {
-  const preview = usePreview(to, range);
+  const preview = usePreview(to, range.times);
   const total = preview.data?.dates.length;
   return html`<${Dialog} title=${`Skip dates of ${schedule.id}`} verb=${total ? `Skip ${counted(total, "date")}` : "Skip dates"}
-      isReady=${Boolean(total)} act=${(run) => run.send(range)}>
+      isReady=${Boolean(total)} act=${(run) => run.send(range.times)}>
     <p>A skipped date keeps the data that it has. It is no longer late, and later dates do not wait for it.</p>
     <${Preview} title="Dry run" preview=${preview}>${(data) => html`<p>${total ? listed(data.dates) : "No date can be skipped."}</p>`}<//><//>`;
 }

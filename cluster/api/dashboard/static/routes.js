@@ -37,6 +37,7 @@ export const routes = {
 
   createSchedule: route("POST /v1/schedules", "Created the schedule."),
   changeSchedule: route("PATCH /v1/schedules/{schedule_id}", "Changed the schedule {}."),
+  deleteSchedule: route("DELETE /v1/schedules/{schedule_id}", "Deleted the schedule {}."),
   pauseSchedule: route("POST /v1/schedules/{schedule_id}/pause", "Paused the schedule {}."),
   resumeSchedule: route("POST /v1/schedules/{schedule_id}/resume", "Resumed the schedule {}."),
   triggerSchedule: route("POST /v1/schedules/{schedule_id}/trigger", "Triggered a run of {}."),

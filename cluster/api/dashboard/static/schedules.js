@@ -1,9 +1,9 @@
 // The Schedules screen: upcoming and recent runs of each schedule, and check-ins.
-import { Action } from "./actions.js";
+import { Action, Dialog } from "./actions.js";
 import { query } from "./api.js";
 import { EditSchedule, NewSchedule } from "./editors.js";
 import { write } from "./filter.js";
-import { dayTime, duration } from "./format.js";
+import { dayTime, duration, zonedTime } from "./format.js";
 import { Grid } from "./grid.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
@@ -29,11 +29,17 @@ function Strip({ runs }) {
     })}</svg>`;
 }
 
-function Coming({ id }) {
+function Coming({ schedule }) {
+  const { id, timezone, paused } = schedule;
   const poll = usePoll(`${schedulePath(id)}/next?${query({ count: 6, omitted: "true" })}`, 15_000);
-  return html`<section class="block"><header><h3>Next runs</h3></header><${Given} poll=${poll}>
+  const header = html`<header><h3>Next runs</h3><span class="soft">${timezone}</span></header>`;
+  if (paused) {
+    return html`<section class="block">${header}<${Empty}>None while it is paused.<//></section>`;
+  }
+  return html`<section class="block">${header}<${Given} poll=${poll}>
     <ol class="coming">${poll.data?.next.map((each) => html`<li class=${each.runs ? "" : "out"}>
-      <time title=${each.utc}>${dayTime(each.utc)}</time> <span class="soft">${each.runs ? "" : "left out: "}${each.note}</span></li>`)}</ol>
+      <time title=${`Your time: ${dayTime(each.utc)}`}>${zonedTime(each.local)}</time>${" "}
+      <span class="soft">${each.runs ? "" : "left out: "}${each.note}</span></li>`)}</ol>
     ${poll.data && !poll.data.next.length && html`<${Empty}>There are no further runs.<//>`}<//></section>`;
 }
 
@@ -65,6 +71,16 @@ function Controls({ schedule, isMain }) {
     <${Action} to=${routes.changeSchedule(id)} opens=${EditSchedule} given=${{ id }}>Edit…<//>`;
 }
 
+function Delete({ id }) {
+  const act = async (run) => {
+    await run.send();
+    go({ schedule: "", grid: "" });
+  };
+  return html`<${Dialog} title=${`Delete the schedule ${id}?`} verb="Delete" isBad act=${act}>
+    <p>No further runs start. Runs that have started continue.</p>
+    <p>You can undo this for an hour.</p><//>`;
+}
+
 function Schedule({ id, hasGrid, close }) {
   const poll = usePoll(schedulePath(id), 2000);
   const schedule = poll.data;
@@ -76,12 +92,13 @@ function Schedule({ id, hasGrid, close }) {
     ${schedule.ended_reason && html`<p class="why">This schedule has ended: ${schedule.ended_reason.replaceAll("_", " ")}.</p>`}
     <div class="buttons">
       <${Controls} schedule=${schedule} isMain />
+      <${Action} to=${routes.deleteSchedule(id)} opens=${Delete} given=${{ id }}>Delete…<//>
       ${!hasGrid && html`<a href=${link("schedules", { grid: id })}>Runs and backfill</a>`}
       ${schedule.starts === "workflow" ? html`<a href=${link("workflows", { schedule: id })}>Workflows</a>`
         : html`<a href=${link("jobs", { filter: write({ name: schedule.name }) })}>Jobs of ${schedule.name}</a>`}
     </div>
     <${Trouble} error=${poll.error} />
-    <${Coming} key=${schedule.version} id=${id} /><${Past} schedule=${schedule} />
+    <${Coming} key=${schedule.version} schedule=${schedule} /><${Past} schedule=${schedule} />
     ${schedule.template ? html`<${Json} title=${`Parameters of template ${schedule.template}`} value=${schedule.parameters} file=${`${id}-parameters.json`} />`
       : schedule.workflow ? html`<${Json} title="Workflow" isDefinition value=${schedule.workflow} file=${`${id}-workflow.json`} />`
       : html`<${Json} title="Payload" value=${schedule.payload} file=${`${id}-payload.json`} />`}

@@ -14,11 +14,17 @@ import { routes } from "./routes.js";
 
 const SHOWN = 50;
 const WAITS = ["sleep", "event", "job", "question", "message"];
-const ARGUMENTS = '["(arguments)","(added)"]'; // The record of the default arguments, which is no step.
-const TYPES = '["(types)","(added)"]'; // The same for the types of saved values.
+/** A record whose name ends with one of these is the function's own bookkeeping, and no step. */
+const INTERNAL = new Set([
+  "(cut off)", "(timers)", "(not patched)", "(has undo)", "(in handler)", "(numbered)",
+  "(was clean-up)", "(job cancelled)", "(took over)", "(abandoned)", "(renamed)", "(skipped)",
+  "(refused)", "(added)", "(no parameter)", "(key used)", "(still waiting)",
+  "(began after a timer)", "(refused result)",
+]);
 const NONE = { ended: [], restarts: -1 };
 
 const nameOf = ({ name }) => (Array.isArray(name) ? name.join(" / ") : String(name));
+const isInternal = ({ name }) => Array.isArray(name) && INTERNAL.has(name.at(-1));
 const isOpen = (step) => step.status === "waiting" && step.kind !== "sleep";
 const keyOf = (step) => writeJson(step.name);
 const endOf = (step) => Date.parse(step.ended_at || step.due_at);
@@ -46,7 +52,7 @@ function useSteps(id, isOver) {
 /** Merges the records of each step name into one line with the number of tries. */
 function byName(steps) {
   const lines = new Map();
-  for (const step of steps) {
+  for (const step of steps.filter((each) => !isInternal(each))) {
     const key = keyOf(step);
     const before = lines.get(key);
     const tries = (before?.tries || 0) + (step.kind === "step");
@@ -55,8 +61,6 @@ function byName(steps) {
     lines.delete(key);
     lines.set(key, { ...step, tries, seconds, first: before?.first || step });
   }
-  lines.delete(ARGUMENTS);
-  lines.delete(TYPES);
   return [...lines.values()];
 }
 

@@ -27,13 +27,23 @@ function Question({ entry }) {
     }
   };
   return html`<${Dialog} title=${`Undo “${entry.action}”?`} verb=${`Restore ${things(entry, left(entry))}`} act=${act}>
+    ${entry.covered && html`<p>It covered <code>${entry.covered}</code>.</p>`}
     <p>Everything is restored unless it has been changed since. Follow-up jobs that the operation triggered are cancelled unless they have started.</p>
     ${entry.lost > 0 && html`<p>${jobs(entry.lost)} cannot be restored, because the undo log was full.</p>`}<//>`;
 }
 
+const Entry = ({ entry }) => html`<p class="soft">
+  ${entry.by && `${entry.by}: `}${isSchedule(entry) ? "deleted" : `${entry.action},`}${" "}
+  ${things(entry, left(entry))}${entry.covered && ` (${entry.covered})`},${" "}
+  <${Time} at=${entry.at} />${" "}
+  <${Action} to=${routes.undo(entry.id)} opens=${Question} given=${{ entry }}>Undo…<//></p>`;
+
 export function Undo() {
   const items = usePoll("/v1/undo", 30_000).data?.items || [];
-  return html`${items.filter((each) => left(each) > 0).slice(0, SHOWN).map((each) => html`<p class="soft" key=${each.id}>
-      ${each.by && `${each.by}: `}${isSchedule(each) ? "deleted" : `${each.action},`} ${things(each, left(each))}, <${Time} at=${each.at} />${" "}
-      <${Action} to=${routes.undo(each.id)} opens=${Question} given=${{ entry: each }}>Undo…<//></p>`)}`;
+  const lines = items.filter((entry) => left(entry) > 0)
+    .map((entry) => html`<${Entry} key=${entry.id} entry=${entry} />`);
+  return lines.length > 0 && html`<div class="undoable">${lines.slice(0, SHOWN)}
+    ${lines.length > SHOWN && html`<details>
+      <summary>${count(lines.length - SHOWN)} more that can be undone</summary>
+      ${lines.slice(SHOWN)}</details>`}</div>`;
 }

@@ -21,7 +21,8 @@ import { hidesPayloads } from "./session.js";
 const STATUSES = ["running", "paused", "completed", "failed", "cancelled"];
 const VIEWS = [["", "Graph"], ["gantt", "Gantt"]];
 const WIDTH = Math.min(570, window.innerWidth - 32); // A phone shows fewer steps per row, so they stay readable.
-const [ROW, BOX, GAP, LANE, ABREAST] = [68, 40, 10, 14, Math.floor(WIDTH / 110)];
+const [ROW, BOX, GAP, LANE, ABREAST] = [68, 40, 10, 14, Math.floor(WIDTH / 135)];
+const FRAME = { side: 6, top: 22 }; // The margins of the frame around a row that wraps.
 
 /** Lays the steps out in rows, each below all its dependencies. An edge that skips rows runs through a lane beside
  * them. `lanes[id]` holds the lanes of the edges that leave a step. */
@@ -34,33 +35,42 @@ function placed(steps) {
   }
   for (const step of steps)
     for (const after of step.after) last[after.step] = Math.max(last[after.step] || 0, depth[step.id]);
+  const frames = [];
   let y = 0;
   rows.forEach((row, at) => {
-    // A long row wraps onto several lines, and gets no lanes.
-    const passing = row.length > ABREAST ? [] : steps.filter((step) => depth[step.id] < at && last[step.id] > at);
+    // A long row wraps onto several lines inside a frame, at which its edges end. It has no lanes.
+    const wraps = row.length > ABREAST;
+    const height = FRAME.top + Math.ceil(row.length / ABREAST) * (BOX + FRAME.side);
+    const frame = wraps ? { y, height, steps: row.length } : undefined;
+    const passing = wraps ? [] : steps.filter((step) => depth[step.id] < at && last[step.id] > at);
+    if (wraps) {
+      frames.push(frame);
+      y += FRAME.top;
+    }
     for (let from = 0; from < row.length; from += ABREAST) {
       const abreast = row.slice(from, from + ABREAST);
-      const room = WIDTH - LANE * passing.length - (passing.length && GAP);
-      const width = Math.min(180, (room + GAP) / abreast.length - GAP);
+      const room = wraps ? WIDTH - 2 * FRAME.side : WIDTH - LANE * passing.length - (passing.length && GAP);
+      const width = Math.min(180, (room + GAP) / Math.min(row.length, ABREAST) - GAP);
       const used = abreast.length * (width + GAP) - GAP;
-      let x = Math.min((WIDTH - used) / 2, room - used);
+      let x = wraps ? FRAME.side : Math.min((WIDTH - used) / 2, room - used);
       for (const step of abreast) {
-        places[step.id] = { x, y, width };
+        places[step.id] = { x, y, width, frame };
         x += width + GAP;
       }
       for (const step of passing) {
         (lanes[step.id] ||= []).push({ x: x + LANE / 2, y, row: at });
         x += LANE;
       }
-      y += ROW;
+      y += wraps ? BOX + FRAME.side : ROW;
     }
+    if (wraps) y += ROW - BOX;
   });
-  return { places, lanes, depth, height: y - ROW + BOX + 2 };
+  return { places, lanes, depth, frames, height: y - ROW + BOX + 2 };
 }
 
 /** From the lower edge of one box to the upper edge of another, along the lanes between them. */
 function edgePath(from, to, lanes) {
-  let [x, y] = [from.x + from.width / 2, from.y + BOX + 1];
+  let [x, y] = [from.x + from.width / 2, from.frame ? from.frame.y + from.frame.height : from.y + BOX + 1];
   const bent = (toX, toY) => {
     const bend = (toY - y) / 2;
     const path = `C${x},${y + bend} ${toX},${toY - bend} ${toX},${toY}`;
@@ -73,7 +83,7 @@ function edgePath(from, to, lanes) {
     y = lane.y + BOX + 1;
     return path;
   });
-  return [start, ...through, bent(to.x + to.width / 2, to.y + 1)].join("");
+  return [start, ...through, bent(to.x + to.width / 2, to.frame?.y ?? to.y + 1)].join("");
 }
 
 const ENDS = { failure: " fails", ended: " ends" };
@@ -82,10 +92,17 @@ const ENDS = { failure: " fails", ended: " ends" };
 const condition = ({ step, on, when }) =>
   `${step}${ENDS[on] || ""}${when ? ` returns ${when.pointer}${when.pointer && " "}${when.op} ${writeJson(when.value)}` : ""}`;
 
-const cut = (text, width) => {
+/** Shortens a text in the middle, because the names of steps often differ only at their end. */
+function cut(text, width) {
   const most = Math.floor((width - 30) / 6.8);
-  return text.length > most ? `${text.slice(0, most - 1)}…` : text;
-};
+  if (text.length <= most) return text;
+  const start = Math.floor((most - 1) / 3);
+  return `${text.slice(0, start)}…${text.slice(text.length - (most - 1 - start))}`;
+}
+
+function itemsText({ completed, failed, total }) {
+  return failed ? `${brief(failed)} of ${brief(total)} failed` : `${brief(completed)} of ${brief(total)}`;
+}
 
 const awaits = (reason) =>
   reason.startsWith(AWAITED) ? reason.replace(AWAITED, "waits for ") : reason.replaceAll("_", " ");
@@ -95,7 +112,7 @@ function Step({ step, place, isChosen, open }) {
   const { x, y, width } = place;
   const { counts } = step;
   const done = counts?.total ? (counts.completed + counts.failed) / counts.total : 0;
-  const told = counts ? `${brief(counts.completed + counts.failed)} of ${brief(counts.total)}` : step.status === "running" && step.reason ? awaits(step.reason) : step.status;
+  const told = counts ? itemsText(counts) : step.status === "running" && step.reason ? awaits(step.reason) : step.status;
   return html`<g class=${`step ${step.status} ${isChosen ? "chosen" : ""}`} transform=${`translate(${x} ${y + 1})`} tabindex="0" role="button"
       onClick=${() => open(step)} onKeyDown=${(event) => event.key === "Enter" && open(step)}>
     <title>${`${step.id}: ${step.status}${step.reason ? `, ${step.reason}` : ""}`}</title>
@@ -108,13 +125,16 @@ function Step({ step, place, isChosen, open }) {
 }
 
 function Graph({ workflow, chosen, open }) {
-  const { places, lanes, depth, height } = placed(workflow.steps);
+  const { places, lanes, depth, frames, height } = placed(workflow.steps);
   const edges = workflow.steps.flatMap((step) => step.after.map((after) => ({
     after, to: places[step.id], from: places[after.step],
     lanes: (lanes[after.step] || []).filter((lane) => lane.row < depth[step.id]),
   })));
   return html`<svg class="graph" viewBox=${`0 0 ${WIDTH} ${height}`} role="group" aria-label="Steps">
     ${edges.filter((edge) => edge.from).map((edge) => html`<path class=${`edge ${edge.after.on} ${edge.after.when ? "when" : ""}`} d=${edgePath(edge.from, edge.to, edge.lanes)}><title>${condition(edge.after)}</title></path>`)}
+    ${frames.map((frame) => html`<g class="parallel" transform=${`translate(0 ${frame.y})`}>
+      <rect width=${WIDTH} height=${frame.height} rx="8" />
+      <text class="soft" x="8" y="15">${frame.steps} steps in parallel</text></g>`)}
     ${workflow.steps.map((step) => html`<${Step} key=${step.id} step=${step} place=${places[step.id]} isChosen=${step.id === chosen} open=${open} />`)}</svg>`;
 }
 
@@ -159,7 +179,7 @@ function EarlierJobs({ workflow, step }) {
 /** The chosen step's details. They stay at the lower edge of the panel while the graph scrolls. */
 function Chosen({ workflow, step }) {
   const took = step.started_at && step.finished_at && duration(between(step.started_at, step.finished_at));
-  const facts = [step.name && `${step.name} in ${step.queue}`, took, step.reruns > 0 && `rerun ${counted(step.reruns, "time")}`, step.reason];
+  const facts = [step.name && `${step.name} in ${step.queue}`, step.counts && itemsText(step.counts), took, step.reruns > 0 && `rerun ${counted(step.reruns, "time")}`, step.reason];
   return html`<section class="block chosen-step" aria-label=${`Step ${step.id}`}><header><h3>${step.id}</h3>
       <button class="quiet" onClick=${() => go({ step: "" }, false)}>Hide</button></header>
     <p><span class=${`status ${step.status}`}>${step.status}</span> <span class="soft">${facts.filter(Boolean).join(" · ")}</span></p>
@@ -177,17 +197,38 @@ function Chosen({ workflow, step }) {
       && html`<${Json} title="Output" value=${step.output} file=${`workflow-${workflow.id}-${step.id}.json`} />`}</section>`;
 }
 
-/** The Gantt chart of a workflow. Only a step's job knows how long it waited for a worker. */
+const endOf = (work) => (work.finished_at ? Date.parse(work.finished_at) : now());
+
+/** The Gantt chart of a workflow. Only a step's jobs know when it really ran. */
 function Timing({ workflow, ...given }) {
-  const jobs = usePoll(`/v1/jobs?${query({ tag: `workflow:${workflow.id}`, limit: 500, preview: 1 })}`, workflow.finished_at ? 0 : 2000).data?.items;
-  const byId = new Map(jobs?.map((job) => [job.id, job]));
+  const path = `/v1/jobs?${query({ tag: `workflow:${workflow.id}`, limit: 500, preview: 1 })}`;
+  const { data } = usePoll(path, workflow.finished_at ? 0 : 2000);
+  const byId = new Map(data?.items.map((job) => [job.id, job]));
   const bars = workflow.steps.map((step) => {
-    const [from, until] = [Date.parse(step.started_at), step.finished_at ? Date.parse(step.finished_at) : now()];
+    const from = Date.parse(step.started_at);
+    const until = endOf(step);
+    const bar = { id: step.id, status: step.status, from, until, runsFrom: from };
+    if (!step.name) return { ...bar, isWait: true };
+    if (step.counts && data && !data.next_cursor) {
+      const tag = `workflow:${workflow.id}/${step.id}`;
+      const runs = data.items.filter((job) => job.tags.includes(tag))
+        .map((job) => ({ from: Date.parse(job.started_at), until: endOf(job) }))
+        .filter((run) => run.from >= from);
+      if (runs.length) return { ...bar, runs };
+    }
     const job = byId.get(step.job_id);
-    const runsFrom = !job ? from : job.started_at ? Date.parse(job.started_at) : step.status === "completed" ? from : until;
-    return { id: step.id, status: step.status, from, until, runsFrom };
+    if (!job) return { ...bar, isUntimed: true };
+    if (job.started_at) return { ...bar, runsFrom: Date.parse(job.started_at) };
+    return step.status === "completed" ? bar : { ...bar, runsFrom: until };
   });
   return html`<${Gantt} bars=${bars} ...${given} />`;
+}
+
+/** The parameters of a run never change, and may be large, so they are read only once. */
+function Parameters({ id }) {
+  const { data } = usePoll(`${workflowPath(id)}?payload=true`, 0);
+  return data?.payload != null && html`<${Json} title="Parameters" value=${data.payload}
+    file=${`workflow-${id}-parameters.json`} />`;
 }
 
 /** The panel of the workflow that the address names, with its `step` and its `view`. */
@@ -226,6 +267,7 @@ export function Workflow({ fields }) {
         aria-pressed=${view === (fields.view || "")} onClick=${() => go({ view }, false)}>${title}</button>`)}</div></header>
       ${fields.view === "gantt" ? html`<${Timing} key=${isOver} workflow=${workflow} chosen=${fields.step} choose=${choose} />`
         : html`<${Graph} workflow=${workflow} chosen=${fields.step} open=${(each) => choose(each.id)} />`}</section>
+    <${Parameters} id=${id} />
     ${step && html`<${Chosen} workflow=${workflow} step=${step} />`}
   <//>`;
 }
@@ -261,7 +303,8 @@ const parametersOf = ({ payload }) =>
     ? Object.entries(payload).map(([name, value]) => `${name}=${inLine(value)}`).join(", ") : inLine(payload);
 
 export function Workflows({ fields }) {
-  const { status, search, schedule, template } = fields;
+  const { status, schedule, template } = fields;
+  const search = fields.search?.replace(/^args:/, ""); // The prefix of the Jobs screen works here too.
   const filters = query({ status, search, schedule, template, since: startOf(fields.since), until: startOf(fields.until, 1) });
   const poll = usePoll(`/v1/workflows?${query({ limit: 50, cursor: fields.from })}${filters && `&${filters}`}`, 2000);
   const filter = (changes) => go({ ...changes, from: "" });

@@ -70,9 +70,20 @@ def _apply(root: Container, operation: PatchOperation) -> None:
     assert operation.value is not UNSET
     if operation.op == "add":
         _add(parent, name, operation.value)
+    elif operation.op == "test":
+        if _canonical(_get(parent, name)) != _canonical(operation.value):
+            raise _MisfitError("its payload has another value there")
     else:
         _get(parent, name)
         _replace(parent, name, operation.value)
+
+
+def _canonical(value: Value) -> bytes:
+    """Returns JSON that does not depend on whitespace, escapes or the order of fields."""
+    try:
+        return msgspec.json.encode(msgspec.json.decode(msgspec.json.encode(value)), order="sorted")
+    except (msgspec.DecodeError, RecursionError):
+        raise _MisfitError("the values there cannot be compared") from None
 
 
 def _locate(root: Container, path: str) -> tuple[Container, str]:

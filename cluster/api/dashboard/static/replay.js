@@ -1,0 +1,170 @@
+// The dialog that replays failed jobs, changed or not. For a group, one job's payload serves as an
+// example, and each job gets only the changes.
+import { useEffect, useLayoutEffect, useState } from "./hooks.js";
+import { Dialog } from "./actions.js";
+import { read } from "./api.js";
+import { CountState, inParts, selectionOf, useCount } from "./bulk.js";
+import { Fields, useForm } from "./fields.js";
+import { jobs } from "./format.js";
+import { html } from "./html.js";
+import { isSameJson, writeJson } from "./json.js";
+import { HIDDEN, Trouble } from "./parts.js";
+import { AmbiguousEdit, changeText, changesBetween, dependsOnOldValue, patchOf } from "./patch.js";
+import { usePreview } from "./previews.js";
+import { RepairPreview, repair } from "./repairs.js";
+
+const OTHER_STEP = true; // No step has this name.
+
+function useExample(id) {
+  const [loaded, setLoaded] = useState({});
+  useEffect(() => {
+    if (!id) return;
+    read(`/v1/jobs/${id}`, undefined, "leader").then(
+      (example) => setLoaded({ example }),
+      (error) => setLoaded({ error }),
+    );
+  }, [id]);
+  return loaded;
+}
+
+/** Returns the edit as a whole `payload` for a single job. For a group, it returns the `changes`,
+ * or the `problem` that keeps the edit from being applied to all. */
+function editOf(value, example, isSingle) {
+  if (value === undefined || isSameJson(value, example.payload)) return { changes: [] };
+  if (isSingle) return { changes: [], payload: value };
+  try {
+    return { changes: changesBetween(example.payload, value) };
+  } catch (error) {
+    if (error instanceof AmbiguousEdit) return { changes: [], problem: error.message };
+    throw error;
+  }
+}
+
+function Changes({ changes, problem }) {
+  if (problem) return html`<p class="trouble" role="alert">${problem}</p>`;
+  if (!changes.length) {
+    return html`<p class="soft">Edit a field. Only your changes are applied to each job.</p>`;
+  }
+  const isInList = changes.some(({ path }) => /\/\d+(\/|$)/.test(path));
+  return html`<p>Changes in each job: ${changes
+      .map((change) => html`<code class="change">${changeText(change)}</code>`)}</p>
+    ${isInList && html`<p class="soft">
+      A number is a position in a list, from 0. A job's other items stay as they are.</p>`}`;
+}
+
+/** Shows what the node makes of the payloads of other jobs than the example. */
+function Results({ examples = [], exampleId }) {
+  const others = examples.filter((each) => each.id !== exampleId);
+  return others.length > 0 && html`<section class="preview" aria-label="Other jobs">
+    <h3>Other jobs after the change</h3>
+    <ul class="again" tabindex="0">${others.map(({ id, after }) => html`<li key=${id}>
+      <span class="soft">Job ${id}</span> <code>${writeJson(after)}</code></li>`)}</ul></section>`;
+}
+
+/** Returns the `names` of the steps that a repair can start from, and whether there are more. */
+function stepsOf(preview) {
+  const work = preview?.work || [];
+  const own = work.filter((each) => each.job_id === work[0].job_id);
+  const steps = own.filter((each) => ["step", "call"].includes(each.kind));
+  const names = new Set(steps.map((each) => each.name));
+  return { names: [...names], hasMore: preview?.omitted > 0 };
+}
+
+/** The fields for a durable function: where it starts, and what becomes of its saved steps. */
+function stepFields({ names, hasMore, wasRefused }, isChanged) {
+  const start = isChanged ? "at the beginning, or after the kept steps" : "where it has failed";
+  const options = [["", start], ...names.map((name) => [name, `from ${name}`])];
+  if (hasMore) options.push([OTHER_STEP, "from another step…"]);
+  return {
+    start: { title: "Start", kind: "choice", options, initial: "" },
+    from_step: (values) => values.start === OTHER_STEP && {
+      title: "Step",
+      kind: "name",
+      isRequired: true,
+    },
+    keep_steps: (values) => !values.start && isChanged && {
+      title: "Keep the completed steps",
+      kind: "switch",
+    },
+    repeat: (values) => !values.start && wasRefused && {
+      title: "Repeat the failed and undone steps",
+      kind: "switch",
+    },
+  };
+}
+
+export function Replay({ to, exampleId, onDone, ...chosen }) {
+  const counting = useCount(to, selectionOf(chosen));
+  const { example, error } = useExample(exampleId ?? counting.data?.items[0]?.id);
+  // What the previews have shown. It stays while a later preview is refused.
+  const [steps, setSteps] = useState({ names: [], wasRefused: false });
+  const isSingle = chosen.ids?.length === 1;
+  const isEditable = Boolean(example) && !example.isHidden;
+  const form = useForm({
+    payload: isEditable && {
+      title: "Payload",
+      hint: !isSingle && `of job ${example.id}, as an example`,
+      kind: "json",
+      initial: example.payload,
+      isRequired: true,
+    },
+    queue: {
+      title: "Queue",
+      kind: "name",
+      attributes: { placeholder: isSingle ? example?.queue : "unchanged" },
+    },
+  });
+  const { payload, changes, problem } = editOf(form.values.payload, example, isSingle);
+  const extent = useForm({
+    overwrites: changes.some(dependsOnOldValue) && {
+      title: "Also overwrite values that differ from the example's",
+      kind: "switch",
+    },
+  });
+  const isChanged = changes.length > 0 || payload !== undefined;
+  const hasSteps = steps.names.length > 0;
+  const choices = useForm(hasSteps ? stepFields(steps, isChanged) : {});
+  const options = {
+    payload,
+    payload_patch: changes.length ? patchOf(changes, extent.values.overwrites) : undefined,
+    queue: form.values.queue,
+    from_step: choices.values.from_step ?? (choices.values.start || undefined),
+    keep_steps: choices.values.keep_steps || undefined,
+    failed_steps: choices.values.repeat ? "repeat" : undefined,
+  };
+  const hasOptions = Object.values(options).some((value) => value !== undefined);
+  const isComplete = counting.total > 0 && form.isValid && choices.isValid && !problem;
+  const ownDryRun = usePreview(to, hasOptions && isComplete && { ...counting.request, ...options });
+  const dryRun = hasOptions ? ownDryRun.data : counting.data;
+  const refusals = dryRun?.items.filter((item) => !item.ok) ?? [];
+  const refused = refusals.find((item) => item.preview);
+  useLayoutEffect(() => {
+    const shown = stepsOf(dryRun?.preview?.work.length ? dryRun.preview : refused?.preview);
+    setSteps({ ...(hasSteps ? steps : shown), wasRefused: steps.wasRefused || Boolean(refused) });
+  }, [dryRun]);
+  const act = async (run) => {
+    const send = (request) => repair(run, { ...request, ...options });
+    const outcome = await inParts(run, counting, { verb: "Replayed", send });
+    onDone?.();
+    return outcome;
+  };
+  const isPreviewed = !changes.length || (ownDryRun.isCurrent && !ownDryRun.error);
+  const refusal = refused ?? refusals[0];
+  return html`<${Dialog} title=${`Replay ${counting.them}`} verb=${`Replay ${counting.them}`}
+      act=${act} isReady=${counting.total > 0 && !problem && isPreviewed}>
+    <${Trouble} error=${error} /><${CountState} counting=${counting} />
+    ${example?.isHidden && html`<p class="soft">${HIDDEN} The payloads stay as they are.</p>`}
+    <${Fields} form=${form} names=${["payload"]} />
+    ${isEditable && !isSingle && form.isValid
+      && html`<${Changes} changes=${changes} problem=${problem} />`}
+    <${Trouble} error=${ownDryRun.error} />
+    <${Fields} form=${extent} />
+    <${Results} examples=${dryRun?.examples} exampleId=${example?.id} />
+    <${Fields} form=${form} names=${["queue"]} />
+    <${Fields} form=${choices} />
+    <${RepairPreview} preview=${dryRun?.preview} />
+    ${refusal && html`<p class="warning">The cluster refuses ${jobs(refusals.length)},
+        ${" "}such as job ${refusal.id}: ${!refused && refusal.detail}</p>
+      <${RepairPreview} preview=${refusal.preview} />`}
+  <//>`;
+}
