@@ -62,7 +62,7 @@ class Desk:
         return taken
 
     async def fail(self, job: Any) -> None:
-        report = {"attempt": job["attempt"], "error": {"type": "KeyError", "message": "amount"}}
+        report = {"attempt": job["attempt"], "error": "amount is missing"}
         await self.send("PUT", f"jobs/{job['job_id']}/fail", report)
 
     async def failed_jobs(self, payloads: list[Any], **fields: Any) -> list[str]:

@@ -208,7 +208,7 @@ function Timing({ workflow, ...given }) {
     const from = Date.parse(step.started_at);
     const until = endOf(step);
     const bar = { id: step.id, status: step.status, from, until, runsFrom: from };
-    if (!step.name) return { ...bar, isWait: true };
+    if (step.name === "wait_for" && !step.job_id) return { ...bar, isWait: true };
     if (step.counts && data && !data.next_cursor) {
       const tag = `workflow:${workflow.id}/${step.id}`;
       const runs = data.items.filter((job) => job.tags.includes(tag))
