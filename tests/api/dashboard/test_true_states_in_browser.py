@@ -243,18 +243,21 @@ async def test_parallel_steps_with_similar_names_can_be_told_apart(desk: Desk) -
 
 
 async def test_a_run_is_found_by_a_parameter_and_shows_it(desk: Desk) -> None:
-    steps = [{"id": "load", "name": desk.name, "payload": {"$param": "customer"}}]
+    app = desk.application()
+    flow = app.workflow(desk.name)
+
+    @flow.task(queue=desk.name)
+    async def load(customer: int) -> None: ...
+
     for customer in (4711, 4712):
-        name = f"for-{customer % 10}"
-        workflow = {"name": name, "steps": steps}
-        parameters: Any = {"customer": {"type": "integer"}}
-        await desk.client.templates.set(name, workflow=workflow, parameters=parameters)
-        await desk.send("POST", f"templates/{name}/submit", {"parameters": {"customer": customer}})
+        await flow.submit(customer=customer)
+    await app.close()
     await desk.at.open("#workflows")
-    for text, name in [("customer=4712", "for-2"), ("args:customer=4711", "for-1")]:
+    for text in ("customer=4712", "args:customer=4711"):
         await search(desk, text)
-        await expect(desk.at.page.locator("tbody td.name")).to_have_text([re.compile(name)])
-    await desk.at.click("for-1", "row")
+        parameters = desk.at.page.locator("tbody td.text.soft")
+        await expect(parameters).to_have_text([text.removeprefix("args:")])
+    await desk.at.click(desk.name, "row")
     await expect(desk.at.page.locator(".drawer pre")).to_contain_text('"customer": 4711')
 
 
