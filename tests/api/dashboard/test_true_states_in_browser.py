@@ -247,10 +247,10 @@ async def test_a_run_is_found_by_a_parameter_and_shows_it(desk: Desk) -> None:
     flow = app.workflow(desk.name)
 
     @flow.task(queue=desk.name)
-    async def load(customer: int) -> None: ...
+    async def load(customer: int, urgent: bool = False) -> None: ...
 
     for customer in (4711, 4712):
-        await flow.submit(customer=customer)
+        await flow.submit({"customer": customer})
     await app.close()
     await desk.at.open("#workflows")
     for text in ("customer=4712", "args:customer=4711"):

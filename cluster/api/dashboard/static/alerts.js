@@ -1,7 +1,7 @@
 // The Alerts screen: alert rules, notification channels and recent incidents.
 import { Action, Dialog, done } from "./actions.js";
 import { Fields, useForm } from "./fields.js";
-import { count, duration, jobs, percent } from "./format.js";
+import { duration, jobs, percent } from "./format.js";
 import { html } from "./html.js";
 import { changedFields, isSameJson } from "./json.js";
 import { usePoll } from "./live.js";
@@ -19,7 +19,7 @@ const WATCHES = {
   slowdown: ["times slower than usual", ["task"], (limit) => `${limit} times slower than usual`],
   failure_spike: ["times more failures than usual", ["task", "queue", ""], (limit) => `${limit} times more failures than usual`],
   workers_lost: ["of the workers were lost (0.3: 30 %)", ["", "queue", "task"], (limit) => `${percent(limit)} of the workers were lost`],
-  waiting: ["jobs wait", ["queue", ""], (limit) => `${count(limit)} jobs wait`],
+  waiting: ["jobs wait", ["queue", ""], (limit) => `${jobs(limit)} ${limit === 1 ? "waits" : "wait"}`],
   oldest: ["seconds since the oldest job was due", ["queue", ""], (limit) => `the oldest job has been due for ${duration(limit)}`],
   stranded: ["jobs are stranded: no live version can run them", ["queue", ""], (limit) => `${jobs(limit)} that no live version can run`],
   overdue: ["jobs run far longer than usual", ["task", "queue", ""], (limit) => `${jobs(limit)} running far longer than usual`],

@@ -10,7 +10,7 @@ import { usePreview } from "./previews.js";
 
 const REFUSALS_SHOWN = 20;
 
-export const selectionOf = ({ ids, filter, exclude }) =>
+export const selectionOf = ({ ids = undefined, filter = {}, exclude = [] }) =>
   (ids ? { ids } : { filter: bodyOf(filter), exclude });
 
 /** Counts the jobs of a request. Returns the dry run, with the `total` and a text for `them`. */

@@ -137,7 +137,7 @@ function NoMatch({ fields: { name, ...others } }) {
 /** The example names a task that exists, because a name must match as a whole. */
 function placeholderOf(job) {
   const example = job ? `${write({ name: job.name })} or ` : "";
-  return `A job's id, or a filter such as ${example}args:order=42`;
+  return `${example}args:order=42, or a job's id`;
 }
 
 /** A function stays on its worker for the first minute of a wait, and has the status running. */
