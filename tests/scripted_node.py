@@ -12,9 +12,6 @@ from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import patch
-
-from aiohttp import web_app
 
 from cluster.api import build_app
 from cluster.clock import ManualClock
@@ -35,7 +32,6 @@ from cluster.machine.commands import Command, decode_batch
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from quorate.testing.node_without_raft import SingleNode
-from tests.lanes.cheap_nodes import LazyRouter
 
 NOW_MS = 1_795_000_000_000  # 2026-11-18T11:06:40Z
 
@@ -212,8 +208,7 @@ class ScriptedNode(SingleNode):
         self.assemble(seed=1)
         self.log = cast(ScriptedLog, self.raft.consensus)
         self.log.incarnation = "ab" * 8
-        with patch.object(web_app, "UrlDispatcher", LazyRouter):
-            self.app = build_app(self.services)
+        self.app = build_app(self.services)
         for entry in entries:
             self.log.apply(entry)
         self.log.term = self.raft.state.epoch

@@ -47,6 +47,7 @@ from cluster.api.http.forwarding import ForwardingMiddleware, session_context
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER, ROUTED_PATHS
 from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import ResponseCache
+from cluster.api.http.route_table import RouteTable
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChangeWatcher
 from cluster.api.workers import stream_websocket
 from cluster.policy.load_shedding import QUERY_DELAY_S, QUERY_DELAY_STAGE
@@ -90,13 +91,9 @@ def build_app(services: Services) -> web.Application:
     app.cleanup_ctx.append(session_context)
     app.cleanup_ctx.append(reporting_context)
     app[FAST_ROUTES] = FastRoutes(app)
-    for location in route_locations():
-        handler = EndpointHandler(location, services)
-        if location.path in ROUTED_PATHS:
-            app[FAST_ROUTES].handlers[location.path] = handler
-        pattern = location.path.replace("}", ":[^/]+}")  # aiohttp's default excludes braces.
-        for method in location.methods:
-            app.router.add_route(method, pattern, handler.serve)
+    routes = RouteTable(services)
+    app.router.register_resource(routes)
+    app[FAST_ROUTES].handlers = {path: routes.handler_of(path) for path in ROUTED_PATHS}
     counts_stream.install_counts_stream(app, services)
     return app
 
@@ -111,9 +108,6 @@ class _Edge:
         self._overload = services.proposer.overload
         self._origins = OriginChecker(services.settings)
         self.refusals = RefusalLog()
-        self._methods: dict[str, set[str]] = {}
-        for location in route_locations():
-            self._methods.setdefault(location.path, set()).update(location.methods)
 
     async def add_common_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         """Adds the headers with the leader's address and this node's applied log index."""
@@ -197,7 +191,9 @@ class _Edge:
             return ProblemError("not_found", message)
         if not isinstance(error, web.HTTPMethodNotAllowed):
             return None
-        return method_not_allowed(self._methods.get(request.path, error.allowed_methods))
+        locations = [each for each in route_locations() if each.path == request.path]
+        methods = {method for each in locations for method in each.methods}
+        return method_not_allowed(methods or error.allowed_methods)
 
     @web.middleware
     async def same_origin(self, request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -96,7 +96,7 @@ class History:
     def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:
         self.path = path
         self._clock = clock
-        self._writer_store = HistoryDatabase.open_or_replace(path, clock.now_ms())
+        self._writer_store = self._open_writer()
         progress = self._writer_store.write_progress()
         self._index_at_open = progress.index_last
         self.was_used = progress.index_last > 0  # The file has data from before this start.
@@ -107,7 +107,7 @@ class History:
         self.exchange = HistoryTransfer(
             path, self._writer_store, self._missing, self._notify_gap, self.copies
         )
-        self._readers = HistoryReaders(path, self.exchange.retry_after_repair)
+        self._readers = HistoryReaders(path, self.exchange.retry_after_repair, self._open_reader)
         self.search = self._readers.search  # runs other modules' queries in the search thread
         self.step_journals, self.worker_counts = (
             StepJournalHistory(self._readers, self.copies),
@@ -121,7 +121,9 @@ class History:
         self.last_known_erasure = max(self._erasures_at_open, default=0)
         self.exchange.is_erased = self._is_erased
         self.ids = StoredIds(self._readers, self.erased)
-        self._maintenance = HistoryMaintenance(path, self._writer_store, retention_ms, clock)
+        self._maintenance = HistoryMaintenance(
+            path, self._writer_store, retention_ms, clock, self._open_reader(0)
+        )
         self.speed_up_maintenance = self._maintenance.speed_up
         self.pruner = self._maintenance.pruner
         self.exchange.readers = (*self._readers.stores, self._maintenance.reader)
@@ -152,6 +154,12 @@ class History:
         self._is_behind = False  # The current write had to make room.
         self._counts = dict.fromkeys(("rows_written", "write_errors", "rows_lost"), 0)
         self._start_threads()
+
+    def _open_writer(self) -> HistoryDatabase:
+        return HistoryDatabase.open_or_replace(self.path, self._clock.now_ms())
+
+    def _open_reader(self, cache_bytes: int) -> HistoryDatabase:
+        return HistoryDatabase(self.path, cache_bytes)
 
     def _start_threads(self) -> None:
         """Starts the writer and the maintenance. Simulations replace this and `_join_writer`."""
@@ -988,13 +996,15 @@ class HistoryReaders:
     """The lookup and search threads. Call all methods from one event loop. They raise HistoryError
     when the file cannot be read."""
 
-    def __init__(self, path: Path, retry_after_repair: RetryAfterRepair) -> None:
+    def __init__(
+        self,
+        path: Path,
+        retry_after_repair: RetryAfterRepair,
+        open_reader: Callable[[int], HistoryDatabase],
+    ) -> None:
         self.path = path
         self._with_repair = retry_after_repair
-        self.stores = (
-            HistoryDatabase(path, LOOKUP_CACHE_BYTES),
-            HistoryDatabase(path, SEARCH_CACHE_BYTES),
-        )
+        self.stores = (open_reader(LOOKUP_CACHE_BYTES), open_reader(SEARCH_CACHE_BYTES))
         self._threads = (
             ThreadPoolExecutor(1, thread_name_prefix="history-reader"),
             ThreadPoolExecutor(1, thread_name_prefix="history-search"),

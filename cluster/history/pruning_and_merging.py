@@ -49,11 +49,16 @@ class HistoryMaintenance:
     """The maintenance thread. `step` does one unit of work; `start` repeats it until `close`."""
 
     def __init__(
-        self, path: Path, writer: HistoryDatabase, retention_ms: int, clock: Clock
+        self,
+        path: Path,
+        writer: HistoryDatabase,
+        retention_ms: int,
+        clock: Clock,
+        reader: HistoryDatabase | None = None,
     ) -> None:
         self._path = path
         self._writer = writer
-        self.reader = HistoryDatabase(path, cache_bytes=0)
+        self.reader = reader or HistoryDatabase(path, cache_bytes=0)
         self._clock = clock
         self.eraser = TenantEraser(self.reader, writer)
         self._merger = ChunkMerger(self.reader, writer, SPAN_MS_MAX)

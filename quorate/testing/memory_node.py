@@ -62,8 +62,9 @@ from ..wire.durable import Move
 from ..wire.frames.from_node import Assignment
 from ..wire.shards import BUCKETS
 from .hidden_mocks import mocks_hidden, wall_time
+from .history_without_file import HistoryWithoutFile
 from .node_without_raft import SingleNode
-from .simulation.node import MemoryHistory, RightClock
+from .simulation.node import RightClock
 
 T = TypeVar("T")
 HOST = "127.0.0.1"
@@ -156,7 +157,7 @@ class MemoryNode(SingleNode):
     start_level = HIGHEST_LEVEL
     # No worker is ever lost, and `_fire_due_timers` fires the timers.
     duties = (Dispatcher, Scheduler, Replanner, BudgetPeriodOpener)
-    open_history = MemoryHistory  # type: ignore[assignment]
+    open_history = HistoryWithoutFile  # type: ignore[assignment]
 
     def __init__(self, **settings: Any) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="quorate-test-")

@@ -108,6 +108,7 @@ async def test_a_joined_node_serves_nobody_until_its_cluster_has_keys(
     for route in node.serving._runner.app.router.routes():
         handler = route.handler.__self__
         assert isinstance(handler, EndpointHandler)
+        await handler.load()
         if not handler.endpoint.need.is_open:
             path = route.resource.canonical.replace("{", "").replace("}", "")
             assert await status_of(node, route.method, path) == 401, path

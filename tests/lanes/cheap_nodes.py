@@ -1,7 +1,7 @@
 """Defers the parts of a node's start that most hermetic tests never use.
 
-Thousands of tests build a node and send it a few requests. Without these patches, registering all
-routes and opening four connections to a new history file would take most of their time.
+Thousands of tests build a node and send it a few requests. Without these patches, opening four
+connections to a new history file would take much of their time.
 """
 
 from __future__ import annotations
@@ -11,20 +11,16 @@ import os
 import sqlite3
 import sys
 import tempfile
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
-from functools import cache, cached_property, lru_cache
+from functools import cache, cached_property
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from aiohttp import web, web_app
-
 from chaos.sim.without_threads import LoopHistory
-from cluster.api.endpoint_framework import EndpointHandler
 from cluster.clock import Clock
-from cluster.history import History, background_writer, pruning_and_merging, sqlite_store
+from cluster.history import History, background_writer, sqlite_store
 from cluster.history.schema import connect
 from cluster.history.sqlite_store import CACHE_BYTES, HistoryDatabase
 from cluster.vitals import memory
@@ -34,37 +30,6 @@ from quorate.testing.simulation.node import MemoryHistory
 from quorate.testing.simulation.process_task_tracking import SEES_SKIPPED_TIME
 
 cached_scrypt = cache(hashlib.scrypt)  # Most nodes derive the same key, which takes 50 ms.
-
-
-class LazyRouter(web.UrlDispatcher):
-    """Registers a route of the API with aiohttp when the first request arrives that it might match.
-    All other routes are registered at once."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._pending: dict[tuple[str, int], list[tuple[str, str, Any]]] = defaultdict(list)
-        self._api = web.UrlDispatcher()  # Unlike `self`, it is not frozen when the app starts.
-
-    @staticmethod
-    @lru_cache(1024)
-    def _group_of(path: str) -> tuple[str, int]:
-        """Returns the resource and the number of segments of a path or a pattern."""
-        resource = path.removeprefix("/v1")[1:].partition("/")[0]
-        return resource, path.count("/") - path.count("[^/]")
-
-    def add_route(self, method: str, path: str, handler: Any, **options: Any) -> Any:
-        if isinstance(getattr(handler, "__self__", None), EndpointHandler):
-            return self._pending[self._group_of(path)].append((method, path, handler))
-        return super().add_route(method, path, handler, **options)
-
-    async def resolve(self, request: web.Request) -> web.UrlMappingMatchInfo:
-        if self._resources:
-            match = await super().resolve(request)
-            if not isinstance(match.http_exception, web.HTTPNotFound):
-                return match
-        for route in self._pending.pop(self._group_of(request.rel_url.path_safe), ()):
-            self._api.add_route(*route)
-        return await self._api.resolve(request)
 
 
 class LazyDatabase(HistoryDatabase):
@@ -111,8 +76,7 @@ def _open_cheaply(open_history: Callable[..., None]) -> Callable[..., None]:
         with ExitStack() as stack:
             if path.parent.is_dir() and not path.exists():
                 _create_history(stack, path)
-            for module in (background_writer, pruning_and_merging):
-                patch_attribute(stack, module, "HistoryDatabase", LazyDatabase)
+            patch_attribute(stack, background_writer, "HistoryDatabase", LazyDatabase)
             open_history(history, path, retention_ms, clock)
 
     return construct
@@ -165,5 +129,4 @@ def make_nodes_cheap(stack: ExitStack) -> None:
     patch_attribute(stack, memory, "machine_bytes", lambda: 0)
     patch_attribute(stack, patched_time, "_imported_clock_functions", IMPORTED_CLOCKS.find)
     patch_attribute(stack, hashlib, "scrypt", cached_scrypt)
-    patch_attribute(stack, web_app, "UrlDispatcher", LazyRouter)
     patch_attribute(stack, MemoryHistory, "__init__", _open_cheaply(MemoryHistory.__init__))

@@ -78,10 +78,10 @@ class NotificationSender:
         self._rules = rules or AddressRules("any")
         self._tenant_rules = rules or AddressRules("public")
         self._mail_seconds = mail_seconds
-        self._outgoing = {each: Outgoing(each) for each in {self._rules, self._tenant_rules}}
+        self._outgoing: dict[AddressRules, Outgoing] = {}
 
     async def close(self) -> None:
-        for outgoing in self._outgoing.values():
+        for outgoing in list(self._outgoing.values()):
             await outgoing.close()
 
     async def test(self, channel: Channel, notification: IncidentMessage) -> str:
@@ -114,7 +114,7 @@ class NotificationSender:
         resolved_channel = Channel(channel.name, channel.kind, url, secret)
         request = build_channel_request(resolved_channel, notification, self._clock.now_ms())
         try:
-            response = await self._outgoing[self._rules_for(channel)].send(
+            response = await self._outgoing_for(channel).send(
                 "POST", request.url, data=request.body, headers=request.headers,
                 seconds=HTTP_TIMEOUT_S, bytes_max=RESPONSE_BYTES_MAX,
             )  # fmt: skip
@@ -167,6 +167,12 @@ class NotificationSender:
         finally:
             delivery.give_up()
         return "the mail server accepted the message"
+
+    def _outgoing_for(self, channel: Channel) -> Outgoing:
+        rules = self._rules_for(channel)
+        if rules not in self._outgoing:
+            self._outgoing[rules] = Outgoing(rules)
+        return self._outgoing[rules]
 
     def _rules_for(self, channel: Channel) -> AddressRules:
         is_tenants = self._data_keys.owner_of(channel.name) != NO_TENANT
