@@ -206,7 +206,7 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
 
     monkeypatch.setattr("cluster.machine.views.job", lambda *asked: None)
     monkeypatch.setattr("cluster.api.jobs.new_job_answer.NewJobAnswers.encode", lambda *asked: None)
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing._find", unreadable)
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.find_job_in_any_queue", unreadable)
     for door in ("ordinary", "fast", "follower"):
         ((status, _, body),) = await doors.through(door, post())
         assert (status, b"outcome_unknown" in body) == (504, True), door
