@@ -39,7 +39,8 @@ async def test_no_job_dies_on_a_worker_that_completes_some(seed: int, load: floa
 @pytest.mark.parametrize("seed", first(1, range(50)))
 async def test_bad_inputs_do_not_delay_the_work_of_a_healthy_worker(seed: int) -> None:
     waits = await longest_waits_beside_bad_inputs(seed)
-    assert max(waits.values()) < 6
+    assert waits["other"] <= 5
+    assert max(waits.values()) < 15  # The task with the bad inputs may wait for a short rest.
 
 
 class Steps:
