@@ -217,10 +217,10 @@ class History:
         matcher = rig.dispatcher._matcher
         hand_over = matcher._hand_over
 
-        def observed(session, line, jobs) -> None:
+        def observed(session, line, jobs) -> int:
             for job_id in ids_of(jobs):
                 self.on_start(job_id, session.worker_id)
-            hand_over(session, line, jobs)
+            return hand_over(session, line, jobs)
 
         matcher._hand_over = observed  # The log has the jobs by worker, and not in their order.
         rig.raft.on_effects(self.on_effects)

@@ -276,13 +276,15 @@ async def test_a_key_without_payload_access_sees_null_payloads(api: Api) -> None
     )
     operator = await made(api, admin, "operator")
     change = {"priority": 1, "payload": "azure"}
-    changed = await api("PATCH", "/v1/schedules/s", change, **operator)
-    assert (changed.status, b"crimson" in changed.raw, b"azure" in changed.raw) == (
-        200,
-        False,
-        False,
-    )
-    assert "payload: changed; priority: 5 -> 1" in changed.json["change_explanation"]
+    refused = await api("PATCH", "/v1/schedules/s", change, **operator)
+    assert (refused.code, b"crimson" in refused.raw) == ("forbidden", False)
+    changed = await api("PATCH", "/v1/schedules/s", {"priority": 1}, **operator)
+    assert (changed.status, b"crimson" in changed.raw) == (200, False)
+    assert "priority: 5 -> 1" in changed.json["change_explanation"]
+    replaced = await api("PATCH", "/v1/schedules/s", {"payload": "azure"}, **admin)
+    assert "payload: changed" in replaced.json["change_explanation"]
+    shown = await api("GET", "/v1/schedules/s", **operator)
+    assert (shown.status, b"crimson" in shown.raw, b"azure" in shown.raw) == (200, False, False)
     trusted = await made(api, admin, "viewer", payloads=True)
     assert (await api.get(path, **trusted))["payload"] == {"to": "ann"}
 
