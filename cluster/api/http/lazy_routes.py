@@ -33,7 +33,7 @@ def _locations_by_group() -> dict[Group, list[RouteLocation]]:
     return groups
 
 
-class RouteTable(web.AbstractResource):
+class LazyRoutes(web.AbstractResource):
     """All routes of one node, as a single aiohttp resource."""
 
     def __init__(self, services: Services) -> None:
@@ -88,7 +88,7 @@ class RouteTable(web.AbstractResource):
         return {}
 
     def url_for(self, **parameters: str) -> NoReturn:
-        raise TypeError("the route table has no single URL")
+        raise TypeError("the routes have no single URL")
 
     def add_prefix(self, prefix: str) -> NoReturn:
         raise TypeError("the API cannot be mounted below a prefix")

@@ -1,4 +1,4 @@
-"""Compares the route table, which registers routes late, with a router that has all routes."""
+"""Compares the routes that are registered late with a router that has all routes."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from aiohttp.test_utils import make_mocked_request
 from yarl import URL
 
 from cluster.api.endpoint_framework import route_locations
-from cluster.api.http.route_table import RouteTable
+from cluster.api.http.lazy_routes import LazyRoutes
 
 REQUEST = make_mocked_request("GET", "/")
 
 
 def new_router() -> web.UrlDispatcher:
     router = web.UrlDispatcher()
-    router.register_resource(RouteTable(cast(Any, None)))
+    router.register_resource(LazyRoutes(cast(Any, None)))
     return router
 
 
