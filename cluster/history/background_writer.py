@@ -349,11 +349,23 @@ class History:
 
         Raises HistoryError when the file cannot be read.
         """
-        row = self.get(job_id)
-        if row is not None and row.index > self._index_at_open:
-            return row
-        stored = await self._readers.look_up(lambda store: store.find(job_id))
-        return row if stored is None else self.visible(_latest(row, stored))
+        return (await self.lookup_many((job_id,))).get(job_id)
+
+    async def lookup_many(self, job_ids: Iterable[int]) -> dict[int, FinishedJob]:
+        """Like `lookup`, with one read of the file. Pass at most IDS_PER_READ ids, because other
+        lookups wait meanwhile."""
+        rows = {job_id: self.get(job_id) for job_id in job_ids}
+        to_read = [
+            job_id
+            for job_id, row in rows.items()
+            if row is None or row.index <= self._index_at_open
+        ]
+        if to_read:
+            stored = await self._readers.look_up(lambda store: [*map(store.find, to_read)])
+            for job_id, row in zip(to_read, stored, strict=True):
+                if row is not None:
+                    rows[job_id] = self.visible(_latest(rows[job_id], row))
+        return {job_id: row for job_id, row in rows.items() if row is not None}
 
     async def queues_of(self, job_ids: Iterable[int]) -> dict[int, str]:
         """Returns the queues of those jobs that `lookup` would find. Raises HistoryError."""

@@ -1,6 +1,6 @@
 """`Handle`, a reference to a submitted job.
 
-A handle caches no job state. Every method asks the cluster.
+Every method asks the cluster. The handles of one batch share requests for their results.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ..errors import (
     ResultTimeout,
     TooManyWaiting,
 )
+from .batch_reader import BatchReader
 from .child_jobs import as_awaited_child
 from .connection.sync_async_bridge import now
 from .current_job import CURRENT, waiting_for_others
@@ -49,7 +50,13 @@ FIRST_POLL_SECONDS = 1.0
 logger = logging.getLogger("quorate")
 
 
-class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
+class _InBatch(msgspec.Struct, eq=False, gc=False, kw_only=True):
+    """Holds the field of `Handle` that takes no position among its arguments."""
+
+    _batch: BatchReader | None = None
+
+
+class Handle(_InBatch, Generic[R]):
     """A reference to a submitted job. `R` is the return type of its task.
 
     Attributes:
@@ -73,7 +80,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
 
     def reading(self, convert: Callable[[Any], T]) -> Handle[T]:
         """Returns a handle for the same job that passes the result through `convert`."""
-        return Handle(self.client, self.id, convert, self.is_new)
+        return Handle(self.client, self.id, convert, self.is_new, _batch=self._batch)
 
     async def job(self, *, consistency: Consistency | None = None) -> JobView:
         """Fetches the job's current state."""
@@ -196,6 +203,8 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
             Deadlock: The caller is a job without a timeout, and this job depends on the caller.
             TooManyWaiting: The caller is a job, and waiting jobs occupy all capacity.
         """
+        if self._batch is not None and (view := self._batch.take(self.id)) is not None:
+            return view
         if CURRENT.get(None) is None:  # Outside of jobs, no wait can cause a deadlock.
             return await self._wait(timeout)
         return await self._wait_inside_job(timeout)
@@ -230,7 +239,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
             remaining_seconds = WAIT_SECONDS if deadline is None else deadline - now()
             is_crowded = waiter.is_crowded
             seconds = max(0.0, min(WAIT_SECONDS if is_crowded else poll_seconds, remaining_seconds))
-            view = await waiter.wait(self.id, seconds)
+            view = await waiter.wait(self.id, seconds, self._batch)
             if view.finished:
                 return view
             if view.reason == "no_worker" and seconds > 0 and not (explanation or is_crowded):

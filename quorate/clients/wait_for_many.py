@@ -13,7 +13,8 @@ from collections.abc import Callable, Sequence
 from contextvars import Context as Variables
 
 from ..errors import ClientClosed, ClosedMeanwhile, QuorateError
-from .connection.sync_async_bridge import is_blocking, switch_to_loop
+from .batch_reader import BatchReader
+from .connection.sync_async_bridge import is_blocking, now, switch_to_loop
 from .resources.jobs import Jobs
 from .response_types import FINISHED, ItemResult, JobView
 
@@ -52,14 +53,14 @@ class BlockingJobWaiter(_NoWorkerWarnings):
         self._jobs = jobs
         self._waiting: set[object] = set()  # Unlike a counter, a set needs no lock.
 
-    async def wait(self, job_id: str, seconds: float) -> JobView:
+    async def wait(self, job_id: str, seconds: float, batch: BatchReader | None = None) -> JobView:
         """Returns the job when it finishes, or in its current state after `seconds`."""
         if len(self._waiting) >= LONG_POLLS_MAX or not is_blocking():
             await switch_to_loop()
-            return await self._get_shared_waiter().wait(job_id, seconds)
+            return await self._get_shared_waiter().wait(job_id, seconds, batch)
         self._waiting.add(call := object())
         try:
-            return await self._jobs.get(job_id, wait=seconds)
+            return await _get(self._jobs, job_id, seconds, batch)
         finally:
             self._waiting.discard(call)
 
@@ -83,7 +84,7 @@ class JobWaiter(_NoWorkerWarnings):
         """Whether all long polls are in use, so that further waits should send few requests."""
         return self._long_polls >= LONG_POLLS_MAX
 
-    async def wait(self, job_id: str, seconds: float) -> JobView:
+    async def wait(self, job_id: str, seconds: float, batch: BatchReader | None = None) -> JobView:
         """Returns the job when it finishes, or in its current state after `seconds`.
 
         The wait uses its own long poll. If LONG_POLLS_MAX long polls are already open, it shares
@@ -91,25 +92,27 @@ class JobWaiter(_NoWorkerWarnings):
         """
         if self._long_polls < LONG_POLLS_MAX:
             self._long_polls += 1
-            return await self._long_poll(job_id, seconds)
-        return await self._wait_without_long_poll(job_id, seconds)
+            return await self._long_poll(job_id, seconds, batch)
+        return await self._wait_without_long_poll(job_id, seconds, batch)
 
-    async def _long_poll(self, job_id: str, seconds: float) -> JobView:
+    async def _long_poll(self, job_id: str, seconds: float, batch: BatchReader | None) -> JobView:
         """Sends `GET /v1/jobs/{id}?wait=`, which the leader holds in `JobLongPolls.try_wait`."""
         try:
-            return await self._jobs.get(job_id, wait=seconds)
+            return await _get(self._jobs, job_id, seconds, batch)
         finally:
             self._release_long_poll()
 
-    async def _wait_without_long_poll(self, job_id: str, seconds: float) -> JobView:
+    async def _wait_without_long_poll(
+        self, job_id: str, seconds: float, batch: BatchReader | None
+    ) -> JobView:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
         has_long_poll = await self._wait_in_shared_poll(job_id, seconds)
         try:
             if has_long_poll:
-                return await self._long_poll(job_id, max(deadline - loop.time(), 0.0))
+                return await self._long_poll(job_id, max(deadline - loop.time(), 0.0), batch)
             async with self._fetch_semaphore:
-                return await self._jobs.get(job_id)
+                return await _get(self._jobs, job_id, 0.0, batch)
         except ClientClosed as error:
             raise error if isinstance(error, ClosedMeanwhile) else ClosedMeanwhile() from error
 
@@ -192,6 +195,17 @@ class JobWaiter(_NoWorkerWarnings):
                 future.set_exception(error)
                 future.exception()  # Avoids asyncio's warning if the waiter has just left.
         return bool(job_futures)
+
+
+async def _get(jobs: Jobs, job_id: str, seconds: float, batch: BatchReader | None) -> JobView:
+    """Returns the job when it finishes, or in its current state after `seconds`."""
+    if batch is None:
+        return await jobs.get(job_id, wait=seconds)
+    deadline = now() + seconds
+    view = await batch.read(job_id) or await jobs.get(job_id, wait=max(deadline - now(), 0.0))
+    if view.finished:
+        batch.note_finished(job_id)
+    return view
 
 
 def _heap_key(job_id: str) -> tuple[int, str]:

@@ -17,13 +17,16 @@ from .cross_field_rules import (
     nested_rules,
     optional_schema,
 )
-from .jobs import CleanUp, FailedSteps, JobId, JobRequest, Status
+from .jobs import CleanUp, FailedSteps, JobId, JobRequest, JobView, Status
 from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, WantedWords
 from .repairs import Confirm, RepairPreview
 
 IDS_MAX = 10_000
 # This response header says that all nodes accept compact batches, which state common options once.
 TAKES_HEADER, TAKES_COMPACT_BATCH = "X-Quorate-Takes", "alike"
+# With this request header, a status request also returns the completed jobs (RFC 7240).
+PREFER_HEADER = "Prefer"
+WITH_JOBS = "return=representation"
 COMPACT_BATCH_PREFIX = b'{"like":'  # The start of a compact batch.
 COMPACT_BATCH_BYTES_MAX = 512 << 10  # A node parses it without yielding.
 COMMON_BYTES_MAX = 1 << 10  # Otherwise a short request could store a lot of data.
@@ -198,6 +201,13 @@ class BulkAnswer(Answer):
     undo: str | None = None
     preview: RepairPreview | UnsetType = UNSET
     counted: Counted | UnsetType = UNSET
+
+
+class StatusAnswer(BulkAnswer):
+    """The status of each job. With `ids` and the header `Prefer: return=representation`, `jobs`
+    has the completed jobs in full, except large ones and those that only other nodes have."""
+
+    jobs: list[JobView] | UnsetType = UNSET
 
 
 class ClonesFilter(Request):

@@ -33,6 +33,7 @@ from cluster.api.jobs.description_and_metadata import build_notes_search
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.shared_query_types import JobsQuery
 from cluster.history import FinishedJob
+from cluster.history.background_writer import IDS_PER_READ
 from cluster.history.job_rows_to_records import decode_needs, job_cost
 from cluster.history.record_types import HistoryQuery, exceeds
 from cluster.machine import views
@@ -161,6 +162,34 @@ async def find_job(services: Services, job_id: int) -> JobView:
     if not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     return view
+
+
+class JobFinder:
+    """Calls `find_job` for a list of ids, but reads many jobs from the history at a time."""
+
+    def __init__(self, services: Services, job_ids: Sequence[int]) -> None:
+        self._services = services
+        self._job_ids = job_ids
+        self._position = 0
+        self._rows: dict[int, FinishedJob] = {}
+
+    async def find_next(self) -> JobView:
+        """Returns the job with the next id, or raises as `find_job` does."""
+        services = self._services
+        position = self._position
+        self._position += 1
+        if position % IDS_PER_READ == 0:
+            await services.raft.between_entries()
+            state = services.raft.state
+            part = self._job_ids[position : position + IDS_PER_READ]
+            ended = [each for each in part if views.is_history_only(state, each)]
+            issued = [each for each in ended if views.was_issued(state, each)]
+            self._rows = await services.history.lookup_many(issued)
+        job_id = self._job_ids[position]
+        row = services.history.visible(self._rows.get(job_id))
+        if row is None or not PRINCIPAL.get().sees(row.queue):
+            return await find_job(services, job_id)
+        return finished_view(row)
 
 
 async def find_job_on_any_node(services: Services, job_id: int) -> JobView:

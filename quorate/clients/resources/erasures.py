@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from ...errors import OutcomeUnknown
 from ...wire.erasures import ERASE_SECONDS, EraseAnswer
+from ..batch_reader import BatchReader
 from .base import Resource
 
 V = TypeVar("V")
@@ -51,3 +52,5 @@ class Erasable(Resource[V]):
         except OutcomeUnknown as error:
             message = "the cluster did not confirm the erasure; erase again, which is safe"
             raise OutcomeUnknown(message, status=error.status) from error
+        finally:
+            BatchReader.erasures += 1

@@ -202,6 +202,12 @@ class Nothing:
     async def lookup(self, job_id):
         return None
 
+    async def lookup_many(self, job_ids):
+        return {}
+
+    def visible(self, row):
+        return row
+
 
 class Unreadable(Nothing):
     """A history whose disk fails."""
