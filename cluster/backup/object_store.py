@@ -21,13 +21,12 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from cluster.settings import mask_url_credentials
-from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
+from quorate.wire.outgoing.fsspec_transfer import get_file, put_file, rename_over_sftp
 from quorate.wire.outgoing.timed_file_system import (
     TimedFileSystem,
     close_file_system,
     file_system_class,
     open_file_system,
-    sized,
 )
 
 from .atomic_files import TEMPORARY_SUFFIX, final_name, make_folder, replace_file, temporary_name
@@ -203,19 +202,9 @@ class ObjectStoreFolder:
                 replace_file(Path(target), iter(partial(file.read, CHUNK_BYTES), b""))
         elif self._is_sftp:
             put_file(self._filesystem, path, temporary_name(target, WRITER))
-            self._rename(temporary_name(target, WRITER), target)
+            rename_over_sftp(self._filesystem, temporary_name(target, WRITER), target)
         else:
             put_file(self._filesystem, path, target)
-
-    def _rename(self, part: str, target: str) -> None:
-        """Rename over SFTP. Overwriting needs an OpenSSH extension, so fall back to deleting
-        first."""
-        try:
-            self._filesystem.mv(part, target)
-        except OSError:
-            if self._filesystem.exists(target):
-                self._filesystem.rm_file(target)
-            sized(self._filesystem, "ftp.rename", 0)(part, target)
 
     def open(self, name: str) -> BinaryIO:
         """Open an object for reading, without downloading all of it."""

@@ -15,7 +15,7 @@ import aiohttp
 
 from ..errors import QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile
-from ..wire.outgoing.fsspec_transfer import put_file
+from ..wire.outgoing.fsspec_transfer import put_whole_file
 from ..wire.outgoing.timed_file_system import (
     StoreTimeoutError,
     connected,
@@ -105,7 +105,7 @@ def _upload_with_fsspec(path: Path, address: str) -> None:
 
     with connected(address) as (file_system, target):
         if not isinstance(file_system, LocalFileSystem):
-            put_file(file_system, path, target)
+            put_whole_file(file_system, path, target)
             return
     with path.open("rb") as source, AtomicFile(Path(target)) as new_file:
         shutil.copyfileobj(source, new_file.file)

@@ -17,7 +17,7 @@ import fsspec
 import pytest
 from fsspec.registry import _registry
 
-from chaos.live.store_servers import StoreServer
+from chaos.live.store_servers import PASSWORD, StoreServer
 from cluster.backup.known_destinations_file import require_store_access
 from cluster.backup.listing import has_log, list_backups
 from cluster.backup.object_store import ObjectStoreFolder
@@ -77,6 +77,37 @@ async def test_a_pattern_loads_all_its_matches(server: StoreServer, tmp_path: Pa
         for pattern in ("day/*", "day/?", "**/[abc]"):
             source = f"{server.address}/{pattern}.{suffix}"
             assert loaded_ids(source, tmp_path) == list(range(300))
+
+
+async def test_a_sensor_returns_addresses_without_the_password(
+    server: StoreServer, tmp_path: Path
+) -> None:
+    for name in ("a.csv", ".b.csv", "_temporary/c.csv"):
+        upload_rows(f"{server.address}/day/{name}", 0, tmp_path)
+    upload_rows(f"{server.address}/other/.a.csv", 0, tmp_path)
+    expected = server.address.replace(f":{PASSWORD}", "") + "/day/a.csv"
+    for pattern in ("day/a.csv", "day/*.csv", "*/a.csv", "d*/a*", "**"):
+        assert look(f"{server.address}/{pattern}") == [expected]
+
+
+@only_sftp
+async def test_an_interrupted_upload_keeps_the_previous_file(
+    server: StoreServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def put_half(client: Any, local_path: str, remote_path: str) -> None:
+        with client.open(remote_path, "wb") as file:
+            file.write(b"id\n")
+        raise ConnectionError("interrupted")
+
+    address = f"{server.address}/out.csv"
+    upload_rows(address, 100, tmp_path)
+    upload_rows(address, 0, tmp_path)
+    monkeypatch.setattr("paramiko.SFTPClient.put", put_half)
+    with pytest.raises(ConnectionError, match="interrupted"):
+        upload_rows(address, 200, tmp_path)
+    assert loaded_ids(address, tmp_path) == list(range(100))
+    with connected(server.address) as (files, folder):
+        assert files.ls(folder) == [f"{folder}/out.csv"]
 
 
 async def test_no_connection_stays_open(server: StoreServer, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@
 A `TableLoad` is one call of `copy`. Its `SourceReader` reads a batch in cursor order, its
 `RowConverter` transforms and converts the values, and its `TargetWriter` commits the rows. The
 subclasses of `SqlConnection` hold what differs between databases. DuckDB reads and writes all files
-(`file_sources_and_targets`, `csv_files`).
+(`file_sources_and_targets`, `csv_files`, `parquet_files`).
 
 Invariants:
 

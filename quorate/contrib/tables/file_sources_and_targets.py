@@ -2,33 +2,41 @@
 
 from __future__ import annotations
 
-import glob
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from ...application.context import CURRENT
 from ...errors import QuorateError, RetryLater
 from ...extend import strip_credentials, sync_folder
 from ...wire.disk_sync import sync_file
-from ...wire.outgoing.fsspec_transfer import get_file, put_file
+from ...wire.outgoing.fsspec_transfer import get_file, put_whole_file
 from ...wire.outgoing.known_hosts import HostKeyRefused
-from ...wire.outgoing.timed_file_system import LISTING_BYTES, connected, sized
+from ...wire.outgoing.timed_file_system import connected
 from ...wire.self_cleaning_temp_folders import LockedTempFolder
+from ..file_patterns import (
+    WILDCARD,
+    AmbiguousFolder,
+    has_wildcard,
+    is_http,
+    local_matches,
+    remote_matches,
+)
 from .column_types import ColumnKind
 from .csv_files import CSV, SourceFile, WantedKind, csv_query
 from .database_connection import DuckDBConnection, SqlConnection, quote_identifier, quote_literal
 from .errors import LoadRefused
+from .parquet_files import parquet_query
 from .source_reader import SourceReader
-from .table_urls import Place, import_duckdb, open_memory_duckdb
+from .table_urls import Place, has_query, import_duckdb, open_memory_duckdb
 from .target_writer import REJECTED, TargetWriter
 
 TABLE = quote_identifier("rows")
 REJECTS = ".rejected.csv"  # appended to the name of the target file
-WILDCARD = re.compile(r"[*?[]")
 
 
 @contextmanager
@@ -42,33 +50,20 @@ def open_source_file(
     """
     file = source if isinstance(source, CSV) else CSV(source)
     with LockedTempFolder("quorate-load-") as folder:
-        files = _download(file.path, folder) if "://" in file.path else _local_files(file.path)
+        try:
+            files = _download(file.path, folder) if "://" in file.path else _local_files(file.path)
+        except AmbiguousFolder as error:
+            raise LoadRefused(str(error)) from None
         if not files:
             raise LoadRefused(f"No file matches {strip_credentials(file.path)}.")
         store = open_memory_duckdb()
         try:
             if all(each.path.suffix.lower() == ".parquet" for each in files):
-                yield store, Place("", _parquet(store, file.path, files), "parquet files")
+                yield store, Place("", parquet_query(store, file.path, files), "parquet files")
             else:
                 yield store, Place("", csv_query(store, file, files, folder, wanted), "CSV files")
         finally:
             store.close()
-
-
-def _parquet(store: SqlConnection, address: str, files: Sequence[SourceFile]) -> str:
-    paths = ", ".join(quote_literal(glob.escape(str(each.path))) for each in files)
-    shown = strip_credentials(address)
-    try:
-        wide = store.ask(f"SELECT name FROM parquet_schema([{paths}]) WHERE precision > 38")
-    except (import_duckdb().IOException, *store.row_errors) as error:
-        raise LoadRefused(f"{shown} cannot be read as Parquet: {error}") from error
-    if wide:
-        raise LoadRefused(
-            f"{shown}: the column {wide[0][0]!r} has more than 38 digits, which would be rounded "
-            "when it is read. Export that column as text."
-        )
-    # Without union_by_name, all files of a pattern would be cast to the types of the first.
-    return f"(SELECT * FROM read_parquet([{paths}], union_by_name = true))"
 
 
 @contextmanager
@@ -87,39 +82,38 @@ def _connected(address: str) -> Iterator[tuple[Any, str]]:
 
 
 def _local_files(pattern: str) -> list[SourceFile]:
-    """Return the file of that name, or else the pattern's matches in the order of their names."""
-    path = Path(pattern).expanduser()
-    if not WILDCARD.search(pattern) or path.exists():
-        return [SourceFile(pattern, path)]
-    names = glob.glob(str(path), recursive=True, include_hidden=True)  # noqa: PTH207
-    return [SourceFile(name, Path(name)) for name in sorted(set(names)) if Path(name).is_file()]
+    if not WILDCARD.search(pattern):
+        return [SourceFile(pattern, Path(pattern).expanduser())]
+    matches = local_matches(pattern)
+    return [SourceFile(each.address, Path(each.path)) for each in matches if not each.is_folder]
 
 
 def _download(address: str, folder: Path) -> list[SourceFile]:
-    """Download the files that `_local_files` would find."""
     with _connected(address) as (filesystem, pattern):
-        is_http = "http" in filesystem.protocol  # There, a `?` starts the query.
-        without_query = pattern.partition("?")[0] if is_http else pattern
-        if not WILDCARD.search(without_query) or filesystem.isfile(pattern):
-            path = folder / "0" / Path(without_query).name
-            _get(filesystem, pattern, path)
-            return [SourceFile(strip_credentials(address), path)]
-        matches = sized(filesystem, "glob", LISTING_BYTES)(pattern, detail=True)
-        files = []
-        for number, name in enumerate(sorted(matches)):
-            # An object store lists the marker of a folder as a file.
-            if matches[name]["type"] != "directory" and not name.endswith("/"):
-                # DuckDB reads a folder such as `day=2027-01-05` as a column.
-                partitions = [part for part in name.split("/")[:-1] if "=" in part]
-                path = folder.joinpath(str(number), *partitions, Path(name).name)
-                _get(filesystem, name, path)
-                files.append(SourceFile(strip_credentials(filesystem.unstrip_protocol(name)), path))
-        return files
+        if not has_wildcard(filesystem, pattern):
+            return [_get(filesystem, pattern, address, folder / "0")]
+        return [
+            _get(filesystem, match.path, match.address, folder / str(number))
+            for number, match in enumerate(remote_matches(filesystem, pattern, address))
+            if not match.is_folder
+        ]
 
 
-def _get(filesystem: Any, remote_path: str, path: Path) -> None:
+def _get(filesystem: Any, remote_path: str, address: str, folder: Path) -> SourceFile:
+    """Download a file. The copy keeps its name and its partition folders, such as `day=1`."""
+    plain_path = unquote(urlsplit(remote_path).path) if is_http(filesystem) else remote_path
+    *parents, name = plain_path.split("/")
+    path = folder.joinpath(*(parent for parent in parents if "=" in parent), name or "index")
     path.parent.mkdir(parents=True)
-    get_file(filesystem, remote_path, path)
+    shown = strip_credentials(address)
+    try:
+        get_file(filesystem, remote_path, path)
+    except Exception as error:  # Each storage library has its own exceptions.
+        if not has_query(remote_path):
+            raise
+        reason = strip_credentials(str(error.__cause__ or error))  # The query may be a signature.
+        raise OSError(f"{shown} cannot be downloaded: {reason}") from None
+    return SourceFile(shown, path)
 
 
 class _CSVStore(DuckDBConnection):
@@ -135,6 +129,8 @@ class TargetFile:
     def __init__(self, address: str) -> None:
         self._address = address = address.removeprefix("file://")
         self._is_remote = "://" in address
+        if has_query(address):
+            raise LoadRefused(f"Cannot write {strip_credentials(address)}: its URL has a query.")
         if self._is_remote:
             with _connected(address):  # Fail before the load, not after it.
                 pass
@@ -219,7 +215,7 @@ class TargetFile:
         count = store.do(f"COPY ({query}) TO {quote_literal(str(part))} ({', '.join(options)})")
         if self._is_remote:
             with _connected(self._address) as (filesystem, target):
-                put_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
+                put_whole_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
         else:
             with part.open("rb") as file:
                 sync_file(file.fileno())

@@ -43,8 +43,15 @@ class Place(NamedTuple):
     shown: str
 
 
+def has_query(address: str) -> bool:
+    """Return whether this is an HTTP URL with a query. In other addresses, `?` is a wildcard."""
+    return address.startswith(("http://", "https://")) and "?" in address
+
+
 def is_file(address: str) -> bool:
-    return "#" not in address and address.lower().removesuffix(".gz").endswith(FILE_SUFFIXES)
+    names = (address, address.partition("?")[0]) if has_query(address) else (address,)
+    has_suffix = any(name.lower().removesuffix(".gz").endswith(FILE_SUFFIXES) for name in names)
+    return has_suffix and "#" not in address
 
 
 def place_of(source: str | Query) -> Place:

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from ..parsing.text_encodings import read_text
+from ..parsing.text_encodings import encoding_of
 
 USER_FILE = "~/.ssh/known_hosts"
 SYSTEM_FILE = "/etc/ssh/ssh_known_hosts"
@@ -81,11 +81,10 @@ class KnownHost:
 
 def _entries(file: Path) -> Iterator[_Entry]:
     try:
-        text = read_text(file)
+        raw = file.read_bytes()
     except OSError:  # A service may have no home folder, or no right to enter it.
         return
-    except ValueError as error:
-        raise HostKeyRefused(f"the host keys in {file} cannot be read: {error}") from None
+    text = raw.decode(encoding_of(raw), "replace")  # Keys are ASCII. Comments may be anything.
     for line in text.splitlines():
         fields = line.split()
         marker = fields.pop(0) if fields and fields[0].startswith("@") else ""

@@ -35,6 +35,11 @@ def mask_bare_credentials(text: str) -> str:
     return _BARE_USER.sub(f"{HIDDEN}@", mask_url_credentials(text))
 
 
+def strip_password(url: str) -> str:
+    """Remove the password from a URL, and keep the user."""
+    return _USER.sub(lambda found: found[0].removesuffix("@").partition(":")[0] + "@", url)
+
+
 def strip_userinfo(url: str) -> str:
     """Remove the user and password from a URL, so that URLs of the same node compare equal."""
     return _USER.sub("", url)

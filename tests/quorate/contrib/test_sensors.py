@@ -74,21 +74,31 @@ async def test_a_recursive_pattern_waits_for_a_file(tmp_path: Path, scheme: str)
     assert await check(sensor) == [f"{scheme}{tmp_path}/day/eu/a.csv"]
 
 
-@pytest.mark.parametrize("pattern", ["**", "**/"])
-async def test_the_marker_of_an_empty_folder_is_no_file(
-    pattern: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("scheme", ["", "file://"])
+async def test_a_file_sensor_skips_hidden_names(tmp_path: Path, scheme: str) -> None:
+    if scheme:
+        pytest.importorskip("fsspec")
+    for name in (".hidden", "_temporary", "day"):
+        (tmp_path / name).mkdir()
+    for name in (".a.csv.part", "_SUCCESS", "_temporary/a.csv"):
+        (tmp_path / name).touch()
+    root = f"{scheme}{tmp_path}"
+    assert await check(sensors.file(f"{root}/*")) == [f"{root}/_SUCCESS", f"{root}/day"]
+    assert await check(sensors.file(f"{root}/**")) == [f"{root}/_SUCCESS"]
+    assert await check(sensors.file(f"{root}/**/")) == [f"{root}/day/"]
+
+
+async def test_the_marker_of_an_empty_folder_is_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
     store = type(pytest.importorskip("fsspec").filesystem("memory"))
-    types = {"/day": "directory", "/day/": "file"}  # as s3fs lists them
+    names = ["/day/"]  # as s3fs lists it
 
-    def find(*args: Any, **options: Any) -> dict[str, Any]:
-        return {name: {"name": name, "type": kind, "size": 0} for name, kind in types.items()}
+    def ls(*args: Any, **options: Any) -> list[dict[str, Any]]:
+        return [{"name": name, "type": "file", "size": 0} for name in names]
 
-    monkeypatch.setattr(store, "find", find)
-    monkeypatch.setattr(store, "exists", lambda self, path: path in types)
-    sensor = sensors.file(f"memory:///day/{pattern}")
+    monkeypatch.setattr(store, "ls", ls)
+    sensor = sensors.file("memory:///day/**")
     assert "waiting for" in await check(sensor)
-    types["/day/_SUCCESS"] = "file"
+    names.append("/day/_SUCCESS")
     assert await check(sensor) == ["memory:///day/_SUCCESS"]
 
 

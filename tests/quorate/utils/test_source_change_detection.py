@@ -51,3 +51,19 @@ def test_a_package_that_is_moved_in_counts_and_is_watched(
     assert next_change(sources) == "billing/tasks.py"
     (tmp_path / "billing/models.py").write_text("")
     assert next_change(sources) == "billing/models.py"
+
+
+@pytest.mark.parametrize("is_link_new", [False, True])
+def test_the_target_of_a_linked_file_counts(tmp_path: Path, is_link_new: bool) -> None:
+    project = tmp_path / "project"
+    project.mkdir()
+    (tmp_path / "shared.py").write_text("one")
+    sources = SourceWatcher(project)
+    (project / "linked.py").symlink_to("../shared.py")
+    if is_link_new:
+        assert next_change(sources) == "linked.py"
+    else:
+        sources = SourceWatcher(project)
+    (tmp_path / "a_neighbour.py").write_text("one")
+    (tmp_path / "shared.py").write_text("two")
+    assert next_change(sources) == "linked.py"

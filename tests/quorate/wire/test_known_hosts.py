@@ -28,6 +28,7 @@ def file(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
         b"@cert-authority * ssh-rsa CA\n|1|x|y ssh-rsa A\nfiles.example ssh-ed25519 KEY",
         f"{HASHED_NAME} ssh-ed25519 KEY\n".encode(),
         "files.example ssh-ed25519 KEY\r\n".encode("utf-16"),
+        "# Müller\nfiles.example ssh-ed25519 KEY Müller\n".encode("latin-1"),
     ],
 )
 def test_a_listed_key_is_trusted(file: Path, content: bytes) -> None:
