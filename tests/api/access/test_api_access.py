@@ -282,7 +282,7 @@ async def test_a_key_without_payload_access_sees_null_payloads(api: Api) -> None
     assert (changed.status, b"crimson" in changed.raw) == (200, False)
     assert "priority: 5 -> 1" in changed.json["change_explanation"]
     replaced = await api("PATCH", "/v1/schedules/s", {"payload": "azure"}, **admin)
-    assert "payload: changed" in replaced.json["change_explanation"]
+    assert "payload: crimson -> azure" in replaced.json["change_explanation"]
     shown = await api("GET", "/v1/schedules/s", **operator)
     assert (shown.status, b"crimson" in shown.raw, b"azure" in shown.raw) == (200, False, False)
     trusted = await made(api, admin, "viewer", payloads=True)
