@@ -60,9 +60,10 @@ def check_coverage(endpoint: Endpoint, call: ApiRequest[Any, Any]) -> None:
     """Lets the answer name the cells that it leaves out. Raises ProblemError instead if the client
     of a sharded application would take one cell's jobs for all."""
     request, state = call.request, call.services.raft.state
-    shard_key = unquote(request.headers.get(SHARD_KEY_HEADER, ""))
-    if (call.services.cells is None and not shard_key) or _is_complete(state, endpoint, call):
+    quoted_key = request.headers.get(SHARD_KEY_HEADER, "")
+    if (call.services.cells is None and not quoted_key) or _is_complete(state, endpoint, call):
         return
+    shard_key = unquote(quoted_key)
     headers = request[COVERAGE_HEADERS] = {}
     if shard_key and endpoint.cells in _OF_QUEUES and not _switches_queue(endpoint, call):
         fault = (

@@ -60,7 +60,9 @@ class LazyRoutes(web.AbstractResource):
         self, request: web.Request
     ) -> tuple[web.UrlMappingMatchInfo | None, set[str]]:
         """Returns the matching route, or else the methods that the path allows."""
-        self._register(group_of(request.rel_url.path_safe))
+        group = group_of(request.rel_url.path_safe)
+        if group in self._unregistered:
+            self._register(group)
         match = await self._router.resolve(request)
         error = match.http_exception
         if error is None:
