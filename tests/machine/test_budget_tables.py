@@ -23,6 +23,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
 from cluster.machine.upgrade_restore_clock_commands import SetTimeBack
+from cluster.machine.workers.table import ReclaimAttempts
 from cluster.policy.budget_calendars import period_around
 from quorate.wire.parsing.budgets import Period
 from tests.machine_driver import reloaded, tell
@@ -208,3 +209,17 @@ def test_a_period_that_a_wrong_clock_has_opened_ends_with_the_correction() -> No
 def test_budgets_need_level_18() -> None:
     assert level_needed(deploy(Budget(5, "d"))) == 18
     assert level_needed(c.SetLimit("key", "customer", unlimited=("budget",))) == 18
+
+
+@pytest.mark.parametrize("units", [5, 100])
+def test_a_reclaimed_first_attempt_is_neither_checked_nor_charged_again(units: int) -> None:
+    scene = Scene()
+    scene.tell(deploy(Budget(units, "d", "UTC")))
+    scene.open_periods()
+    job_id = scene.submit("ann")
+    assert scene.starts(job_id)
+    scene.tell(c.RemoveWorker(1, True))
+    scene.tell(c.RegisterWorker(WorkerSpec("w", 999, ("*",), ("ask",), {})))
+    scene.tell(ReclaimAttempts(2, 1, [(job_id, 1)]))
+    assert scene.state.tables.jobs[job_id].state == lifecycle.RUNNING
+    assert scene.spent() == {"ann": 5}

@@ -88,7 +88,8 @@ def budget_checks(state: State, lane: Lane, keys: Iterable[JobKey]) -> list[Budg
 def _budgeted_keys(tables: Tables, job_id: int) -> list[JobKey]:
     keys = [key for key in tables.job_keys.of(job_id) if key.has_cost]
     job = tables.jobs.row(job_id) if keys else None  # A job without a row has never started.
-    has_started = job is not None and job.attempt > 0
+    # While a worker reclaims a lost first attempt, only `worker_id` shows that the job has started.
+    has_started = job is not None and (job.attempt > 0 or job.worker_id > 0)
     return [] if has_started or tables.job_keys.charges.is_undo(job_id) else keys
 
 
