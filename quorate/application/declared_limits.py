@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from .tasks import Task
 
 LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_seconds")
+# "custmer" is a typo for "customer". With difflib's default, "free_customer" would be one too.
+TYPO_SIMILARITY_MIN = 0.8
 
 
 def declared_limit(title: str, **fields: Any) -> DeclaredLimit:
@@ -59,16 +62,11 @@ def add_key_limit(app: Scheduler, limit: DeclaredLimit) -> None:
 
 
 def unused_key_limits(app: Scheduler) -> dict[str, str]:
-    """Returns a warning for each limited key that no task, step or schedule of the code has.
+    """Returns a note for each limited key that no task, step or schedule of the code has.
     The key may be misspelt, but a submission may also name it."""
     if not app._key_limits:
         return {}
-    declarations = [
-        *(task.options for task in app.tasks.values()),
-        *(spec.options for spec in app.schedules),
-        *(step.fields for flow in [*app._flows.values()] for step in flow.steps.values()),
-    ]
-    used = {key for options in declarations for key in options.get("keys") or ()}
+    used = _keys_in_code(app)
     names = ", ".join(sorted(used)) or "none"
     return {
         key: f"no task of {app.name} has the limit key {key!r}, so its limit applies only to jobs "
@@ -76,3 +74,21 @@ def unused_key_limits(app: Scheduler) -> dict[str, str]:
         for key, _ in sorted(app._key_limits)
         if key not in used
     }
+
+
+def misspelt_key_limits(app: Scheduler) -> list[str]:
+    """Returns the notes of `unused_key_limits` whose key closely matches a key in the code."""
+    return [
+        note
+        for key, note in unused_key_limits(app).items()
+        if get_close_matches(key, _keys_in_code(app), cutoff=TYPO_SIMILARITY_MIN)
+    ]
+
+
+def _keys_in_code(app: Scheduler) -> set[str]:
+    declarations = [
+        *(task.options for task in app.tasks.values()),
+        *(spec.options for spec in app.schedules),
+        *(step.fields for flow in [*app._flows.values()] for step in flow.steps.values()),
+    ]
+    return {key for options in declarations for key in options.get("keys") or ()}

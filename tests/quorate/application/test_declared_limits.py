@@ -567,16 +567,17 @@ def test_a_sharded_task_cannot_have_a_limit_of_its_own(options: dict[str, Any]) 
         calling(app, Service(), keys=BY_CUSTOMER, **options).tasks["send"].submit_sync("c1")
 
 
-async def test_the_worker_and_the_plan_warn_of_a_limit_whose_key_no_task_has(
+async def test_the_plan_notes_a_limit_key_that_no_task_has_and_the_worker_warns_of_a_typo(
     site: Site, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = calling(site.app(), Service(), keys=BY_CUSTOMER)
     app.workflow("nightly").add(site.task(app, "load", "load"), keys={"database": "main"})
-    for key in ("customer", "database", "custmer"):
+    for key in ("customer", "database", "custmer", "free_customer"):
         app.limit(key, concurrency=1)
     plan = await plan_deploy(app, site.client)
-    (note,) = [each for each in plan.notes if "limit key" in each]
-    assert "'custmer'" in note
+    typo, other = [each for each in plan.notes if "limit key" in each]
+    assert "'custmer'" in typo
+    assert "'free_customer'" in other
     assert plan.findings == plan.strict_findings == []
     await site.start(app)
-    assert [each for each in caplog.messages if "limit key" in each] == [note]
+    assert [each for each in caplog.messages if "limit key" in each] == [typo]
