@@ -127,7 +127,7 @@ def continue_as_new(
         row.repair, row.awaited = Repair(row.restarts), None
         row.call_seeds = None
     if state.level >= LEVEL_18:
-        state.tables.job_keys.charges.begin_run(job, state.tables.job_keys.of(job.id))
+        state.tables.job_keys.charges.begin_run(job.id, state.tables.job_keys.of(job.id))
     job.payload, job.failures = payload, 0
     suspend_attempt(state, job, state.now_ms, effects)
 

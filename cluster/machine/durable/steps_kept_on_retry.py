@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from msgspec import Raw, json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_18
 from cluster.machine.durable.step_journal import (
     CALL_TO_REPEAT,
     CANCELLED,
@@ -208,13 +208,27 @@ def apply_trim(state: State, row: Function, trim: Trim) -> None:
     records = [trim.replaced.get(n, each) for n, each in enumerate(row.records)]
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(row.job_id, records, keep_mask)
-    table.put_records(row, _filter_records(records, keep_mask))
+    kept = _filter_records(records, keep_mask)
+    if state.level >= LEVEL_18 and _repeats_work(row.records, kept):
+        job_keys = state.tables.job_keys
+        job_keys.charges.begin_run(row.job_id, job_keys.of(row.job_id))
+    table.put_records(row, kept)
     table.declarations.restart(row)
     row.repair = trim.repair
     row.call_seeds = dict(trim.call_seeds or {}) or None
     row.cancelled_waits = ()
     row.restarts += 1
     row.away = 0
+
+
+def _repeats_work(before: Sequence[Record], kept: Sequence[Record]) -> bool:
+    """Return whether a retry discards or has undone a step or call that this job has completed."""
+
+    def count_own_results(records: Sequence[Record]) -> int:
+        return sum(each.is_result for each in records if each.attempt)
+
+    has_undone_step = any(is_completed_undo(each) for each in kept if each.attempt)
+    return has_undone_step or count_own_results(kept) < count_own_results(before)
 
 
 def plan_trim(

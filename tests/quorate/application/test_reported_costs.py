@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
 from cluster.machine.limits.rate_limiters import RateLimiters
 from cluster.machine.limits.table import LimitSubject, Rate
-from quorate import BeginAgain, Context, RetryLater, Scheduler, SyncContext
+from quorate import BeginAgain, Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
 from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
@@ -98,6 +99,35 @@ async def test_a_restarted_function_counts_from_zero(site: Site, charged: list[i
     await site.start(app)
     await (await chat.submit(1)).result(timeout=600)
     assert charged == [500, 1500, 500, 1500]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({}, [500, 1500, 500, -500]), ({"payload": {"tokens": 700}}, [500, 1500, 500, 200])],
+)
+async def test_a_manual_retry_counts_from_zero_if_it_discards_steps(
+    site: Site, charged: list[int], options: dict[str, Any], expected: list[int]
+) -> None:
+    app = limited(site)
+    app.limit("tokens", "model", rate="100000/m", budget="100000/month")
+
+    @app.task(keys=KEYS, costs=ESTIMATE)
+    async def chat(tokens: int, ctx: Context) -> None:
+        total = await ctx.run("model", int, tokens)
+        ctx.used("tokens", total)
+        if ctx.attempt == 1:
+            raise NonRetryable("the answer is wrong")
+        await ctx.run("save", int, 0)
+        ctx.used("tokens", total)
+
+    await site.start(app)
+    job = await chat.submit(2000)
+    with pytest.raises(JobFailed):
+        await job.result(timeout=600)
+    await site.client.jobs.retry(job.id, **options)
+    await job.result(timeout=600)
+    assert charged == expected
+    assert (await site.client.limits.get("tokens", "model")).spent == sum(expected)
 
 
 async def test_the_last_of_many_reports_counts(site: Site, charged: list[int]) -> None:

@@ -67,12 +67,12 @@ class Charges:
         if units:
             self._put_units(job, units)
 
-    def begin_run(self, job: Job, keys: tuple[JobKey, ...]) -> None:
-        """Start the totals of a restarted function (continue-as-new) from zero."""
+    def begin_run(self, job_id: int, keys: tuple[JobKey, ...]) -> None:
+        """Start a function's totals from zero, because it restarts or repeats completed steps."""
         if keys:
-            self._put_units(job, {key.name: 0 for key in keys})
-            for name, charge in self.by_job[job.id].budgets.items():
-                self.put_budget(job.id, name, replace(charge, units=0))
+            row = self.by_job.get(job_id, NO_CHARGE)
+            budgets = {name: replace(charge, units=0) for name, charge in row.budgets.items()}
+            self.by_job[job_id] = replace(row, units={key.name: 0 for key in keys}, budgets=budgets)
 
     def forget_totals(self, job: Job) -> None:
         """For the test kit: this attempt's totals start anew. The charged budgets stay."""
