@@ -358,6 +358,8 @@ class _Admission:
             budgets.charge_start(self._state, lane, job_id)
         elif failing := [check for check in closed if check.fails_jobs]:
             self._over_budget[job_id] = budgets.spent_text(failing[0])
+        elif (turn := self._tables.lock_queues.get(job_id)) is not None:
+            self._state.locks_changed |= dict.fromkeys(turn.locks)  # It must let others pass.
         return not closed
 
     def _note_further_start(self, job_id: int) -> None:

@@ -12,8 +12,9 @@ from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
-from cluster.machine.jobs.lock_queues import SUFFIX_SEPARATOR, Turn
+from cluster.machine.jobs.lock_queues import BUDGET_SUFFIX, SUFFIX_SEPARATOR, Turn
 from cluster.machine.jobs.stable_encoding import encode_stable
+from cluster.machine.limits.budgets import holding_budgets
 from cluster.machine.locks import release_job_hold, take_for_job
 from cluster.machine.state import State
 from cluster.machine.tables import Job, single_jobs
@@ -75,6 +76,8 @@ def hand_over_locks(
             _park(state, entry, effects)
     if state.lanes_changed:
         yield from _split_lanes(state, changed_locks, effects)
+    if state.tables.limits.budget_calendars:
+        yield from _move_to_budget_queues(state, changed_locks, effects)
     state.locks_changed = {}
     yield from _update_queue_heads(state, changed_locks, effects)
 
@@ -115,6 +118,43 @@ def _split_lanes(state: State, changed_locks: dict[str, None], effects: Effects)
             changed_locks |= dict.fromkeys(row.locks)
             if job.state == lifecycle.READY and not _may_start(state, job_id):
                 _park(state, job, effects)
+
+
+def _move_to_budget_queues(
+    state: State, changed_locks: dict[str, None], effects: Effects
+) -> Yielding[None]:
+    """Move the jobs that a budget holds from the front of these locks' wait queues to wait queues
+    for their key values. The jobs keep their positions, and their lock names are added to
+    `changed_locks`."""
+    lock_queues = state.tables.lock_queues
+    heads = deque((name, job_id) for name in changed_locks for job_id in lock_queues.heads(name))
+    visited = 0
+    while heads:
+        visited += 1
+        if not visited % JOBS_PER_YIELD:
+            yield
+        name, job_id = heads.popleft()
+        row = lock_queues.by_job[job_id]
+        if row.is_in_budget_queue or not (_is_held(state, row) and lock_queues.is_first(row)):
+            continue
+        values = [key.subject for key in state.tables.job_keys.of(job_id) if key.has_cost]
+        queue, task, priority = row.lane
+        suffix = f"{BUDGET_SUFFIX}{crc32(encode_stable(values))}"
+        lock_queues.leave(job_id)
+        lock_queues.join(job_id, (queue, task + suffix, priority), row.place)
+        changed_locks |= dict.fromkeys(row.locks)
+        job = state.tables.jobs[job_id]
+        if job.state == lifecycle.READY and not _may_start(state, job_id):
+            _park(state, job, effects)
+        if lock_queues.has_wait_queue(name, row.lane):
+            heads.append((name, lock_queues.first(name, row.lane).job_id))
+
+
+def _is_held(state: State, row: Turn) -> bool:
+    """Return whether a job waits for the end of a budget's period. The short wait until the leader
+    opens a period does not count."""
+    lane = state.tables.jobs[row.job_id].spec_row.lane
+    return any(check.resets_ms for check in holding_budgets(state, lane, row.job_id))
 
 
 def _lane_suffix(state: State, job: Job) -> str:
@@ -160,7 +200,8 @@ def _may_start(state: State, job_id: int) -> bool:
     if not (locks_are_free(state, row) and lock_queues.is_first(row)):
         return False
     # Yield to earlier jobs that need several places, which would otherwise starve.
-    return all(locks_are_free(state, other) for other in lock_queues.earlier_multi_permit_jobs(row))
+    earlier = lock_queues.earlier_multi_permit_jobs(row)
+    return all(locks_are_free(state, other) or _is_held(state, other) for other in earlier)
 
 
 def locks_are_free(state: State, row: Turn) -> bool:

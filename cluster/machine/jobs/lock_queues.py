@@ -5,6 +5,10 @@ Until then it waits in a FIFO for each lock. There is one FIFO per queue, task a
 job waits behind one that no worker serves or that is less urgent. Only the first job of a FIFO is
 ready, and only if all its locks are free. The others are scheduled for `BLOCKED_DUE_MS`, so they
 cost the dispatcher nothing.
+
+A job that a spent budget holds moves to a FIFO for its key values, so that it blocks only the jobs
+that the same budget holds. The leader assigns the job although the budget is spent, and the refusal
+causes that move. So spending a budget needs no search for the jobs that wait for locks.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ if TYPE_CHECKING:
 Lane = tuple[str, str, int]  # queue, task, priority
 NO_LANE: Lane = ("", "", 0)
 SUFFIX_SEPARATOR = "\0"  # separates a lane's task name from the suffix of a split wait queue
+BUDGET_SUFFIX = f"{SUFFIX_SEPARATOR}budget "  # marks a wait queue of jobs that a budget has held
 # Not a plain dict, whose first key is slow to find after many deletions.
 WaitQueue = OrderedDict[int, None]
 _ID_BITS = 64
@@ -45,6 +50,10 @@ class Turn(Struct, array_like=True, frozen=True, gc=False):
     def wants(self) -> Counter[str]:
         """How many places (semaphore permits) the job needs, by lock name."""
         return Counter(self.locks)
+
+    @property
+    def is_in_budget_queue(self) -> bool:
+        return BUDGET_SUFFIX in self.lane[1]
 
 
 def _sort_key(row: Turn) -> int:
@@ -133,6 +142,9 @@ class LockQueues:
     def first(self, name: str, lane: Lane) -> Turn:
         """Return the first job of a wait queue that exists."""
         return self.by_job[next(iter(self._wait_queues[name][lane]))]
+
+    def has_wait_queue(self, name: str, lane: Lane) -> bool:
+        return lane in self._wait_queues.get(name, ())
 
     def is_first(self, row: Turn) -> bool:
         return all(self.first(name, row.lane).job_id == row.job_id for name in row.wants)

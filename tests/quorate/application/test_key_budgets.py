@@ -392,3 +392,40 @@ async def test_a_job_that_waits_for_a_held_job_is_no_deadlock(site: Site) -> Non
 
     await site.start(app)
     assert await (await twice.submit()).result(timeout=7_200) == ["ann", "ann"]
+
+
+@pytest.mark.parametrize("permits", [1, 2])
+async def test_jobs_that_wait_for_a_budget_do_not_block_a_lock(site: Site, permits: int) -> None:
+    ask = await started(site, budget="400/h")
+    await site.client.locks.resize("tape", permits)
+    held = [await ask.submit("ann", locks=["tape"]) for _ in range(4)]
+    # Some of so many customers share a wait queue with the first.
+    others = [await ask.submit(f"customer {n}", locks=["tape"]) for n in range(30)]
+    for job in others:
+        await job.result(timeout=60)
+    assert (await statuses(site, held))[:2] == ["completed", "budget_spent"]
+    await site.client.limits.set("customer", "ann", budget="1200/h")
+    await held[2].result(timeout=10)
+    assert await statuses(site, held) == ["completed"] * 3 + ["budget_spent"]
+    await held[3].result(timeout=3_700)
+
+
+async def test_a_lock_passes_on_when_a_job_without_it_spends_the_budget(site: Site) -> None:
+    app = site.app()
+    ask = metered(app, budget="400/month")
+    await site.stop(await site.start(app))
+    held = await ask.submit("ann", locks=["tape"])
+    others = [await ask.submit(f"customer {n}", locks=["tape"]) for n in range(30)]
+    await ask.with_options(priority=1).submit("ann")
+    await site.start(app)
+    for job in others:
+        await job.result(timeout=60)
+    assert await statuses(site, [held]) == ["budget_spent"]
+
+
+async def test_a_job_that_waits_for_a_budget_reserves_none_of_its_locks(site: Site) -> None:
+    ask = await started(site, budget="400/month")
+    await (await ask.submit("ann")).result(timeout=10)
+    async with site.app().lock("disk"):
+        await ask.submit("ann", locks=["disk", "tape"])
+        await (await ask.submit("bob", locks=["tape"])).result(timeout=10)

@@ -231,6 +231,9 @@ class Headroom:
     def holding_budget(self, lane: LaneKey, job_id: int) -> LimitSubject | None:
         """Return the key value for whose budget a job waits. Assignments in flight do not count,
         because the state machine refuses those that come too late."""
+        turn = self._state().tables.lock_queues.get(job_id)
+        if turn is not None and not turn.is_in_budget_queue:
+            return None  # Only a refused assignment lets others pass it: see `lock_queues`.
         checks = holding_budgets(self._state(), lane, job_id)
         if not checks:
             return None
