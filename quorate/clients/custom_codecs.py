@@ -67,19 +67,20 @@ _STRING_LIKE_TYPES = {
 }
 
 
+@lru_cache(maxsize=1_000)
+def _converter_to_base_type(kind: type) -> Callable[[Any], Any] | None:
+    fitting = (convert for base, convert in _BASE_TYPE_CONVERTERS if issubclass(kind, base))
+    return next(fitting, None)
+
+
 def to_plain(value: Any, *, round_trip: bool = False) -> Any:
     """Converts a value to a type that msgspec can encode. Raises TypeError if there is none. With
     `round_trip`, a pydantic model is written as its own input, without computed fields."""
-    kind = type(value)  # A lazy proxy would fool `isinstance`.
-    for base_type, convert in _BASE_TYPE_CONVERTERS:
-        if issubclass(kind, base_type):
-            return convert(value)
-    dump = getattr(value, "model_dump", None)
-    if dump is not None:
-        plain_fields = dump(mode="json", round_trip=True) if round_trip else dump(mode="json")
-        if STARS in msgspec.json.encode(plain_fields):
-            _warn_of_masked_secret(kind.__name__)
-        return plain_fields
+    kind: Any = type(value)  # A lazy proxy would fool `isinstance`.
+    if convert := _converter_to_base_type(kind):
+        return convert(value)
+    if getattr(value, "model_dump", None) is not None:
+        return dump_model(value, round_trip=round_trip)[0]
     if isinstance(value, Mapping):  # a form, a query, headers
         return dict(value)
     if isinstance(value, PurePath) or is_string_like(kind) or is_lazy_text(value):
@@ -89,6 +90,16 @@ def to_plain(value: Any, *, round_trip: bool = False) -> Any:
     if isinstance(value, (Generator, AsyncGenerator)):
         raise TypeError("a generator cannot be written as JSON: pass a list of its items instead")
     raise TypeError(f"a value of type {kind.__name__} cannot be written as JSON")
+
+
+def dump_model(model: Any, *, round_trip: bool = False) -> tuple[Any, bytes]:
+    """Returns the fields of a pydantic model in JSON's own types, and as JSON."""
+    dump = model.model_dump
+    fields = dump(mode="json", round_trip=True) if round_trip else dump(mode="json")
+    text = msgspec.json.encode(fields)
+    if STARS in text:
+        _warn_of_masked_secret(type(model).__name__)
+    return fields, text
 
 
 @cache
@@ -170,7 +181,7 @@ def is_pydantic_model(annotation: Any) -> bool:
     return (
         pydantic is not None
         and isinstance(annotation, type)
-        and issubclass(annotation, pydantic.BaseModel)
+        and pydantic.BaseModel in annotation.__mro__  # `issubclass` is slow for an ABC.
     )
 
 
@@ -235,7 +246,7 @@ def pydantic_reader(
         try:
             if not from_json:
                 return adapter.validate_python(raw, strict=False, **options)
-            return adapter.validate_json(raw, **options)
+            return adapter.validator.validate_json(raw, **options)
         except ValidationError as error:
             raise ModelError(error) from error
 
@@ -244,20 +255,25 @@ def pydantic_reader(
 
 def from_plain(kind: type, value: Any) -> Any:
     """Converts parsed JSON to `kind`. Returns other values unchanged, for msgspec to reject."""
-    if is_pydantic_model(kind):
-        return pydantic_reader(kind)(msgspec.json.encode(value))
-    if (origin := typing.get_origin(kind) or kind) in (Counter, OrderedDict):
-        keys, items, *_ = (*typing.get_args(kind), Any, Any)
-        return origin(_dict_decoder(keys, items)(msgspec.json.encode(value)))
+    if decode := _custom_decoder(kind):
+        return decode(msgspec.json.encode(value))
     if isinstance(value, str) and (issubclass(kind, PurePath) or is_string_like(kind)):
         return kind(value)
     return value
 
 
 @cached
-def _dict_decoder(keys: Any, items: Any) -> Callable[[bytes], Any]:
+def _custom_decoder(kind: Any) -> Callable[[bytes], Any] | None:
+    """Returns the decoder of a pydantic model, `Counter` or `OrderedDict`."""
+    if is_pydantic_model(kind):
+        return pydantic_reader(kind)
+    origin = typing.get_origin(kind) or kind
+    if origin not in (Counter, OrderedDict):
+        return None
+    keys, items, *_ = (*typing.get_args(kind), Any, Any)
     mapping: Any = dict
-    return decoders.decoder(mapping[keys, items], dec_hook=from_plain).decode
+    decode = decoders.decoder(mapping[keys, items], dec_hook=from_plain).decode
+    return lambda raw: origin(decode(raw))
 
 
 def decoding_error_text(error: Exception) -> str:

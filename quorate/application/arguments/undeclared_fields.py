@@ -15,7 +15,7 @@ from ...clients.custom_codecs import is_pydantic_model
 from ...clients.payloads import encode_payload
 from ...clients.values import markers
 from ...clients.values import type_structure as types
-from ...clients.values.comparison import SCALARS, step_to
+from ...clients.values.comparison import SCALARS, is_identical, step_to
 from ...errors import PayloadInvalid
 from .dropped_fields import container_type, field_type, fields_by_key, is_migrated
 
@@ -41,8 +41,9 @@ def refuse_undeclared(
 
 
 def _undeclared(sent: Any, received: Any, kind: Any, path: str) -> Iterator[str]:
-    is_own_model = type(sent) is type(received) and is_pydantic_model(type(sent))
-    if kind is Any or type(sent) in SCALARS or is_own_model or markers.has_input_rule(kind):
+    if kind is Any or type(sent) in SCALARS or _is_own_model(sent, received):
+        return
+    if markers.has_input_rule(kind) or is_identical(sent, received):
         return
     if types.is_root_model(type(received)):
         received, kind = received.root, types.item_type(type(received), "root")
@@ -57,6 +58,13 @@ def _undeclared(sent: Any, received: Any, kind: Any, path: str) -> Iterator[str]
             yield from _undeclared(value, kept[key], field_type(kind, key), path + step_to(key))
         elif _is_dropped(fields, key, kind, received):
             yield path + step_to(key)
+
+
+def _is_own_model(sent: Any, received: Any) -> bool:
+    """Returns whether both are instances of one pydantic model, or lists of such instances."""
+    are_lists = type(sent) is list and type(received) is list
+    classes = {*map(type, sent + received if are_lists else (sent, received))}
+    return len(classes) == 1 and is_pydantic_model(classes.pop())
 
 
 def _fields_of(value: Any) -> dict[Any, Any]:

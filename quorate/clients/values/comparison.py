@@ -12,6 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
+from itertools import chain, compress, repeat
+from operator import attrgetter, is_
 from pathlib import PurePath
 from types import NoneType
 from typing import Any, NamedTuple
@@ -37,6 +39,8 @@ _CONTAINERS = frozenset((list, dict))
 _JSON_TYPES = SCALARS | _CONTAINERS
 _BULK_LEVELS_MAX = 8
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
+_private_attributes = attrgetter("__pydantic_private__")
+_set_fields = attrgetter("__pydantic_fields_set__")
 
 
 class Difference(NamedTuple):
@@ -84,6 +88,90 @@ def _are_plain_in_bulk(items: Collection[Any]) -> bool:
         if len(items) != sum(map(len, containers)):
             return False
     return False
+
+
+def is_identical(sent: Any, got: Any) -> bool:
+    """Returns whether the values are equal in every part, and no part was converted. If not, only a
+    `Comparison` can tell a loss from a conversion."""
+    try:
+        return type(sent) is type(got) and _are_identical([sent], [got])
+    except Exception:  # Users' `__eq__` methods and attributes may raise anything.
+        return False
+
+
+def _are_identical(sent: list[Any], got: list[Any]) -> bool:
+    """Compares two columns, such as one field of many records, with loops that run in C."""
+    classes = [*map(type, sent)]
+    if classes != [*map(type, got)]:
+        return False
+    distinct = {*classes}
+    if distinct <= SCALARS:
+        return sent == got
+    if len(distinct) == 1:
+        return _are_identical_instances(classes[0], sent, got)
+    is_scalar = [*map(SCALARS.__contains__, classes)]
+    if [*compress(sent, is_scalar)] != [*compress(got, is_scalar)]:
+        return False
+    for cls in distinct - SCALARS:
+        chosen = [*map(is_, classes, repeat(cls))]
+        if not _are_identical_instances(cls, [*compress(sent, chosen)], [*compress(got, chosen)]):
+            return False
+    return True
+
+
+def _are_identical_instances(cls: Any, sent: list[Any], got: list[Any]) -> bool:
+    if cls in (list, tuple, dict):
+        return _are_identical_containers(cls, sent, got)
+    if cls in (set, frozenset):
+        items = {*map(type, chain(*sent, *got))}  # With two classes, 1 may stand for 1.0.
+        return len(items) < 2 and items <= SCALARS and sent == got
+    if issubclass(cls, (Mapping, *_COLLECTIONS)):
+        return False
+    if is_record(cls):
+        return _are_identical_records(cls, sent, got)
+    return not any(map(_of_scalars, sent, got))
+
+
+def _are_identical_containers(cls: type, sent: list[Any], got: list[Any]) -> bool:
+    if cls is not tuple:
+        if _has_repeats(got):
+            return False
+        if is_plain(sent):
+            return sent == got and is_plain(got)
+    if [*map(len, sent)] != [*map(len, got)]:
+        return False
+    if not _are_identical([*chain(*sent)], [*chain(*got)]):
+        return False
+    return cls is not dict or _are_identical(_values_of(sent), _values_of(got))
+
+
+def _are_identical_records(cls: Any, sent: list[Any], got: list[Any]) -> bool:
+    if _has_repeats(got):
+        return False
+    names = [*fields_of(cls)]
+    if is_pydantic_model(cls):
+        if [*map(_set_fields, sent)] != [*map(_set_fields, got)]:
+            return False
+        if not is_plain([*map(_private_attributes, sent)]):  # It may be a lock or a connection.
+            return False
+        names += ("__pydantic_extra__", "__pydantic_private__")
+    if len(sent) < len(names):  # One long column costs less than many short ones.
+        return _are_identical(_attributes(sent, names), _attributes(got, names))
+    getters = map(attrgetter, names)
+    return all(_are_identical([*map(get, sent)], [*map(get, got)]) for get in getters)
+
+
+def _has_repeats(values: list[Any]) -> bool:
+    """A repeated object may be the parent of its holders, so that the columns grow without end."""
+    return len({*map(id, values)}) < len(values)
+
+
+def _values_of(dicts: list[Any]) -> list[Any]:
+    return [*chain(*map(dict.values, dicts))]
+
+
+def _attributes(records: list[Any], names: list[str]) -> list[Any]:
+    return [getattr(record, name) for record in records for name in names]
 
 
 def _is_data(value: Any) -> bool:

@@ -14,6 +14,7 @@ from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
+from itertools import chain, repeat
 from pathlib import PurePath
 from typing import Any
 from uuid import UUID
@@ -170,6 +171,34 @@ def _fields(value: Any) -> Mapping[Any, Any]:
         return dict(value.items())
     fields = {each.key: getattr(value, each.name, UNSET) for each in _fields_of(value).values()}
     return {key: part for key, part in fields.items() if part is not UNSET}
+
+
+def has_custom_mapping(value: Any) -> bool:
+    """Returns whether the value has a mapping other than a dict, outside of pydantic models. It
+    searches a whole level of nesting at a time."""
+    level = [value]
+    seen: dict[int, Any] = {}  # The value may contain itself.
+    while level:
+        parts: list[Any] = []
+        for cls in {*map(type, level)} - SCALARS:
+            family = _family_of_class(cls)
+            if family == "mapping" and cls is not dict:
+                return True
+            if family not in ("mapping", "collection", "record"):
+                continue
+            fresh: dict[int, Any] = {
+                id(each): each for each in level if type(each) is cls and id(each) not in seen
+            }
+            seen |= fresh
+            if family == "record":
+                for name in fields_of(cls):
+                    parts += map(getattr, fresh.values(), repeat(name), repeat(None))
+            elif cls is dict:
+                parts += chain(*map(dict.values, fresh.values()))
+            else:
+                parts += chain(*fresh.values())
+        level = parts
+    return False
 
 
 def replace_mappings(value: Any, replaced: list[type]) -> Any:

@@ -12,7 +12,7 @@ from collections import abc
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
-from types import UnionType
+from types import NoneType, UnionType
 from typing import Any
 
 import msgspec
@@ -306,6 +306,16 @@ def item_type(container: Any, key: Any) -> Any:
     if origin is tuple and ... not in arguments:
         return arguments[key] if key < len(arguments) else Any
     return arguments[0 if origin is tuple else -1] if arguments else Any
+
+
+@cached
+def common_item_type(array: Any) -> Any:
+    """Returns the annotation of all items, or None if a tuple has one for each position."""
+    is_positional = origin_of(array) is tuple and ... not in typing.get_args(array)
+    if is_positional:
+        return None
+    kind = item_type(array, 0)
+    return NoneType if kind is None else kind
 
 
 def key_type(mapping: Any) -> Any:
