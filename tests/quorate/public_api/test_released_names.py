@@ -44,7 +44,7 @@ def _arguments(function: Any) -> list[str]:
     return [
         marks.get(each.kind.name, "{}").format(each.name) + "=" * (each.default is not each.empty)
         for each in parameters
-        if not each.kind.name.startswith("VAR")
+        if not (each.kind.name.startswith("VAR") or each.name.startswith("_"))
     ]
 
 
