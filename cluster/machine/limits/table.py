@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Container, Iterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
-from msgspec import Meta, Struct, to_builtins
+from msgspec import UNSET, Meta, Struct, UnsetType, to_builtins
 from msgspec.structs import replace
 
 from cluster.machine.access.tenant_records import record_settings
@@ -298,6 +298,14 @@ class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
     budgets: tuple[Budget, ...] | None = None
 
 
+class _ScopedKey(Struct, gc=False):
+    """A key with a declared limit. `limit` is that of the values without a limit of their own."""
+
+    plain_name: str
+    name_in_code: str
+    limit: Limit | UnsetType | None = UNSET
+
+
 class Limits(KeyedTable[LimitSubject, Limit]):
     """The table of limits, with indexes by queue, task, tenant and key for the assignment path.
 
@@ -324,6 +332,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         # Whether a value's own limit inherits from the limit for all values (from LEVEL_7 on).
         self.inherits_options = False
         self._merged: dict[LimitSubject, Limit] = {}  # cache for `of_key`
+        self._scoped_keys: dict[str, _ScopedKey] = {}  # cache for `of_key`, by scoped name
         # Each key's concurrency limit per value, or 0 if some value has another limit.
         self.key_concurrency: dict[str, int] = {}
         self.breakers = 0  # the number of limits with a circuit breaker
@@ -350,8 +359,8 @@ class Limits(KeyedTable[LimitSubject, Limit]):
     def of_key(self, subject: LimitSubject) -> Limit | None:
         """Return the limit for one value of a key: its own, or else the one for all values."""
         if subject.name not in self.keys:
-            is_in_code = self.has_keys_in_code and is_scoped(subject.name)
-            return self.of_scoped(subject) if is_in_code else None
+            is_in_code = self.has_keys_in_code and SCOPE_SEPARATOR in subject.name
+            return self._of_scoped_key(subject) if is_in_code else None
         value_limit, fallback = self._rows.get(subject), self._for_all_values.get(subject.name)
         if value_limit is None or fallback is None or not self.inherits_options:
             limit = value_limit or fallback
@@ -360,6 +369,22 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         if self.lowered and limit is not None:
             return self._current(subject, limit)
         return limit
+
+    def _of_scoped_key(self, subject: LimitSubject) -> Limit | None:
+        """Cache `of_scoped` for the values that have no limit of their own. All get the same."""
+        kind, name, value = subject
+        if name not in self._scoped_keys:
+            self._scoped_keys[name] = _ScopedKey(without_scope(name), self.name_in_code(subject))
+        key = self._scoped_keys[name]
+        if (
+            (kind, key.name_in_code, value) in self.in_code
+            or (kind, key.plain_name, value) in self._rows
+            or subject in self.lowered
+        ):
+            return self.of_scoped(subject)
+        if key.limit is UNSET:
+            key.limit = self.of_scoped(subject)
+        return key.limit
 
     def of_scoped(self, subject: LimitSubject) -> Limit | None:
         """Return what applies now of a limit that an application declares."""
@@ -400,6 +425,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
 
     def set_in_code(self, limits: dict[LimitSubject, Limit]) -> None:
         self.in_code = limits
+        self._scoped_keys.clear()
         self.scoped_names = {}
         for kind, name in sorted({subject[:2] for subject in limits}):
             self.scoped_names.setdefault((kind, without_scope(name)), []).append(name)
@@ -483,6 +509,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             self.tenant_tasks.pop(row.name, None)
             if not row.is_default:
                 self.tenant_tasks[row.name] = self._current(row.subject, row)
+        self._scoped_keys.clear()
         self._merged.pop(row.subject, None)
         if row.kind == "key" and not row.value:
             self._merged.clear()

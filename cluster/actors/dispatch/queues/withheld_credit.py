@@ -67,16 +67,17 @@ def _holds_awaited_key(tables: Tables, job_id: int) -> bool:
     """Return whether the job counts under a full key limit that further jobs may need."""
     limits = tables.limits
     if (row := tables.job_keys.jobs.get(job_id)) is not None:
+        has_others = False
         for usage in row.places:
-            has_others = usage.jobs + usage.sets > 1 or row.jobs > 1
-            if has_others and not limits.allows_one_more((usage,), count_uncommitted=True):
-                return True
-        if limits.has_keys_in_code and (job := tables.jobs.find(job_id)) is not None:
-            has_others = any(each.jobs + each.sets > 1 for each in row.places) or row.jobs > 1
+            if usage.jobs + usage.sets > 1 or row.jobs > 1:
+                has_others = True
+                if not limits.allows_one_more((usage,), count_uncommitted=True):
+                    return True
+        if has_others and limits.has_keys_in_code and (job := tables.jobs.find(job_id)) is not None:
             checks = key_limit_checks(
                 tables, tables.declared_limits.with_scoped(job.spec_row.lane, row.asks)
             )
-            return has_others and any(0 < each.limit.concurrency <= each.running for each in checks)
+            return any(0 < each.limit.concurrency <= each.running for each in checks)
     return False
 
 
