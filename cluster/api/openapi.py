@@ -44,9 +44,6 @@ RESPONSE_HEADER_OF = {
     "Idempotency-Key": Header(
         "Idempotency-Replayed", "`true` if this repeats the response to an earlier request."
     ),
-    "Prefer": Header(
-        "Preference-Applied", "`return=minimal` if the response has the minimal form."
-    ),
 }
 
 

@@ -153,3 +153,10 @@ async def test_an_idempotency_key_is_checked_even_if_the_request_needs_none(
     for each, status in ((key, 200), (f"{key}k", 422)):
         answer = await api("POST", "/v1/jobs/cancel", {"ids": ["1"]}, Idempotency_Key=each)
         assert answer.status == status, answer
+
+
+def test_only_the_route_that_sends_preference_applied_lists_it(document: Any) -> None:
+    paths = document["paths"]
+    assert [path for path in paths if "Preference-Applied" in json.dumps(paths[path])] == [
+        "/v1/jobs/batch"
+    ]
