@@ -93,7 +93,7 @@ UNLISTED = (
     # These describe workers or past activity.
     "worker_versions",
     "workers", "past_pools", "past_events", "handled_events", "starts", "asked_topics",
-    "workflow_topics", "dropped_topics", "relays", "undo_log", "budget_periods", "budget_spending",
+    "workflow_topics", "dropped_topics", "relays", "undo_log", "budget_spending",
 )  # fmt: skip
 
 
