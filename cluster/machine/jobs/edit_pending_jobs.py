@@ -28,6 +28,7 @@ from cluster.machine.jobs.links.priority_inheritance import (
     awaited_jobs,
     change_spec,
     raise_priority,
+    rejoin_lock_queues,
     withdraw_ready_job,
 )
 from cluster.machine.jobs.stable_encoding import encode_stable
@@ -133,6 +134,8 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
     elif command.drops_keys:
         tables.job_keys.drop(job.id)
     change_keys(tables.job_keys, job.id, changes.keys)
+    if (turn := tables.lock_queues.get(job.id)) is not None and turn.is_in_budget_queue:
+        rejoin_lock_queues(state, job)  # Its keys may have changed.
     if command.notes is not None:
         tables.job_notes.put(job.id, command.notes)
     if run_at_ms is not None:

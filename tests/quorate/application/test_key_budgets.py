@@ -429,3 +429,11 @@ async def test_a_job_that_waits_for_a_budget_reserves_none_of_its_locks(site: Si
     async with site.app().lock("disk"):
         await ask.submit("ann", locks=["disk", "tape"])
         await (await ask.submit("bob", locks=["tape"])).result(timeout=10)
+
+
+async def test_a_held_job_with_a_lock_starts_when_an_edit_changes_its_key(site: Site) -> None:
+    ask = await started(site, budget="400/month")
+    jobs = [await ask.submit("ann", locks=["tape"]) for _ in range(3)]
+    await asyncio.sleep(5)
+    await site.client.jobs.change(jobs[2].id, payload={"customer": "bob"})
+    assert await jobs[2].result(timeout=10) == "bob"

@@ -68,10 +68,17 @@ def change_spec(state: State, job: Job, spec: JobSpec) -> None:
     job.spec_row.jobs += 1
     tables.count(job, job.state, +1)
     tables.release_spec(old_spec_row)
-    lock_row = tables.lock_queues.get(job.id)
+    rejoin_lock_queues(state, job)
+
+
+def rejoin_lock_queues(state: State, job: Job) -> None:
+    """Move a job that waits for locks, and is not ready, to the end of its task's wait queues."""
+    lock_queues = state.tables.lock_queues
+    lock_row = lock_queues.get(job.id)
     if lock_row is not None and lock_row.place:
-        tables.lock_queues.leave(job.id)
-        tables.lock_queues.join(job.id, (*job.spec_row.lane, spec.priority), state.next_job_id)
+        lock_queues.leave(job.id)
+        lane = (*job.spec_row.lane, job.spec_row.spec.priority)
+        lock_queues.join(job.id, lane, state.next_job_id)
         state.next_job_id += 1  # the position in the lock wait queue uses up a job id
         for name in lock_row.wants:
             state.lock_changed(name)
