@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from ...application.context import CURRENT
+from ...application.context import current
 from ...errors import QuorateError, RetryLater
 from ...extend import strip_credentials, sync_folder
 from ...wire.disk_sync import sync_file
@@ -75,10 +75,16 @@ def _connected(address: str) -> Iterator[tuple[Any, str]]:
         with connected(address) as connection:
             yield connection
     except HostKeyRefused as error:
-        get_context = CURRENT.get(None)
-        if get_context is None or get_context().max_retries == 0:
+        if not _is_in_job_with_retries():
             raise
         raise RetryLater(reason=str(error)) from error
+
+
+def _is_in_job_with_retries() -> bool:
+    try:
+        return current().max_retries != 0
+    except LookupError:
+        return False
 
 
 def _local_files(pattern: str) -> list[SourceFile]:
