@@ -75,7 +75,8 @@ def _answer_without_token(services: Services, move: wire.Move) -> wire.MoveAnswe
     if due_ns <= now_ns:
         return None
     due_ns += -due_ns % MS_NS  # The cluster's time has whole milliseconds.
-    return wire.MoveAnswer(seconds=(waits.add(step, check, due_ns, now_ns) - now_ns) / SECOND_NS)
+    seconds = (waits.add(step, check, due_ns, now_ns) - now_ns) / SECOND_NS
+    return wire.MoveAnswer(seconds=seconds, stays=wait_reasons.excludes_others(state, job))
 
 
 def _due_times(

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, job_limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    LimitCheck,
+    job_limit_checks,
+    without_breakers,
+)
 from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.jobs.links.priority_inheritance import PENDING
@@ -47,6 +51,17 @@ def limits_of(state: State, view: JobView) -> list[LimitCheck]:
 def has_concurrency_limit(state: State, view: JobView) -> bool:
     """Return whether the job counts against a concurrency limit, so that others may wait for it."""
     return any(demand.limit.concurrency for demand in limits_of(state, view))
+
+
+def excludes_others(state: State, job: Job) -> bool:
+    """Return whether a running job holds a lock, a semaphore or a place of a concurrency limit.
+    A suspension would release it between two steps, so the cluster must not cause one."""
+    tables = state.tables
+    if tables.lock_queues.get(job.id) is not None:
+        return True
+    asks = tuple([(key.subject, 1) for key in tables.job_keys.of(job.id)])
+    checks = without_breakers(job_limit_checks(tables, job.spec_row.lane, asks))
+    return any(check.limit.concurrency for check in checks)
 
 
 def blocking_limits(state: State, view: JobView, now_ms: int) -> list[LimitCheck]:

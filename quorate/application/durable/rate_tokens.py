@@ -25,16 +25,17 @@ class OwedToken:
         self._step = b""  # The cluster keeps a place in line under this name.
         self._refusals = 0
         self._ask_at = 0.0
+        self._must_stay = False
         self._lock = asyncio.Lock()
 
     async def take(self, function: Function, step: OpenCall) -> None:
-        """Returns when the step may run. Like any wait, this takes no slot, and the function may be
-        suspended."""
+        """Returns when the step may run. Like any wait, this takes no slot. The function may be
+        suspended, unless that would release a lock or a place of a concurrency limit."""
         self._step = self._step or step.key
         while not self.is_settled and _is_counted(function, step):
             refusals = self._refusals
             if refusals:
-                await function.waits.until(step, self._ask_at, step.key)
+                await function.waits.until(step, self._ask_at, step.key, must_stay=self._must_stay)
             async with self._lock:  # One request serves all steps that share the token.
                 is_due = refusals == self._refusals and not self.is_settled
                 if is_due and _is_counted(function, step):
@@ -46,6 +47,7 @@ class OwedToken:
         self.is_settled = not answer.seconds
         self._refusals += not self.is_settled
         self._ask_at = function.store.time() + answer.seconds
+        self._must_stay = answer.stays
 
 
 def _is_counted(function: Function, step: OpenCall) -> bool:

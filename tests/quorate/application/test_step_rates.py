@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, Scheduler, SyncContext
+from quorate import Context, RetryLater, Scheduler, SyncContext
 from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.worker.step_store import WorkerStepStore
 from tests.quorate.application.application_site import Site, site
@@ -338,3 +338,33 @@ async def test_a_waiting_step_frees_its_slot_says_why_and_follows_a_raised_rate(
     assert (await site.client.jobs.get(job.id)).attempt > 1, "it was never suspended"
     await site.client.task_names.change("send", rate="unlimited")
     await job.result(timeout=130)
+
+
+@pytest.mark.parametrize("cause", ["sleep", "retry"])
+@pytest.mark.parametrize("guard", ["lock", "task", "key"])
+async def test_a_wait_for_a_token_keeps_locks_and_concurrency_limits(
+    site: Site, guard: str, cause: str
+) -> None:
+    balances, tried = [0], set[int]()
+
+    async def read() -> int:
+        return balances[-1]
+
+    async def write(balance: int) -> None:
+        if cause == "retry" and balance not in tried:
+            tried.add(balance)
+            raise RetryLater(0.2)
+        balances.append(balance)
+
+    async def send(ctx: Context) -> None:
+        balance = await ctx.run("read", read)
+        if cause == "sleep":
+            await ctx.sleep("settle", 0.2)
+        await ctx.run("write", write, balance + 1)
+
+    guards: dict[str, Any] = {"lock": {"locks": ["account"]}, "task": {"concurrency": 1}, "key": {}}
+    await deploy(site, send, "key", "15/m", **guards[guard])
+    if guard == "key":
+        await site.client.limits.set("api", concurrency=1, rate="15/m")
+    await finish(await submit(site, 6))
+    assert balances == [*range(7)]
