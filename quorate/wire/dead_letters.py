@@ -83,16 +83,17 @@ Pointer = Annotated[
 
 class PatchOperation(Request):
     """An operation of a JSON Patch (RFC 6902). `add`, `replace` and `test` take `value`, which may
-    be null. `move` takes `from`, and is refused if it would overwrite a field."""
+    be null. `move` takes `from`, and is refused if it would overwrite a field. `test_if_present`
+    is a `test` that also passes if the object lacks the field."""
 
-    op: Literal["add", "replace", "remove", "move", "test"]
+    op: Literal["add", "replace", "remove", "move", "test", "test_if_present"]
     path: Pointer
     value: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
     from_: Pointer | None = field(name="from", default=None)
 
     def __post_init__(self) -> None:
-        if (self.value is not UNSET) != (self.op in ("add", "replace", "test")):
-            raise ValueError("`add`, `replace` and `test` need `value`, and the others have none")
+        if (self.value is not UNSET) != (self.op not in ("remove", "move")):
+            raise ValueError("`add`, `replace` and tests need `value`, and the others have none")
         if (self.from_ is not None) != (self.op == "move"):
             raise ValueError("`move` needs `from`, and other operations have none")
         if self.from_ is not None and self.path.startswith(f"{self.from_}/"):
@@ -110,7 +111,8 @@ class EditedPayload(Answer):
 class ReplayRequest(JobChangesRequest):
     """Replays the dead letters selected by `ids`, `filter` or `all`, optionally changed. `payload`
     replaces each job's payload. `payload_merge` is a JSON merge patch (RFC 7396) for it, and
-    `payload_patch` a list of changes by path. An edit that does not fit every job is refused."""
+    `payload_patch` a list of changes by path. An edit that does not fit every job is refused.
+    The dry run of a patch can count the jobs that fail each test in `payload_compare`."""
 
     RULES = FieldRules(
         *CHOSEN,
@@ -133,6 +135,7 @@ class ReplayRequest(JobChangesRequest):
     payload_patch: Annotated[list[PatchOperation], Meta(min_length=1, max_length=200)] | None = None
     exclude: Excluded = []
     counted: CountToken = None
+    payload_compare: Annotated[list[PatchOperation], Meta(max_length=1_000)] = []
 
 
 class PurgeRequest(Request):
@@ -161,7 +164,8 @@ class DeadAnswer(Answer):
     counts the functions whose steps all get new keys instead, and so may charge again.
 
     A dry run has `counted`. The dry run of an edit has up to five `examples`, if the caller may see
-    payloads."""
+    payloads. `differing` has the number of jobs that fail each test of `payload_compare`, and such
+    jobs come first in `examples`."""
 
     count: int = 0
     more: bool = False
@@ -174,6 +178,7 @@ class DeadAnswer(Answer):
     preview: RepairPreview | UnsetType = UNSET
     counted: Counted | UnsetType = UNSET
     examples: list[EditedPayload] | UnsetType = UNSET
+    differing: list[int] | UnsetType = UNSET
 
 
 class FailureGroup(Answer):

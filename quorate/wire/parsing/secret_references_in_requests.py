@@ -31,7 +31,9 @@ VERBATIM = "verbatim"
 MARKER = re.compile(r"[A-Za-z0-9_-]{16,64}")
 MARKER_RULE = "16 to 64 letters, digits, - and _, chosen at random"
 
-_PAYLOAD_FIELDS = frozenset(("payload", "payload_merge", "payload_patch", "each"))
+_PAYLOAD_FIELDS = frozenset(
+    ("payload", "payload_merge", "payload_patch", "payload_compare", "each")
+)
 _DATA_FIELDS = frozenset(("output", "state", "value", "metadata"))  # names inside them mean nothing
 # These fields are decoded and encoded again, so a reference in them would turn into text.
 _REFUSED_FIELDS = {

@@ -15,7 +15,7 @@ from dashboard_desk import Desk
 pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
 Edit = Callable[[dict[str, Any]], object]
-OVERWRITE = "Also overwrite values"
+OVERWRITE = "Apply the edit to these jobs too"
 
 
 def order(number: int) -> dict[str, Any]:
@@ -57,7 +57,6 @@ def correct(payload: dict[str, Any]) -> None:
 
 def clear(payload: dict[str, Any]) -> None:
     payload["items"][0]["currency"] = None
-    del payload["items"][0]["qty"]
     payload["a/b"].append("new")
 
 
@@ -74,36 +73,82 @@ async def test_each_job_of_a_group_keeps_its_own_data(desk: Desk, edit: Edit) ->
     assert await payloads_of(desk, job_ids) == orders
 
 
+CONVERSION = "may be a conversion"
 AMBIGUOUS: list[tuple[Edit, str]] = [
-    (lambda job: job.update(amont=str(job["amont"])), "new value of amont has data"),
-    (lambda job: job.update(price={"net": job.pop("amont")}), "new value of price has data"),
-    (lambda job: job["items"][0].update(net=job.pop("amont")), "items/0/net has data"),
-    (lambda job: job.update(lines=[{**job.pop("items")[0], "qty": 1}]), "of lines has data"),
+    (lambda job: job.update(amont=str(job["amont"])), CONVERSION),
+    (lambda job: job.update(cents=100 * job.pop("amont")), CONVERSION),
+    (lambda job: job.update(price={"net": job.pop("amont")}), CONVERSION),
+    (lambda job: job["items"][0].update(qty=job.pop("amont") + 1), CONVERSION),
+    (lambda job: job.update(lines=[{**job.pop("items")[0], "qty": 1}]), CONVERSION),
+    (lambda job: job.update(id=job["amont"], amont=job["id"]), "have changed places"),
     (lambda job: job["a/b"].reverse(), "have changed places"),
     (lambda job: job.update(items=[{"sku": "A"}, {"sku": "B"}]), "unclear which items"),
     (lambda job: job.update(net=job["amont"], gross=job.pop("amont")), "unclear which field"),
-    (lambda job: job["items"][0].update(qty=1), "has another value there"),
 ]
 
 
 async def test_an_edit_without_one_meaning_for_all_jobs_is_not_sent(desk: Desk) -> None:
-    orders = [order(number) for number in range(3)]
-    job_ids = await open_group(desk, orders)
+    await open_group(desk, [order(number) for number in range(3)])
     area = desk.at.page.locator("dialog textarea")
     example = await area.input_value()
     for edit, reason in AMBIGUOUS:
         await area.fill(example)
+        await desk.at.sees("Edit a field.")
         await edit_example(desk, edit)
         await desk.at.sees(reason)
         await expect(desk.at.page.locator("dialog [type=submit]")).to_be_disabled()
+        await expect(desk.at.page.get_by_label(OVERWRITE)).to_have_count(0)
     assert await counts_of(desk) == (0, 3)
 
-    await desk.at.page.get_by_label(OVERWRITE).check()
-    await desk.at.click("Replay 3 jobs")
+
+@pytest.mark.parametrize(
+    ("own", "edit", "warning"),
+    [
+        ({"cur": "JPY"}, lambda job: job.update(cur="EUR"), "1 job would lose its own cur"),
+        ({"user": "ann"}, lambda job: job.update(user="eve"), "1 job would lose its own user"),
+        ({"user": "ann"}, lambda job: job.pop("user"), "1 job would lose its own user"),
+        ({"user": "ann"}, lambda job: job.update(owner=["bob"]), "user differs in 1 job"),
+    ],
+    ids=["add", "replace", "remove", "copy"],
+)
+async def test_a_job_that_differs_is_shown_first_and_needs_a_tick(
+    desk: Desk, own: dict[str, str], edit: Edit, warning: str
+) -> None:
+    page = desk.at.page
+    payloads: list[Any] = [{"number": number, "user": "bob"} for number in range(12)]
+    payloads[6].update(own)
+    job_ids = await open_group(desk, payloads)
+    await edit_example(desk, edit)
+    await desk.at.sees(warning)
+    first = page.get_by_label("Other jobs").locator("li").first
+    await expect(first).to_contain_text(f"Job {job_ids[6]}")
+    await expect(page.locator("dialog [type=submit]")).to_be_disabled()
+    await page.get_by_label(OVERWRITE).check()
+    await desk.at.click("Replay 12 jobs")
     await desk.at.closes_dialog()
-    for each in orders:
-        each["items"][0]["qty"] = 1
-    assert await payloads_of(desk, job_ids) == orders
+    for each in payloads:
+        edit(each)
+    assert await payloads_of(desk, job_ids) == payloads
+
+
+async def test_a_tick_does_not_cover_a_later_edit(desk: Desk) -> None:
+    await open_group(desk, [order(number) for number in range(3)])
+    await edit_example(desk, lambda job: job.update(amont=77))
+    await desk.at.page.get_by_label(OVERWRITE).check()
+    await edit_example(desk, lambda job: job.update(id=78))
+    await desk.at.sees("2 jobs would lose their own id")
+    await expect(desk.at.page.locator("dialog [type=submit]")).to_be_disabled()
+
+
+async def test_an_equal_flag_is_a_rename_only_if_the_user_says_so(desk: Desk) -> None:
+    job_ids = await open_group(desk, [{"dry": False}, {"dry": True}])
+    await edit_example(desk, lambda job: job.update(notify=job.pop("dry")))
+    await desk.at.sees(CONVERSION)
+    await expect(desk.at.page.locator("dialog [type=submit]")).to_be_disabled()
+    await desk.at.page.get_by_label("dry is renamed to notify").check()
+    await desk.at.click("Replay 2 jobs")
+    await desk.at.closes_dialog()
+    assert await payloads_of(desk, job_ids) == [{"notify": False}, {"notify": True}]
 
 
 async def test_a_key_that_sees_no_payloads_replays_without_an_edit(desk: Desk) -> None:

@@ -66,6 +66,27 @@ async def test_an_edit_that_does_not_fit_one_job_changes_none(api, monkeypatch, 
     assert (await api.get("/v1/dlq/groups"))["count"] == 4
 
 
+@pytest.mark.parametrize("jobs_per_request", [2, 100])
+async def test_a_dry_run_counts_the_jobs_that_differ(api, monkeypatch, jobs_per_request):
+    for module in (dead_letter_routes, bulk_cancel_retry_status):
+        monkeypatch.setattr(module, "IDS_MAX", jobs_per_request)
+    payloads = [{"a": 1}, {"a": 1, "cur": "JPY"}, *[{"a": 1, "cur": "EUR"}] * 9, {}]
+    job_ids = [await api.bury(payload=payload) for payload in payloads]
+    guard = {"op": "test_if_present", "path": "/cur", "value": "EUR"}
+    addition = {**guard, "op": "add"}
+    tests = [guard, {"op": "test", "path": "/a", "value": 1}]
+    body = {"all": True, "payload_patch": [addition], "payload_compare": tests}
+    answer = (await api("POST", REPLAY, {**body, "dry_run": True})).json
+    assert answer["differing"] == [1, 1]
+    assert {each["id"] for each in answer["examples"][:2]} == {job_ids[1], job_ids[-1]}
+    assert (await api("POST", REPLAY, body)).status == 422
+    not_a_test = {**body, "dry_run": True, "payload_compare": [addition]}
+    assert (await api("POST", REPLAY, not_a_test)).status == 422
+    guarded = await api("POST", REPLAY, {"all": True, "payload_patch": [guard, addition]})
+    assert f"job {job_ids[1]}:" in guarded.json["detail"]
+    assert (await api.get("/v1/dlq/groups"))["count"] == len(payloads)
+
+
 def test_other_values_keep_their_spelling():
     kept = rb'"n":1.10000000000000000001e400,"key":"secret:\//a","text":"secret\u003a//a"'
     trace = f"00-{'a' * 32}-{'b' * 16}-01"

@@ -1,8 +1,8 @@
 // Turns the edit of one job's payload into a JSON Patch for a group of jobs.
 //
 // A general JSON diff does not fit. It only has to reproduce the edited example, so it may write
-// the example's data into the patch. Here a patch has only values that the user has typed, and an
-// edit that needs more is refused.
+// the example's data into the patch. Here a patch has only values that the user has typed. The node
+// compares each job with the example wherever an edit may depend on the example's own data.
 import { isObject, isSameJson, writeJson } from "./json.js";
 
 /** An edit that has no single meaning for the other jobs. */
@@ -14,16 +14,13 @@ const pointerTo = (path, name) =>
 /** Returns a JSON pointer as the user reads it. */
 export const placeOf = (path) => path.slice(1).replaceAll("~1", "/").replaceAll("~0", "~");
 
-/** Returns the texts and numbers in a value. 5 and "5" give the same text. */
-function dataIn(value) {
-  if (Array.isArray(value) || isObject(value)) return Object.values(value).flatMap(dataIn);
-  return value === null || typeof value === "boolean" ? [] : [`${value}`];
-}
+/** Values that unrelated fields often share, so that they prove neither a rename nor a swap. */
+const COMMON_VALUES = [null, true, false, 0, 1, "", [], {}];
 
-function sharesData(first, second) {
-  const known = new Set(dataIn(first));
-  return dataIn(second).some((text) => known.has(text));
-}
+const isCommon = (value) => COMMON_VALUES.some((each) => isSameJson(each, value));
+
+const ALTERNATIVES = "To convert or move values, replay the jobs one by one, or let the task " +
+  "accept the old payload. To give all jobs the same value, use quorate dlq replay --merge.";
 
 function objectChanges(before, after, path) {
   const removed = new Set(Object.keys(before).filter((name) => !Object.hasOwn(after, name)));
@@ -34,11 +31,13 @@ function objectChanges(before, after, path) {
     if (!sources.length) return { op: "add", path: pointerTo(path, name), value };
     const targets = added.filter((other) => isSameJson(after[other], value));
     if (sources.length > 1 || targets.length > 1) {
+      if (isCommon(value)) return { op: "add", path: pointerTo(path, name), value };
       throw new AmbiguousEdit(`It is unclear which field was renamed to ${targets.join(" or ")}, ` +
         "because several have the same value in the example.");
     }
     removed.delete(sources[0]);
-    return { op: "move", from: pointerTo(path, sources[0]), path: pointerTo(path, name) };
+    const from = pointerTo(path, sources[0]);
+    return { op: "move", from, path: pointerTo(path, name), old: value };
   });
   const removals = [...removed]
     .map((name) => ({ op: "remove", path: pointerTo(path, name), old: before[name] }));
@@ -66,8 +65,9 @@ function resizedList(before, after, path) {
       "changed. Either change items, or add or remove them in one place.");
   }
   const pathAt = (at) => pointerTo(path, start + at);
-  const addition = (value, at) => ({ op: "add", path: end ? pathAt(at) : `${path}/-`, value });
-  const removal = (old, at) => ({ op: "remove", path: pathAt(at), old, isItem: true });
+  const addition = (value, at) =>
+    ({ op: "add", path: end ? pathAt(at) : `${path}/-`, value, isItem: true });
+  const removal = (old, at) => ({ op: "remove", path: pathAt(at), old });
   return [...added.map(addition), ...removed.map(removal).reverse()];
 }
 
@@ -92,39 +92,87 @@ function valueChanges(before, after, path) {
   return [{ op: "replace", path, value: after, old: before }];
 }
 
-/** Whether `change` writes data of the example that `other` takes away. */
-function carriesOver(change, other) {
-  if (!("value" in change && "old" in other)) return false;
-  const isWhole = [change.value, other.old].some((each) => Array.isArray(each) || isObject(each));
-  const areOwnEdits = change !== other && change.op === "replace" && other.op === "replace";
-  return (isWhole || !areOwnEdits) && sharesData(change.value, other.old);
+function refuseSwap(changes) {
+  const edits = changes.filter((change) => change.op === "replace");
+  const sourceOf = (edit) => edits.find((other) => isSameJson(other.old, edit.value));
+  for (const edit of edits) {
+    const source = sourceOf(edit);
+    if (isCommon(edit.value) || !source || !sourceOf(source)) continue;
+    throw new AmbiguousEdit(`The values of ${placeOf(edit.path)} and ${placeOf(source.path)} ` +
+      `have changed places. That would give every job the example's values. ${ALTERNATIVES}`);
+  }
 }
 
 /** Returns the changes that turn `before` into `after`. Each is an operation of a JSON Patch, with
  * the `old` value that it takes away. Throws AmbiguousEdit. */
 export function changesBetween(before, after) {
   const changes = valueChanges(before, after, "");
-  for (const change of changes) {
-    const source = changes.find((other) => carriesOver(change, other));
-    if (!source) continue;
-    throw new AmbiguousEdit(`The new value of ${placeOf(change.path)} has data from the ` +
-      `example's ${placeOf(source.path)}, which every job would get. Fields can be set, added, ` +
-      "removed or renamed for a group, but their values cannot be converted or moved.");
-  }
+  refuseSwap(changes);
   return changes;
 }
 
-/** Whether a change may be meant only for the value that the example has. */
-export const dependsOnOldValue = (change) => change.op === "replace" || Boolean(change.isItem);
+/** Whether a rename may as well be the removal of one field and the addition of another. */
+export const isDoubtful = (change) => change.op === "move" && isCommon(change.old);
 
-/** Returns the JSON Patch. Unless it `overwrites`, it fits only jobs that have the example's old
- * values. */
-export function patchOf(changes, overwrites) {
-  return changes.flatMap((change) => {
-    const { op, from, path, value, old } = change;
-    const isGuarded = dependsOnOldValue(change) && !overwrites;
-    return [...(isGuarded ? [{ op: "test", path, value: old }] : []), { op, from, path, value }];
+export const withoutRename = ({ from, path, old }) =>
+  [{ op: "add", path, value: old }, { op: "remove", path: from, old }];
+
+/** Returns the tests that fail for a job which would lose a value of its own. */
+function guardsOf(changes) {
+  return changes.flatMap(({ op, path, value, old, isItem }) => {
+    if (op === "move" || isItem) return [];
+    if (op === "add") return [{ op: "test_if_present", path, value }];
+    return [{ op: "test", path, value: old }];
   });
+}
+
+/** Returns the texts, numbers and booleans in a value, each with its path. */
+function leavesOf(value, path = "") {
+  if (!Array.isArray(value) && !isObject(value)) return value === null ? [] : [{ path, value }];
+  return Object.entries(value).flatMap(([name, inner]) => leavesOf(inner, pointerTo(path, name)));
+}
+
+/** Returns the tests with which the node compares each job with the example: the `guards`, and the
+ * `sources` from which the user may have copied a new value. 5 may be a copy of "5". */
+export function comparisonOf(changes, example) {
+  const guards = guardsOf(changes);
+  const written = changes.flatMap((change) => leavesOf(change.value ?? null));
+  const texts = new Set(written.map((leaf) => `${leaf.value}`));
+  const sources = leavesOf(example)
+    .filter((leaf) => texts.has(`${leaf.value}`))
+    .filter((leaf) => !guards.some((guard) => guard.path === leaf.path))
+    .map((leaf) => ({ op: "test", ...leaf }));
+  return { guards, sources };
+}
+
+function kindOf(value) {
+  if (Array.isArray(value)) return "list";
+  if (isObject(value)) return "object";
+  return typeof value === "object" ? "number" : typeof value; // A LosslessNumber is an object.
+}
+
+const changesKind = ({ op, old, value }) =>
+  op === "replace" && old !== null && value !== null && kindOf(old) !== kindOf(value);
+
+/** Returns why the changes cannot be told from a conversion, or undefined. `differingPaths` are the
+ * paths at which other jobs have other values than the example. */
+export function conversionProblem(changes, differingPaths) {
+  const writes = changes.some((change) => "value" in change);
+  const suspect = changes
+    .filter((change) => differingPaths.includes(change.path))
+    .find((change) => (change.op === "remove" ? writes : changesKind(change)));
+  if (!suspect) return undefined;
+  const edit = suspect.op === "remove" ? "removes it and sets another value" : "changes its type";
+  return `The jobs differ in ${placeOf(suspect.path)}, and this edit ${edit}. That may be a ` +
+    "conversion, which would give every job the example's result. To rename a field, leave its " +
+    `value unchanged. ${ALTERNATIVES}`;
+}
+
+/** Returns the JSON Patch. Unless it `overwrites`, it fits only jobs that lose no value of their
+ * own. */
+export function patchOf(changes, overwrites) {
+  const operations = changes.map(({ op, from, path, value }) => ({ op, from, path, value }));
+  return overwrites ? operations : [...guardsOf(changes), ...operations];
 }
 
 export function changeText({ op, from, path, value }) {

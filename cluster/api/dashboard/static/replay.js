@@ -9,7 +9,8 @@ import { jobs } from "./format.js";
 import { html } from "./html.js";
 import { isSameJson, writeJson } from "./json.js";
 import { HIDDEN, Trouble } from "./parts.js";
-import { AmbiguousEdit, changeText, changesBetween, dependsOnOldValue, patchOf } from "./patch.js";
+import { AmbiguousEdit, changeText, changesBetween, comparisonOf } from "./patch.js";
+import { conversionProblem, isDoubtful, patchOf, placeOf, withoutRename } from "./patch.js";
 import { usePreview } from "./previews.js";
 import { RepairPreview, repair } from "./repairs.js";
 
@@ -40,6 +41,33 @@ function editOf(value, example, isSingle) {
   }
 }
 
+/** Asks about each doubtful rename. Returns the `form`, and the `changes` that result. */
+function useRenames(found) {
+  const question = (change) => ({
+    title: `${changeText(change)}, and each job keeps its own value`,
+    kind: "switch",
+  });
+  const questions = found.filter(isDoubtful).map((each) => [changeText(each), question(each)]);
+  const form = useForm(Object.fromEntries(questions));
+  const isMeant = (change) => !isDoubtful(change) || form.values[changeText(change)];
+  return { form, changes: found.flatMap((each) => (isMeant(each) ? [each] : withoutRename(each))) };
+}
+
+/** Returns the tests that some jobs have failed in a dry run, each with its `jobCount`. */
+function differencesOf({ guards, sources }, differing = []) {
+  return [...guards, ...sources]
+    .map(({ path }, at) => ({ path, jobCount: differing[at], isLost: at < guards.length }))
+    .filter((each) => each.jobCount > 0);
+}
+
+function differenceText({ path, jobCount, isLost }) {
+  const place = placeOf(path);
+  const whose = jobCount === 1 ? "its" : "their";
+  if (isLost) return `${jobs(jobCount)} would lose ${whose} own ${place}.`;
+  return `A new value equals the example's ${place}, but ${place} differs in ${jobs(jobCount)}. ` +
+    "Every job would get the example's value, and not a copy of its own.";
+}
+
 function Changes({ changes, problem }) {
   if (problem) return html`<p class="trouble" role="alert">${problem}</p>`;
   if (!changes.length) {
@@ -53,12 +81,14 @@ function Changes({ changes, problem }) {
 }
 
 /** Shows what the node makes of the payloads of other jobs than the example. */
-function Results({ examples = [], exampleId }) {
+function Results({ examples = [], exampleId, showsOld }) {
   const others = examples.filter((each) => each.id !== exampleId);
   return others.length > 0 && html`<section class="preview" aria-label="Other jobs">
     <h3>Other jobs after the change</h3>
-    <ul class="again" tabindex="0">${others.map(({ id, after }) => html`<li key=${id}>
-      <span class="soft">Job ${id}</span> <code>${writeJson(after)}</code></li>`)}</ul></section>`;
+    <ul class="again" tabindex="0">${others.map(({ id, before, after }) => html`<li key=${id}>
+      <span class="soft">Job ${id}</span> <code>${writeJson(after)}</code>
+      ${showsOld && html`<div class="soft">was <code>${writeJson(before)}</code></div>`}
+    </li>`)}</ul></section>`;
 }
 
 /** Returns the `names` of the steps that a repair can start from, and whether there are more. */
@@ -114,27 +144,35 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
       attributes: { placeholder: isSingle ? example?.queue : "unchanged" },
     },
   });
-  const { payload, changes, problem } = editOf(form.values.payload, example, isSingle);
-  const extent = useForm({
-    overwrites: changes.some(dependsOnOldValue) && {
-      title: "Also overwrite values that differ from the example's",
-      kind: "switch",
-    },
-  });
+  const { payload, ...edit } = editOf(form.values.payload, example, isSingle);
+  const { changes, form: renames } = useRenames(edit.changes);
+  const comparison = comparisonOf(changes, example?.payload ?? null);
   const isChanged = changes.length > 0 || payload !== undefined;
   const hasSteps = steps.names.length > 0;
   const choices = useForm(hasSteps ? stepFields(steps, isChanged) : {});
   const options = {
     payload,
-    payload_patch: changes.length ? patchOf(changes, extent.values.overwrites) : undefined,
+    payload_patch: changes.length ? patchOf(changes, true) : undefined,
     queue: form.values.queue,
     from_step: choices.values.from_step ?? (choices.values.start || undefined),
     keep_steps: choices.values.keep_steps || undefined,
     failed_steps: choices.values.repeat ? "repeat" : undefined,
   };
   const hasOptions = Object.values(options).some((value) => value !== undefined);
-  const isComplete = counting.total > 0 && form.isValid && choices.isValid && !problem;
-  const ownDryRun = usePreview(to, hasOptions && isComplete && { ...counting.request, ...options });
+  const isComplete = counting.total > 0 && form.isValid && choices.isValid && !edit.problem;
+  const tests = changes.length ? [...comparison.guards, ...comparison.sources] : undefined;
+  const previewed = { ...counting.request, ...options, payload_compare: tests };
+  const ownDryRun = usePreview(to, hasOptions && isComplete && previewed);
+  const differing = ownDryRun.isCurrent ? ownDryRun.data?.differing : [];
+  const differences = differencesOf(comparison, differing);
+  const differingPaths = differences.map((each) => each.path);
+  const problem = edit.problem ?? conversionProblem(changes, differingPaths);
+  const needsConsent = differences.length > 0 && !problem;
+  const consentName = writeJson([changes, differingPaths]); // A tick holds for one edit only.
+  const consent = useForm({
+    [consentName]: needsConsent && { title: "Apply the edit to these jobs too", kind: "switch" },
+  });
+  const overwrites = Boolean(consent.values[consentName]);
   const dryRun = hasOptions ? ownDryRun.data : counting.data;
   const refusals = dryRun?.items.filter((item) => !item.ok) ?? [];
   const refused = refusals.find((item) => item.preview);
@@ -143,23 +181,28 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
     setSteps({ ...(hasSteps ? steps : shown), wasRefused: steps.wasRefused || Boolean(refused) });
   }, [dryRun]);
   const act = async (run) => {
-    const send = (request) => repair(run, { ...request, ...options });
+    const patch = options.payload_patch && patchOf(changes, overwrites);
+    const send = (request) => repair(run, { ...request, ...options, payload_patch: patch });
     const outcome = await inParts(run, counting, { verb: "Replayed", send });
     onDone?.();
     return outcome;
   };
   const isPreviewed = !changes.length || (ownDryRun.isCurrent && !ownDryRun.error);
+  const isAgreed = !needsConsent || overwrites;
   const refusal = refused ?? refusals[0];
   return html`<${Dialog} title=${`Replay ${counting.them}`} verb=${`Replay ${counting.them}`}
-      act=${act} isReady=${counting.total > 0 && !problem && isPreviewed}>
+      act=${act} isReady=${counting.total > 0 && !problem && isPreviewed && isAgreed}>
     <${Trouble} error=${error} /><${CountState} counting=${counting} />
     ${example?.isHidden && html`<p class="soft">${HIDDEN} The payloads stay as they are.</p>`}
     <${Fields} form=${form} names=${["payload"]} />
     ${isEditable && !isSingle && form.isValid
       && html`<${Changes} changes=${changes} problem=${problem} />`}
     <${Trouble} error=${ownDryRun.error} />
-    <${Fields} form=${extent} />
-    <${Results} examples=${dryRun?.examples} exampleId=${example?.id} />
+    <${Fields} form=${renames} />
+    ${needsConsent && html`<p class="warning">${differences.map(differenceText).join(" ")}</p>`}
+    <${Fields} form=${consent} />
+    ${!problem && html`<${Results} examples=${dryRun?.examples} exampleId=${example?.id}
+      showsOld=${needsConsent} />`}
     <${Fields} form=${form} names=${["queue"]} />
     <${Fields} form=${choices} />
     <${RepairPreview} preview=${dryRun?.preview} />

@@ -36,8 +36,10 @@ from cluster.api.jobs.many.bulk_cancel_retry_status import (
     repairable_by_ids,
     visible_by_ids,
 )
-from cluster.api.jobs.many.replay_payload_patch import edit_examples, require_fit
+from cluster.api.jobs.many.json_patch import TESTS
+from cluster.api.jobs.many.replay_payload_patch import compare_payloads, edit_examples, require_fit
 from cluster.api.jobs.many.selection_bounds import Bounds
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.repairs.job_plans import Options
 from cluster.api.repairs.job_repairs import JobRepairs
@@ -164,6 +166,13 @@ def _bulk_answer(
     return DeadAnswer(count, selection.more, items, undo_id, next_cursor)
 
 
+def _check_comparison(request: ReplayRequest) -> None:
+    if request.payload_compare and not (request.dry_run and request.payload_patch):
+        raise validation_error("/payload_compare", "this needs dry_run and payload_patch")
+    if any(each.op not in TESTS for each in request.payload_compare):
+        raise validation_error("/payload_compare", "only test and test_if_present can compare")
+
+
 @routes.add(
     "POST",
     "/v1/dlq/replay",
@@ -175,6 +184,7 @@ def _bulk_answer(
 )
 async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     services, request = call.services, call.body
+    _check_comparison(request)
     bounds = Bounds.of(services, request)
     if request.payload_patch:
         require_readable_payloads("/payload_patch")
@@ -213,8 +223,13 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     replayed = {each.job_id for each in repairs.accepted()}
     if request.dry_run:
         answer = replace(answer, counted=bounds.counted(len(job_ids) + len(selection.later_ids)))
+        differing_ids: list[int] = []
+        if tests := request.payload_compare:
+            all_ids = [*job_ids, *selection.later_ids]
+            counts, differing_ids = await compare_payloads(services, all_ids, tests)
+            answer = replace(answer, differing=counts)
         if options.merge and PRINCIPAL.get().sees_payloads:
-            examples = edit_examples(services, sorted(replayed), options.merge)
+            examples = edit_examples(services, sorted(replayed), options.merge, differing_ids)
             answer = replace(answer, examples=examples)
     return replace(
         answer,

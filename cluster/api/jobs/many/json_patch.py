@@ -25,6 +25,7 @@ Value: TypeAlias = "Raw | Container"
 
 INDEX = re.compile(r"0|[1-9][0-9]{0,8}")
 END_OF_ARRAY = "-"
+TESTS = ("test", "test_if_present")
 
 _decode_container = msgspec.json.Decoder(dict[str, Raw] | list[Raw]).decode
 
@@ -54,6 +55,19 @@ def patched_payload(job_id: int, payload: bytes, patch: Sequence[PatchOperation]
     return with_argument_mark(text, argument_mark_of(payload)) + trace_context
 
 
+def failed_tests(payload: bytes, tests: Sequence[PatchOperation]) -> list[int]:
+    """Returns the positions of the tests that the payload fails."""
+    root: Value = Raw(payload.strip())
+    failed = []
+    for number, test in enumerate(tests):
+        try:
+            root = _opened(root)
+            _apply(root, test)
+        except _MisfitError:
+            failed.append(number)
+    return failed
+
+
 def _apply(root: Container, operation: PatchOperation) -> None:
     if operation.op == "move":
         assert operation.from_ is not None
@@ -70,7 +84,9 @@ def _apply(root: Container, operation: PatchOperation) -> None:
     assert operation.value is not UNSET
     if operation.op == "add":
         _add(parent, name, operation.value)
-    elif operation.op == "test":
+    elif operation.op in TESTS:
+        if operation.op == "test_if_present" and isinstance(parent, dict) and name not in parent:
+            return
         if _canonical(_get(parent, name)) != _canonical(operation.value):
             raise _MisfitError("its payload has another value there")
     else:

@@ -21,7 +21,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import output_json
 from cluster.api.jobs.keys_of_changed_payloads import with_key_changes
-from cluster.api.jobs.many.json_patch import patched_payload
+from cluster.api.jobs.many.json_patch import failed_tests, patched_payload
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.api.jobs.step_journal_queries import has_diverged
@@ -157,13 +157,35 @@ async def require_fit(services: Services, job_ids: Sequence[int], edit: PayloadE
         check_payload(changes.payload or b"", services.settings)
 
 
-def edit_examples(services: Services, job_ids: list[int], edit: PayloadEdit) -> list[EditedPayload]:
-    """Applies an edit to a few jobs that are spread evenly from the first to the last."""
+async def compare_payloads(
+    services: Services, job_ids: Sequence[int], tests: Sequence[PatchOperation]
+) -> tuple[list[int], list[int]]:
+    """Returns how many jobs fail each test, and the ids of the jobs that fail any."""
+    slicer = TimeSlicer(services.clock)
+    counts = [0] * len(tests)
+    differing_ids = []
+    for job_id in job_ids:
+        await slicer.step()
+        if (view := views.job(services.raft.state, job_id)) is None:
+            continue
+        failed = failed_tests(decrypt_payload(services, view.payload), tests)
+        for number in failed:
+            counts[number] += 1
+        if failed:
+            differing_ids.append(job_id)
+    return counts, differing_ids
+
+
+def edit_examples(
+    services: Services, job_ids: list[int], edit: PayloadEdit, first_ids: Sequence[int]
+) -> list[EditedPayload]:
+    """Applies an edit to a few jobs: `first_ids`, and then jobs spread evenly over `job_ids`."""
     last = len(job_ids) - 1
     positions = {last * number // (EXAMPLES_MAX - 1) for number in range(EXAMPLES_MAX)}
+    spread_ids = [job_ids[position] for position in sorted(positions)] if job_ids else []
     examples = []
-    for position in sorted(positions) if job_ids else ():
-        if (view := views.job(services.raft.state, job_ids[position])) is not None:
+    for job_id in islice(dict.fromkeys(chain(first_ids, spread_ids)), EXAMPLES_MAX):
+        if (view := views.job(services.raft.state, job_id)) is not None:
             before = decrypt_payload(services, view.payload)
             after = edited_payload(view.id, before, edit)
             examples.append(EditedPayload(str(view.id), output_json(before), output_json(after)))
