@@ -10,7 +10,6 @@ from ..wire import decoders
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.job_fields import TaskOptions
 from .arguments.argument_keys import Argument, payload_paths
-from .computed_limit_keys import COMPUTED
 
 if TYPE_CHECKING:
     from .tasks import Task
@@ -18,15 +17,16 @@ if TYPE_CHECKING:
 
 def declarable_options(task: Task[Any], *, with_key_limits: bool = True) -> TaskOptions:
     """Returns the options of a task that the nodes can apply. That excludes `release`, and the keys
-    and costs that are functions."""
+    that are functions. A cost that is a function becomes 1, so that budgets count every job."""
     options: dict[str, Any] = {
         name: sorted(value) if isinstance(value, set | frozenset) else value
         for name, value in task.options.items()
         if name != "release"
     }
-    for name in COMPUTED:
-        fixed = {key: each for key, each in options.get(name, {}).items() if not callable(each)}
-        options[name] = fixed or None
+    fixed_keys = {key: each for key, each in options.get("keys", {}).items() if not callable(each)}
+    costs = {key: 1 if callable(each) else each for key, each in options.get("costs", {}).items()}
+    options["keys"] = fixed_keys or None
+    options["costs"] = costs or None
     if options.get("queue") == "default":
         del options["queue"]
     fields = decoders.decode(payloads.encode_payload(option_fields(options)), type=TaskOptions)

@@ -76,7 +76,9 @@ def add(verbs: Subparsers) -> None:
 
 def _add_budget_options(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--budget", help="the most costs per hour, day or month, e.g. 100000/d or 3000000/month"
+        "--budget",
+        help="the most costs per hour, day or month, e.g. 100000/d or 3000000/month; none removes "
+        "the budget (default: the budget stays)",
     )
     parser.add_argument(
         "--timezone",
@@ -110,15 +112,21 @@ async def run_list(client: Client, args: Namespace) -> Printer:
 
 async def run_set(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits set`."""
+    if args.budget is None and (args.timezone or args.when_spent):
+        raise UsageError("--timezone and --when-spent need --budget: give the budget too")
     limits = limits_from_args(args, needed=args.weight is None and args.budget is None)
-    for name in ("weight", "budget", "timezone", "when_spent"):
-        if getattr(args, name) not in (None, "none"):
-            limits[name] = getattr(args, name)
-    if not any(limits.values()):
+    if args.weight is not None:
+        limits["weight"] = args.weight
+    if limits and not any(limits.values()):
         raise UsageError(
             "these flags set no limit for the limit key, so nothing was changed: use `quorate "
             "limits delete` to remove its limits"
+            if args.budget is None
+            else "--budget cannot be combined with flags that only remove limits, so nothing was "
+            "changed: use `quorate limits delete`, and then set the budget"
         )
+    for name in ("budget", "timezone", "when_spent"):
+        limits[name] = getattr(args, name)
     view = await client.limits.set(args.key, args.value, **limits)
     share = [f"has a weight of {view.weight}"] if view.weight else []
     budget = [f"has a budget of {budget_text(vars(view))}"] if view.budget else []

@@ -82,8 +82,8 @@ BudgetText = Annotated[
     str,
     Meta(
         max_length=40,
-        description=f"The most `costs` that each value may spend, such as {BUDGET_TEXT}; null: no "
-        "budget. `unlimited` also lifts a budget that the code declares.",
+        description=f"The most `costs` that each value may spend, such as {BUDGET_TEXT}. `none` "
+        "removes the budget, and `unlimited` also lifts a budget that the code declares.",
     ),
 ]
 BudgetZone = Annotated[
@@ -102,6 +102,7 @@ WhenSpent = Annotated[
         "Default: as in the budget that this one overrides, or else `wait`."
     ),
 ]
+NO_BUDGET = "none"
 BUDGET_OPTIONS_NEED_BUDGET = "`timezone` and `when_spent` belong to a budget: give `budget` too"
 
 
@@ -126,7 +127,8 @@ class KeyLimitChange(LimitChange, kw_only=True):
 
 
 class LimitRequest(Request):
-    """Replaces all limits of a key or value. An omitted field means no limit."""
+    """Sets the budget of a key or value, its other limits, or both. Without `budget`, the budget
+    stays. The other limits are replaced together, unless the request gives none of them."""
 
     RULES = FieldRules(
         at_least_one(

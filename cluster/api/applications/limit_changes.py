@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from msgspec import Raw, json
 
-from cluster.api.declared_limits import operator_subject
+from cluster.api.declared_limits import completed_limits, operator_subject
 from cluster.machine.limits.table import Limit, LimitField, LimitSubject, rate_text
 from cluster.machine.state import State
 from quorate.wire import decoders
@@ -74,7 +74,7 @@ def _limits_of(tenant: str, tasks: Tasks) -> Titled:
     found: Titled = {}
     for task, declared in tasks.items():
         if b'"limits"' in bytes(declared.options):
-            for limit in decoders.decode(declared.options, type=TaskOptions).limits or ():
+            for limit in completed_limits(decoders.decode(declared.options, type=TaskOptions)):
                 title = f"task {task}" if limit.key is None else limit.title
                 found[title] = operator_subject(tenant, task, limit), limit
     return found

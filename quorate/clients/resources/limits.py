@@ -44,7 +44,8 @@ class Limits(Pageable[LimitView]):
         when_spent: Literal["wait", "fail"] | None = None,
     ) -> LimitView:
         """Replaces the limit for each value of `key`, or for one `value`. Each field that you give
-        overrides the one that the code declares, also with "unlimited".
+        overrides the one that the code declares, also with "unlimited". A call without `budget`
+        keeps the budget, and a call with only a budget keeps the other limits.
 
         Args:
             concurrency: The most jobs that may run at once.
@@ -54,6 +55,7 @@ class Limits(Pageable[LimitView]):
             breaker: See `TaskNames.change`, also for `probe_seconds` and `adaptive`.
             budget: See `Scheduler.limit`, also for `timezone` and `when_spent`. Those two default
                 to the options of the budget that you override. What is spent stays spent.
+                "none" removes the override.
         """
         body = LimitRequest(
             concurrency,

@@ -437,3 +437,57 @@ async def test_a_held_job_with_a_lock_starts_when_an_edit_changes_its_key(site: 
     await asyncio.sleep(5)
     await site.client.jobs.change(jobs[2].id, payload={"customer": "bob"})
     assert await jobs[2].result(timeout=10) == "bob"
+
+
+async def test_a_budget_and_the_other_limits_are_set_separately(site: Site) -> None:
+    limits = site.client.limits
+    await limits.set("customer", "ann", budget="100/d")
+    view = await limits.set("customer", "ann", concurrency=5, weight=2)
+    assert (view.budget, view.concurrency, view.weight) == ("100/d", 5, 2)
+    view = await limits.set("customer", "ann", budget="200/d", when_spent="fail")
+    assert (view.budget, view.concurrency, view.weight) == ("200/d", 5, 2)
+    view = await limits.set("customer", "ann", rate="1/s", budget="unlimited")
+    assert (view.unlimited, view.concurrency, view.rate) == (["budget"], None, "1/s")
+    assert (await limits.set("customer", "ann", rate="2/s")).unlimited == ["budget"]
+    view = await limits.set("customer", "ann", budget="none")
+    assert (view.budget, view.unlimited, view.rate) == (None, [], "2/s")
+
+
+@pytest.mark.parametrize("way", ["by name", "own key", "called", "scheduled"])
+async def test_a_cost_that_the_cluster_cannot_compute_counts(site: Site, way: str) -> None:
+    app = site.app()
+    app.limit("customer", budget=MONTHLY)
+    payload = {"customer": "ann"}
+    key = (lambda customer: customer) if way == "own key" else Argument("customer")
+
+    @app.task("ask", keys={"customer": key}, costs={"customer": lambda customer: 400})
+    async def ask(ctx: Context, customer: str) -> None:
+        ctx.used("customer", 600)
+
+    @app.task()
+    async def agent(ctx: Context) -> None:
+        await ctx.call("ask", "ask", payload)
+
+    await site.start(app)
+    if way == "scheduled":
+        await site.client.schedules.create("ask", payload=payload, every="5s")
+    for _ in range(4):
+        if way == "by name":
+            await site.client.submit("ask", payload)
+        elif way == "own key":
+            await site.client.submit("ask", payload, keys=payload)
+        elif way == "called":
+            await agent.submit()
+        await asyncio.sleep(6)
+    assert await spent(site) == 1200
+
+
+async def test_the_budget_of_a_value_takes_omitted_options_from_its_key(site: Site) -> None:
+    app = site.app()
+    app.limit("customer", "ann", budget="2000/d")
+    app.limit("customer", "bob", budget="2000/d", when_spent="wait")
+    metered(app, when_spent="fail", timezone="America/New_York")
+    await site.start(app)
+    for value, when_spent in ("ann", "fail"), ("bob", "wait"):
+        (limit,) = (await site.client.limits.get("customer", value)).declared_limits
+        assert (limit.timezone, limit.when_spent) == ("America/New_York", when_spent)

@@ -67,4 +67,10 @@ async def test_the_commands_show_and_override_a_budget(
         printed = await run("limits set customer ann --budget 2000/month --when-spent fail")
         assert "has a budget of 2000/month in Asia/Tokyo that fails further jobs" in printed
         assert json.loads(await run("limits show customer ann --json"))["left"] == 1679
+        assert "has a budget of 2000/month" in await run("limits set customer ann --concurrency 5")
+        assert "need --budget" in await run("limits set customer ann --when-spent wait")
+        printed = await run("limits set customer ann --concurrency none --budget 5/d")
+        assert "nothing was changed" in printed
+        view = json.loads(await run("limits set customer ann --budget none --json"))
+        assert (view["budget"], view["concurrency"]) == (None, 5)
         await app.close()
