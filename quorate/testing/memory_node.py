@@ -41,7 +41,9 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
+from cluster.machine.jobs.wait_reasons import limits_of
 from cluster.machine.limits.budgets import exempt_undos
+from cluster.machine.limits.table import Limit
 from cluster.machine.shards import ShardMap, StoreShardMap
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
@@ -414,6 +416,21 @@ class MemoryNode(SingleNode):
             job.run_at_ms = state.now_ms
             job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
         await self._tick()
+
+    async def skip_rates(self, job_id: int) -> bool:
+        """Resets the rate limiters of a job that is ready. Returns whether any had a debt."""
+        starts = self.state.tables.starts
+        view = await find_job(self.services, job_id)
+        checks = limits_of(self.state, view) if view.state == lifecycle.READY else []
+        in_debt = [
+            check
+            for check in checks
+            if check.subject.kind != "breaker" and starts.free_ns(check.subject, check.limit.rate)
+        ]
+        for check in in_debt:
+            starts.forget(check.subject)
+            self.ready_queues.blocked.note_limit(Limit(*check.subject))
+        return bool(in_debt)
 
     async def skip_sleep(self, workflow_ids: Iterable[int]) -> bool:
         """Skips a sleep in the first of these workflows that has a sleeping step.

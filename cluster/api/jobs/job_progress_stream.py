@@ -25,6 +25,7 @@ from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.job_routes import log_texts
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.api.jobs.merged_chunk_reader import MergedChunkReader
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
 from quorate.wire.parsing.log_tail_diff import appended_text, end_cursor, text_after_cursor
@@ -74,8 +75,14 @@ class JobEvents:
         first, _, rest = last_id.partition("-")
         if first.startswith("p"):
             last_id = rest
-        position = StreamPosition.parse(first) or StreamPosition()
-        self.chunks = MergedChunkReader(services, view, position, self._logs_in_id)
+        state = services.raft.state
+        self._incarnation = state.first_id_after_restore if state.level >= LEVEL_18 else 0
+        position = StreamPosition.parse(first)
+        # A restored cluster gives the same positions to other chunks.
+        self.is_position_lost = position is not None and position.incarnation != self._incarnation
+        if position is None or self.is_position_lost:
+            position = StreamPosition()
+        self.chunks = MergedChunkReader(services, view, position, self._id_suffix)
         for each in last_id.split("-")[-ATTEMPTS_IN_ID:]:
             attempt, _, log_position = each.partition(".")
             if _is_number(attempt):
@@ -109,6 +116,10 @@ class JobEvents:
         if lifecycle.is_finished(view.state):
             yield self.event("end", job)
 
+    def _id_suffix(self) -> bytes:
+        incarnation = b"r%d" % self._incarnation if self._incarnation else b""
+        return incarnation + self._logs_in_id()
+
     def _logs_in_id(self) -> bytes:
         last = sorted(self._log_positions.items())[-ATTEMPTS_IN_ID:]
         return "".join(f"-{attempt}.{at}" for attempt, at in last).encode()
@@ -116,9 +127,10 @@ class JobEvents:
     def event(self, kind: str, data: Any) -> bytes:
         if kind == END:
             id_ = END.encode()
+        elif (position := self.chunks.position) != StreamPosition():
+            id_ = position.text() + self._id_suffix()
         else:
-            position, logs = self.chunks.position, self._logs_in_id()
-            id_ = position.text() + logs if position != StreamPosition() else logs[1:] or b"0"
+            id_ = self._logs_in_id()[1:] or b"0"
         # Payloads and outputs keep their sender's indentation, and a line break would end the data.
         line = decrypt_payload(self._services, encode_json(data)).translate(None, b"\r\n")
         return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), id_, line)
@@ -149,7 +161,8 @@ async def follow_job(call: ApiRequest[None, FollowQuery]) -> web.StreamResponse:
         return web.Response(status=204)
     await response.prepare(call.request)
     events = JobEvents(services, view, last_id)
-    if call.query.pieces == "new" and not last_id:  # A reconnecting client resumes at its id.
+    wants_only_new = call.query.pieces == "new" and not last_id  # A reconnect resumes at its id.
+    if wants_only_new or events.is_position_lost:
         events.chunks.skip_existing()
     writer = EventWriter(services, response, events)
     with contextlib.suppress(ConnectionError, ProblemError):  # the client or the job is gone
@@ -178,6 +191,8 @@ class EventWriter:
         services, loop = self._services, self._loop
         chunks = self._events.chunks
         ends_s, was_leader = loop.time() + STREAM_SECONDS_MAX, services.raft.is_leader
+        if self._events.is_position_lost:
+            await self._write(chunks.gap())
         with services.live.streams.reader(view.id) as new_chunks:
             while services.raft.is_leader or not was_leader:  # Stop if leadership is lost.
                 next_poll_s = loop.time() + POLL_SECONDS

@@ -64,6 +64,9 @@ class MergedChunkReader:
         """Whether chunks may still arrive although the job has ended."""
         return bool(self._open) or self._own.may_lack_chunks
 
+    def gap(self) -> bytes:
+        return self._own_format().gap(self._own.place)
+
     def final_events(self) -> bytes:
         return self._own.final_events(self._own_format(), self._own.place)
 
@@ -93,7 +96,7 @@ class MergedChunkReader:
         while self._to_reopen:
             number, place = self._to_reopen.popitem()
             if not await self._open_call(number, place):
-                return self._own_format().gap(self._own.place)
+                return self.gap()
         for number in self._open:
             if text := self._next_events_of_call(number):
                 return text
@@ -102,7 +105,7 @@ class MergedChunkReader:
         row = self._caller()
         if self._calls_reached < row.first_number:
             self._calls_reached = row.first_number
-            return self._own_format().gap(self._own.place)
+            return self.gap()
         call = row.find(self._calls_reached)
         text = self._own.next_events(self._own_format(), STREAM_END if call is None else call.after)
         if text or call is None or len(self._open) >= OPEN_CALLS_MAX:

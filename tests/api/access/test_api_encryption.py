@@ -107,6 +107,13 @@ async def test_keys_from_arguments_in_a_tenant(api: Api, is_encrypted: bool) -> 
         assert changed.json["keys"] == {name: name}
     steps = [{"id": "a", "name": "mail", "each": ["b"]}]
     flow = await api("POST", "/v1/workflows", {"name": "w", "steps": steps}, **red)
+    if is_encrypted:
+        schedule = {"every_seconds": 60, "workflow": {"name": "w", "steps": steps}}
+        for refused in flow, await api("POST", "/v1/schedules", schedule, **red):
+            assert refused.status == 422
+            assert "limit key to" in refused.json["detail"]
+        fixed = [{**steps[0], "keys": {"to": "b"}}]
+        flow = await api("POST", "/v1/workflows", {"name": "w", "steps": fixed}, **red)
     item = (await api("GET", "/v1/jobs", **red)).json["items"][0]
-    assert ("warnings" in flow.json) == is_encrypted
-    assert (item["keys"] or {}) == ({} if is_encrypted else {"to": "b"})
+    assert "warnings" not in flow.json
+    assert item["keys"] == {"to": "b"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import msgspec
@@ -260,3 +261,25 @@ async def test_indented_json_stays_on_one_line(api, node):
     raw = (await api("GET", f"/v1/jobs/{job_id}/events")).raw
     last_line = raw.strip().splitlines()[-1]
     assert msgspec.json.decode(last_line.removeprefix(b"data: "))["payload"] == {"text": "a\nb"}
+
+
+async def test_a_position_from_before_a_restore_gives_a_gap(api, node):
+    job_id, worker = int(await api.submit()), await api.worker()
+    await worker.take()
+    path, board = f"/v1/jobs/{job_id}/events", node.services.live.streams
+    board.add_chunks(worker.id, [PiecesItem(job_id, 1, 1, [b"1", b"2", b"3"])])
+    await node.registry.complete(worker.id, [job_id], [1], None, None)
+    board.add_chunks(worker.id, [PiecesItem(job_id, 1, 4, [], is_last=True)])
+
+    async def read(last_id: str) -> bytes:
+        return (await api("GET", path, **{"Last-Event-ID": last_id})).raw
+
+    position = "p1.1"
+    for incarnation in (7, 2**62):
+        node.raft.state.first_id_after_restore = incarnation
+        raw = await read(position)
+        assert told(raw) == [GAP, "END"]
+        assert told(await read(re.findall("id: (.*)", raw.decode())[0])) == ["END"]
+        position = re.findall("id: (.*)", (await read("")).decode())[0]
+        assert told(await read(position)) == [2, 3, "END"]
+    node.raft.state.first_id_after_restore = 0

@@ -62,7 +62,6 @@ async def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
         browsers = {each.name: browser(each.token) for each in await rows(database.Customer)}
         with eager(web.app) as jobs:
-            await web.app.client.task_names.change("complete", rate="unlimited")
             yield SimpleNamespace(
                 **browsers,
                 stranger=browser("wrong"),
