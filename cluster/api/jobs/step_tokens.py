@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from operator import itemgetter
 
 from cluster.actors.dispatch.queues.token_waits import SECOND_NS, StepId
@@ -47,7 +48,7 @@ async def answer_token_moves(
     outcome: PerJobCodes = await propose(services, AdvanceFunctions(worker_id, [], tokens))
     refused = [position for position, code in zip(proposed, outcome.codes, strict=True) if code]
     for position in {*proposed}.difference(refused):
-        services.ready.token_waits.remove(_step_of(moves[position]))
+        services.ready.token_waits.remove(_step_of(moves[position]), services.raft.now_ms * MS_NS)
         answers[position] = GRANTED
     for position in refused:
         answer = _answer_without_token(services, moves[position])
@@ -69,12 +70,13 @@ def _answer_without_token(services: Services, move: wire.Move) -> wire.MoveAnswe
         return rejected_move_answer(Rejected.STALE_ATTEMPT)
     now_ns = services.raft.now_ms * MS_NS
     if not (due_times := _due_times(services, job, step, now_ns)):
-        waits.remove(step)
+        waits.remove(step, now_ns)
         return GRANTED
     due_ns, check = max(due_times, key=itemgetter(0))
     if due_ns <= now_ns:
         return None
     due_ns += -due_ns % MS_NS  # The cluster's time has whole milliseconds.
+    waits.sweep(now_ns, partial(needs_tokens, services))
     seconds = (waits.add(step, check, due_ns, now_ns) - now_ns) / SECOND_NS
     return wire.MoveAnswer(seconds=seconds, stays=wait_reasons.excludes_others(state, job))
 

@@ -4,10 +4,13 @@ The state machine grants tokens. This table is only in the leader's memory, and 
 cheap and fair: the steps of one rate form a *line*, in which they come back one interval apart.
 A step that comes back in vain *claims* the next token. If a job's start takes that token too, the
 one after it is *kept* for the step. So steps and a backlog of new jobs share the rate.
+A step that leaves the line early *frees* its turn for the next step that needs one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from heapq import heappop, heappush
 from typing import NamedTuple
 
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck
@@ -20,7 +23,8 @@ FORGET_NS = 600 * SECOND_NS  # A step that is this late loses its place in the l
 # costs a replay, so all such steps together ask about ten times a second.
 RECHECK_MIN_NS = 120 * SECOND_NS  # longer than an idle function stays on its worker
 RECHECK_PER_JOB_NS = 100 * MS_NS
-SWEEP_THRESHOLD_MIN = 1_000
+SWEEP_MIN_NS = SECOND_NS  # between two sweeps
+SWEEP_PER_ENTRY_NS = MS_NS
 
 
 class StepId(NamedTuple):
@@ -38,12 +42,27 @@ class _Line:
         self.rate = rate
         self.last_turn_ns = 0
         self.claims: dict[StepId, _Claim] = {}
+        self.free_turns: list[int] = []  # a heap
 
     @property
     def spacing_ns(self) -> int:
         """A low rate adds a margin to each period: see `RateLimiterState.next_ns`."""
         margin_ns = LATENESS_MS * MS_NS // self.rate.count if self.rate.is_single else 0
         return self.rate.interval_ns + margin_ns
+
+    def first_free_turn(self, due_ns: int) -> int:
+        """Return the earliest turn from `due_ns` on that no step has."""
+        while self.free_turns and self.free_turns[0] < due_ns:
+            heappop(self.free_turns)
+        if self.free_turns:
+            return self.free_turns[0]
+        return max(due_ns, self.last_turn_ns + self.spacing_ns)
+
+    def take_turn(self, due_ns: int) -> int:
+        turn_ns = self.first_free_turn(due_ns)
+        if self.free_turns:
+            heappop(self.free_turns)
+        return turn_ns
 
     def has_room_for_claim(self, now_ns: int) -> bool:
         """Half of a burst can be claimed, and the other half stays for new jobs."""
@@ -61,7 +80,7 @@ class TokenWaits:
     def __init__(self) -> None:
         self.lines: dict[LimitSubject, _Line] = {}
         self._waits: dict[int, dict[bytes, _Wait]] = {}  # by job and step
-        self._sweep_threshold = SWEEP_THRESHOLD_MIN
+        self._next_sweep_ns = 0
 
     def kept(self, subject: LimitSubject, now_ns: int, asker: StepId | None = None) -> int:
         """Return how many of a rate's next tokens are kept for steps other than `asker`."""
@@ -73,31 +92,32 @@ class TokenWaits:
     def add(self, step: StepId, check: LimitCheck, due_ns: int, now_ns: int) -> int:
         """Note that a step has found no token, and that the next is due at `due_ns`. Return when
         the step should ask again."""
-        if len(self._waits) + len(self.lines) >= self._sweep_threshold:
-            self._sweep(now_ns)
         line = self.lines.get(check.subject)
         if line is None or line.rate != check.limit.rate:
             line = self.lines[check.subject] = _Line(check.limit.rate)
         wait = self._waits.get(step.job_id, {}).get(step.name)
         is_in_line = wait is not None and wait.line is line
-        if wait is None or not is_in_line or wait.turn_ns <= now_ns:
-            is_next = is_in_line or line.last_turn_ns <= now_ns
+        is_due = wait is not None and is_in_line and wait.turn_ns <= now_ns
+        if wait is None or not is_in_line or is_due or line.first_free_turn(due_ns) < wait.turn_ns:
+            is_next = is_due or line.last_turn_ns <= now_ns
             has_claimed = step in line.claims
-            self.remove(step)
+            self.remove(step, now_ns)
             if has_claimed or (is_next and line.has_room_for_claim(now_ns)):
                 line.claims[step] = _Claim(due_ns + CLAIM_NS, is_kept=has_claimed)
             else:
-                due_ns = max(due_ns, line.last_turn_ns + line.spacing_ns)
+                due_ns = line.take_turn(due_ns)
             line.last_turn_ns = max(line.last_turn_ns, due_ns)
             wait = _Wait(check.subject, line, due_ns)
             self._waits.setdefault(step.job_id, {})[step.name] = wait
         recheck_ns = max(len(self._waits) * RECHECK_PER_JOB_NS, RECHECK_MIN_NS)
         return min(wait.turn_ns, now_ns + recheck_ns)
 
-    def remove(self, step: StepId) -> None:
+    def remove(self, step: StepId, now_ns: int) -> None:
         waits = self._waits.get(step.job_id, {})
         if (wait := waits.pop(step.name, None)) is not None:
-            wait.line.claims.pop(step, None)
+            has_claimed = wait.line.claims.pop(step, None) is not None
+            if wait.turn_ns > now_ns and not has_claimed:
+                heappush(wait.line.free_turns, wait.turn_ns)
             if not waits:
                 del self._waits[step.job_id]
 
@@ -109,13 +129,19 @@ class TokenWaits:
             if wait.turn_ns + CLAIM_NS > now_ms * MS_NS
         }
 
-    def _sweep(self, now_ns: int) -> None:
-        """Forget the steps that have not come back, for example because their job was cancelled."""
+    def sweep(self, now_ns: int, needs_tokens: Callable[[int], bool]) -> None:
+        """Now and then, forget the steps that have not come back, and those whose job no longer
+        `needs_tokens`, for example because it was cancelled."""
+        if now_ns < self._next_sweep_ns:
+            return
         before_ns = now_ns - FORGET_NS
         for job_id, waits in [*self._waits.items()]:
-            for name in [name for name, wait in waits.items() if wait.turn_ns < before_ns]:
-                self.remove(StepId(job_id, name))
+            is_gone = not needs_tokens(job_id)
+            for name, wait in [*waits.items()]:
+                if is_gone or wait.turn_ns < before_ns:
+                    self.remove(StepId(job_id, name), now_ns)
         self.lines = {
             subject: line for subject, line in self.lines.items() if line.last_turn_ns >= before_ns
         }
-        self._sweep_threshold = 2 * (len(self._waits) + len(self.lines)) + SWEEP_THRESHOLD_MIN
+        entries = len(self._waits) + len(self.lines)
+        self._next_sweep_ns = now_ns + max(entries * SWEEP_PER_ENTRY_NS, SWEEP_MIN_NS)
