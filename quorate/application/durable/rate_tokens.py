@@ -8,8 +8,11 @@ suspension does not change which steps count.
 from __future__ import annotations
 
 import asyncio
+import sys
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
+from .clean_up_blocks import chain, is_cleaning_up, stack
 from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
@@ -30,7 +33,14 @@ class OwedToken:
 
     async def take(self, function: Function, step: OpenCall) -> None:
         """Returns when the step may run. Like any wait, this takes no slot. The function may be
-        suspended, unless that would release a lock or a place of a concurrency limit."""
+        suspended, unless that would release a lock or a place of a concurrency limit. The
+        function's own timeouts around the step do not run meanwhile."""
+        if _is_counted(function, step) and not _cleans_up_after_error(step):
+            with nullcontext() if step.branch is None else step.branch.pausing_timeouts():
+                await self._wait(function, step)
+        self.is_settled = True
+
+    async def _wait(self, function: Function, step: OpenCall) -> None:
         self._step = self._step or step.key
         while not self.is_settled and _is_counted(function, step):
             refusals = self._refusals
@@ -40,7 +50,6 @@ class OwedToken:
                 is_due = refusals == self._refusals and not self.is_settled
                 if is_due and _is_counted(function, step):
                     await self._ask(function)
-        self.is_settled = True
 
     async def _ask(self, function: Function) -> None:
         answer = await function.send_move(DurableRequest("token", self._step))
@@ -50,7 +59,50 @@ class OwedToken:
         self._must_stay = answer.stays
 
 
+class OwedTokens:
+    """Finds the token that a step owes. Parallel branches and threads each owe their own."""
+
+    def __init__(self) -> None:
+        self._latest: OwedToken | None = None
+        self._by_thread: dict[int, OwedToken] = {}
+
+    def add(self, wait: OpenCall, *, is_cut_off: bool) -> None:
+        """Notes that a wait has ended. The branches that may have awaited it owe the token too.
+        A wait that `is_cut_off` replaces no token, so the loser of a race shares its winner's."""
+        token = OwedToken()
+
+        def replacing(old: OwedToken | None) -> OwedToken:
+            return old if is_cut_off and old is not None and not old.is_settled else token
+
+        self._latest = replacing(self._latest)
+        if wait.thread is not None:
+            self._by_thread[wait.thread.thread_id] = token
+        for branch in () if wait.branch is None else wait.branch.lineage():
+            branch.owed_token = replacing(branch.owed_token)
+
+    def of(self, step: OpenCall) -> OwedToken | None:
+        """Returns the token of the wait that this step follows. It may be settled."""
+        for branch in () if step.branch is None else step.branch.lineage():
+            if branch.owed_token is not None:
+                return branch.owed_token
+        own = None if step.thread is None else self._by_thread.get(step.thread.thread_id)
+        # A pool reuses its threads, so a settled token may belong to earlier work.
+        return self._latest if own is None or own.is_settled else own
+
+
+def _cleans_up_after_error(step: OpenCall) -> bool:
+    """Returns whether an exception is passing through the clean-up block that has called the step.
+    A handler that recovers from the exception is no clean-up. Call this in the step's task."""
+    if step.handled is None:
+        return False
+    frames = [*stack(sys._getframe() if step.thread is None else step.thread.frame)]
+    for branch in () if step.branch is None else step.branch.lineage():
+        frames += [frame for _, frame in chain(branch.work)]
+    return any(is_cleaning_up(frame, in_exits=False) for frame in frames)
+
+
 def _is_counted(function: Function, step: OpenCall) -> bool:
-    """Returns whether a rate applies to the job, and the step is neither an undo nor clean-up."""
+    """Returns whether a rate applies to the job, and the step is neither an undo nor clean-up after
+    a cancellation."""
     is_clean_up = function.context._cancelled or function.undos.is_running or step.is_hurried
     return function.journal.needs_tokens and not is_clean_up

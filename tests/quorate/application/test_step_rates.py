@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from bisect import bisect_left
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from quorate import Context, RetryLater, Scheduler, SyncContext
+from quorate import Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
+from quorate.application.durable.rate_tokens import OwedTokens
 from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.worker.step_store import WorkerStepStore
 from tests.quorate.application.application_site import Site, site
@@ -368,3 +372,155 @@ async def test_a_wait_for_a_token_keeps_locks_and_concurrency_limits(
         await site.client.limits.set("api", concurrency=1, rate="15/m")
     await finish(await submit(site, 6))
     assert balances == [*range(7)]
+
+
+@pytest.mark.parametrize("form", ["timeout", "wait_for", "wait_for of a task", "late wait_for"])
+async def test_a_wait_for_a_token_does_not_count_against_the_functions_timeout(
+    site: Site, form: str
+) -> None:
+    provider, morning = Provider(), datetime.now(UTC) + timedelta(seconds=20)
+
+    async def send(ctx: Context) -> None:
+        await ctx.sleep("night", until=morning)
+        if form == "timeout":
+            async with asyncio.timeout(4):
+                await ctx.run("send", provider.call)
+        elif form == "wait_for":
+            await asyncio.wait_for(ctx.run("send", provider.call), 4)
+        else:
+            step = asyncio.ensure_future(ctx.run("send", provider.call))
+            await asyncio.sleep(1 if form == "late wait_for" else 0)
+            await asyncio.wait_for(step, 4)
+
+    await deploy(site, send, "declared task", "1/s", max_retries=0)
+    await finish(await submit(site, 12))
+    assert (len(provider.times), provider.peak(0.9)) == (12, 1)
+
+
+@pytest.mark.parametrize(
+    ("attempt_timeout", "seconds_left"), [(3600, 8), (15, 10)], ids=["resumed", "replayed"]
+)
+async def test_a_timeout_runs_on_when_the_token_has_come(
+    site: Site, attempt_timeout: int, seconds_left: int
+) -> None:
+    provider = Provider()
+
+    async def hang() -> None:
+        provider.note()
+        await asyncio.sleep(1000)
+
+    async def send(ctx: Context) -> None:
+        await ctx.sleep("pause", 1)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                await asyncio.sleep(2)
+                await ctx.run("send", hang)
+        provider.note()
+
+    await deploy(site, send, "declared task", "1/m", timeout=attempt_timeout)
+    await finish(await submit(site, 1))
+    assert (len(provider.times), round(provider.span)) == (2, seconds_left)
+
+
+async def test_cancelled_functions_give_their_turns_back(site: Site) -> None:
+    provider = Provider()
+
+    async def send(event: str, ctx: Context) -> None:
+        await ctx.event("approval", event, timeout="1d")
+        await ctx.run("send", provider.call)
+
+    await deploy(site, send, "", "")
+    early = [await site.client.submit("send", {"event": "early"}) for _ in range(30)]
+    late = [await site.client.submit("send", {"event": "late"}) for _ in range(4)]
+    await asyncio.sleep(5)
+    await site.client.task_names.change("send", rate="1/3s")
+    await site.client.events.send("early")
+    await asyncio.sleep(2)
+    for job in early:
+        if (await site.client.jobs.get(job.id)).status != "completed":
+            await site.client.jobs.cancel(job.id)
+    await site.client.events.send("late")
+    await finish(late)
+    assert (len(provider.times), provider.peak(2.9)) == (5, 1)
+    assert provider.span < 16
+
+
+@pytest.mark.parametrize("between", ["value", "semaphore", "race"])
+async def test_each_branch_takes_the_token_of_its_own_wait(site: Site, between: str) -> None:
+    provider = Provider()
+
+    async def send(ctx: Context) -> None:
+        semaphore = asyncio.Semaphore(3 if between == "semaphore" else 12)
+
+        async def branch(number: int) -> None:
+            if between == "race":
+                await asyncio.gather(ctx.sleep(("pause", number), 5))
+            else:
+                await ctx.sleep(("pause", number), 5)
+            if between != "semaphore":
+                await ctx.now(("now", number))
+            async with semaphore:
+                await ctx.run(("send", number), provider.call)
+
+        await asyncio.gather(*map(branch, range(12)))
+
+    await deploy(site, send, "declared task", "1/s")
+    await finish(await submit(site, 1))
+    assert (len(provider.times), provider.peak(0.9)) == (12, 1)
+
+
+@pytest.mark.parametrize("form", ["async", "parallel", "blocking"])
+async def test_clean_up_after_a_failure_takes_no_token(
+    site: Site, asked: list[bytes], form: str
+) -> None:
+    released = Provider()
+
+    async def send(ctx: Context) -> None:
+        try:
+            try:
+                await ctx.sleep("first", 1)
+                raise LookupError("no stock")
+            except LookupError:
+                await ctx.run("fallback", int)
+            await ctx.sleep("second", 1)
+            raise NonRetryable("not paid")
+        finally:
+            step = ctx.run("release", released.call)
+            await (asyncio.gather(step) if form == "parallel" else step)
+
+    def send_blocking(ctx: SyncContext) -> None:
+        try:
+            ctx.sleep("first", 1)
+            ctx.run("fallback", int)
+            ctx.sleep("second", 1)
+            raise NonRetryable("not paid")
+        finally:
+            ctx.run("release", released.note)
+
+    await deploy(site, send_blocking if form == "blocking" else send, "declared task", "100/s")
+    (job,) = await submit(site, 1)
+    with pytest.raises(JobFailed, match="not paid"):
+        await job.result(timeout=60)
+    assert (len(released.times), asked) == (1, [b'"fallback"'])
+
+
+async def test_a_timeout_around_a_loop_outlasts_suspensions(site: Site) -> None:
+    async def send(ctx: Context) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(5):
+                for turn in itertools.count():
+                    await ctx.sleep(("pause", turn), 0.1)
+                    await ctx.run(("poll", turn), int)
+
+    await deploy(site, send, "declared task", "1/m", timeout=15)
+    await finish(await submit(site, 1))
+
+
+def test_each_thread_owes_the_token_of_its_own_wait() -> None:
+    first: Any = SimpleNamespace(branch=None, thread=SimpleNamespace(thread_id=1))
+    second: Any = SimpleNamespace(branch=None, thread=SimpleNamespace(thread_id=2))
+    tokens = OwedTokens()
+    tokens.add(first, is_cut_off=False)
+    assert tokens.of(second) is tokens.of(first)
+    tokens.add(second, is_cut_off=False)
+    assert tokens.of(second) is not tokens.of(first)
