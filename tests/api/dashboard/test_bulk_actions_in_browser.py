@@ -5,12 +5,15 @@ All tests share one node, and each has its own queue."""
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from browser import IN_SHARED_BROWSER, expect
 from dashboard_desk import Desk
+
+from quorate import Context, NonRetryable, Worker
 
 pytestmark = [pytest.mark.needs_program("chromium"), *IN_SHARED_BROWSER]
 
@@ -149,6 +152,31 @@ async def test_an_equal_flag_is_a_rename_only_if_the_user_says_so(desk: Desk) ->
     await desk.at.click("Replay 2 jobs")
     await desk.at.closes_dialog()
     assert await payloads_of(desk, job_ids) == [{"notify": False}, {"notify": True}]
+
+
+async def test_other_repairs_of_functions_are_named_once_and_without_commands(desk: Desk) -> None:
+    app = desk.application()
+
+    @app.task(queue=desk.name, max_retries=0)
+    async def pay(ctx: Context, card: str, cents: int) -> None:
+        await ctx.run("reserve", int)
+        raise NonRetryable(f"{card} is unknown")
+
+    async with Worker(app):
+        job_ids = [(await pay.submit(card="vsa", cents=5)).id for _ in range(6)]
+        await desk.eventually(f"jobs/count?queue={desk.name}", lambda n: n["failed"] == 6)
+    await app.close()
+    patch = [{"op": "replace", "path": "/card", "value": "visa"}]
+    body = {"ids": job_ids, "payload_patch": patch, "dry_run": True}
+    (other,) = (await desk.send("POST", "dlq/replay", body))["preview"]["alternatives"]
+    assert other["command"] == 'POST /v1/dlq/replay with {"keep_steps":true}'
+    (group,) = await desk.items(f"dlq/groups?queue={desk.name}")
+    await desk.at.open(f"#failures?group={group['group']}")
+    await desk.at.click("Fix and replay 6 jobs")
+    await edit_example(desk, lambda job: job.update(card="visa"))
+    offer = desk.at.page.locator("dialog p", has_text="keeps the completed steps")
+    await expect(offer).to_have_text(re.compile("^Keep the completed steps: "))
+    await expect(desk.at.page.locator("dialog [type=submit]")).to_be_in_viewport()
 
 
 async def test_a_key_that_sees_no_payloads_replays_without_an_edit(desk: Desk) -> None:

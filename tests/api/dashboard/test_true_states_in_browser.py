@@ -67,6 +67,23 @@ async def test_a_tenant_sees_the_limit_and_the_pause_for_all_tenants(desk: Desk)
     await expect(row).to_contain_text("for all tenants: paused, 1 at a time")
 
 
+@pytest.mark.parametrize("scope", ["tenant", "queues"])
+async def test_a_key_for_some_queues_cannot_pause_everything(desk: Desk, scope: str) -> None:
+    limits: dict[str, Any] = {scope: desk.name if scope == "tenant" else [desk.name]}
+    scoped = await desk.client.access.create(desk.name, "operator", **limits)
+    await desk.at.open("#queues", scoped.key)
+    await expect(desk.at.page.get_by_role("button", name="Pause everything")).to_be_disabled()
+
+
+@pytest.mark.parametrize("screen", ["queues", "alerts"])
+async def test_a_key_for_some_queues_is_refused_once(desk: Desk, screen: str) -> None:
+    scoped = await desk.client.access.create(desk.name, "operator", queues=[desk.name])
+    await desk.at.open(f"#{screen}", scoped.key)
+    await desk.at.sees("this key is for some queues only")
+    await expect(desk.at.page.locator("p.empty", has_text="…")).to_have_count(0)
+    assert await desk.at.page.get_by_text("this key is for some queues only").count() == 1
+
+
 async def test_attempts_are_labelled_and_only_steps_are_listed(desk: Desk) -> None:
     app = desk.application()
 

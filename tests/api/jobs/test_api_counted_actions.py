@@ -16,6 +16,15 @@ ACTIONS = [
 ]
 
 
+@pytest.mark.parametrize("path", ["/v1/dlq/replay", "/v1/dlq/purge"])
+async def test_the_undo_entry_of_a_group_names_its_task(api, path):
+    await api.bury()
+    (group,) = (await api.get("/v1/dlq/groups"))["items"]
+    await api("POST", path, {"filter": {"group": group["group"]}})
+    (entry,) = (await api.get("/v1/undo"))["items"]
+    assert entry["covered"] == f"name:t group:{group['group']}"
+
+
 async def count(api, path, body):
     return (await api("POST", path, {**body, "dry_run": True})).json["counted"]
 

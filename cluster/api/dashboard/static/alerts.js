@@ -5,7 +5,7 @@ import { duration, jobs, percent } from "./format.js";
 import { html } from "./html.js";
 import { changedFields, isSameJson } from "./json.js";
 import { usePoll } from "./live.js";
-import { Given, Time, link } from "./parts.js";
+import { Given, Time, Trouble, link } from "./parts.js";
 import { routes } from "./routes.js";
 
 const RESOLVED_SHOWN = 20;
@@ -204,6 +204,8 @@ export function Alerts() {
   const poll = usePoll("/v1/alerts", 5000);
   const channels = usePoll("/v1/channels", 10_000);
   const known = channels.data?.items || [];
+  // A key that may not read alerts may not read channels or incidents either.
+  if (poll.error?.status === 403) return html`<${Trouble} error=${poll.error} />`;
   return html`
     <${Given} poll=${poll} empty="No alerts yet. Create a channel, and then an alert that notifies it.">
       <table class="list">

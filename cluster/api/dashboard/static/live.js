@@ -6,7 +6,7 @@ import { isSameJson, parseResponse } from "./json.js";
 import { checkSession } from "./session.js";
 import { store } from "./store.js";
 
-const BUSY_FACTOR = 500;
+const BUSY_FACTOR = 10; // A poll pauses for this many times the duration of its last request.
 const RATE_MS = 5000;
 const LIMITED_RETRY_MS = 60_000;
 

@@ -12,6 +12,7 @@ import { usePoll } from "./live.js";
 import { Given, Time, go, link } from "./parts.js";
 import { Pause, PauseOrResume } from "./pause.js";
 import { routes } from "./routes.js";
+import { isScoped } from "./session.js";
 
 const EVERY = "*"; // Pausing this name pauses all queues.
 const nameOf = (queue) => (queue.name === EVERY ? "everything" : queue.name);
@@ -70,7 +71,8 @@ export function Queues({ fields }) {
       ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
       ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}
       ${poll.data && !isAllPaused && html`<${Action} to=${routes.pauseQueue(EVERY)} opens=${Pause}
-        given=${{ name: "everything" }}>Pause everything…<//>`}
+        given=${{ name: "everything" }} disabled=${isScoped()}
+        title=${isScoped() ? "This key covers only some queues." : undefined}>Pause everything…<//>`}
     </div>
     ${!fields.from && html`<${Others} />`}`;
 }

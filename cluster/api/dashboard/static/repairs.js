@@ -16,8 +16,31 @@ const MARKS = {
   list_may_change: "its list is computed again",
 };
 
+/** Names another repair by the choices of the replay dialog. */
+function choicesText({ from_step: step, keep_steps: keepsSteps, failed_steps: failedSteps }) {
+  const choices = [
+    step !== undefined && `Start from ${step}`,
+    keepsSteps && "Keep the completed steps",
+    failedSteps === "repeat" && "Repeat the failed and undone steps",
+    failedSteps === "force" && "quorate dlq replay --failed-steps force",
+  ];
+  return choices.filter(Boolean).join(", and ") || "No further choice";
+}
+
+/** Lists other repairs. A replay has one for each job, so equal choices are shown once. */
+function Alternatives({ alternatives, isReplay }) {
+  const nameOf = (each) => (isReplay ? choicesText(each.options) : each.command);
+  const offers = Map.groupBy(alternatives, (each) => `${nameOf(each)} ${each.effect}`);
+  return [...offers.values()].map((equal) => {
+    const name = nameOf(equal[0]);
+    const warnings = new Set(equal.flatMap((each) => each.warnings));
+    return html`<p>${isReplay ? html`<i>${name}</i>:` : html`<code>${name}</code>`}
+      ${" "}${equal[0].effect}. <b>${[...warnings].join(" ")}</b></p>`;
+  });
+}
+
 /** Shows nothing for work without steps or risks, which its dialog describes already. */
-export function RepairPreview({ preview, hasWarnings = true }) {
+export function RepairPreview({ preview, hasWarnings = true, isReplay = false }) {
   const hasSteps = preview?.work.some((each) => each.marks.length || ["step", "call", "value"].includes(each.kind));
   if (!hasSteps && !preview?.needs_confirmation) return null;
   return html`<div class="repair">
@@ -29,26 +52,26 @@ export function RepairPreview({ preview, hasWarnings = true }) {
       <span class="soft"> · ${[each.job_id && `job ${each.job_id}`, each.status, ...each.marks.map((mark) => MARKS[mark])].filter(Boolean).join(" · ")}</span>
       ${each.error && html`<div class="why-failed">${each.error}</div>`}</li>`)}</ul>
     ${preview.omitted > 0 && html`<p class="soft">and ${count(preview.omitted)} more</p>`}
-    ${preview.alternatives.map((each) => html`<p><code>${each.command}</code> ${each.effect}. <b>${each.warnings.join(" ")}</b></p>`)}</div>`;
+    <${Alternatives} alternatives=${preview.alternatives} isReplay=${isReplay} /></div>`;
 }
 
-const Confirm = ({ preview, answer }) => html`<${Dialog} verb="Go ahead" isBad isWide
+const Confirm = ({ preview, answer, isReplay }) => html`<${Dialog} verb="Go ahead" isBad isWide
     title="This repair may repeat or skip an effect" act=${() => answer(true)}
     onClose=${() => answer(false)}>
-  <${RepairPreview} preview=${preview} /><//>`;
+  <${RepairPreview} preview=${preview} isReplay=${isReplay} /><//>`;
 
-const agrees = (preview) =>
-  new Promise((answer) => openDialog(Confirm, undefined, { preview, answer }));
+const agrees = (preview, isReplay) =>
+  new Promise((answer) => openDialog(Confirm, undefined, { preview, answer, isReplay }));
 
 /** Sends a repair. If its preview needs a confirmation, or changes after one, the user is asked first. */
-export async function repair(run, body = {}) {
+export async function repair(run, body = {}, { isReplay = false } = {}) {
   let confirm = "if_unmarked";
   for (;;) {
     try {
       return await run.send({ ...body, confirm });
     } catch (error) {
       if (error.code !== "unconfirmed") throw error;
-      if (await agrees(error.preview)) confirm = error.preview.digest;
+      if (await agrees(error.preview, isReplay)) confirm = error.preview.digest;
       else throw new Error("The repair was not confirmed.");
     }
   }

@@ -182,7 +182,8 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
   }, [dryRun]);
   const act = async (run) => {
     const patch = options.payload_patch && patchOf(changes, overwrites);
-    const send = (request) => repair(run, { ...request, ...options, payload_patch: patch });
+    const send = (request) =>
+      repair(run, { ...request, ...options, payload_patch: patch }, { isReplay: true });
     const outcome = await inParts(run, counting, { verb: "Replayed", send });
     onDone?.();
     return outcome;
@@ -205,9 +206,9 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
       showsOld=${needsConsent} />`}
     <${Fields} form=${form} names=${["queue"]} />
     <${Fields} form=${choices} />
-    <${RepairPreview} preview=${dryRun?.preview} />
+    <${RepairPreview} preview=${dryRun?.preview} isReplay />
     ${refusal && html`<p class="warning">The cluster refuses ${jobs(refusals.length)},
         ${" "}such as job ${refusal.id}: ${!refused && refusal.detail}</p>
-      <${RepairPreview} preview=${refusal.preview} />`}
+      <${RepairPreview} preview=${refusal.preview} isReplay />`}
   <//>`;
 }

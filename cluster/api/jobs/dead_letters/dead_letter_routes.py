@@ -152,9 +152,19 @@ async def _select_dead_letters(
 
 
 def _covered(
-    request: ReplayRequest | PurgeRequest, selection: BulkSelection, bounds: Bounds
+    services: Services,
+    request: ReplayRequest | PurgeRequest,
+    selection: BulkSelection,
+    bounds: Bounds,
 ) -> str:
-    return selection.describe(DeadFilterRequest() if request.all else request.filter, bounds)
+    dead_filter = DeadFilterRequest() if request.all else request.filter
+    job_ids = selection.valid_ids()
+    if dead_filter is not None and dead_filter.group and job_ids:
+        # A group's id is a hash. Its error may hold personal data, so only its task is added.
+        view = views.job(services.raft.state, job_ids[0])
+        if view is not None:
+            dead_filter = replace(dead_filter, name=view.spec.name)
+    return selection.describe(dead_filter, bounds)
 
 
 def _bulk_answer(
@@ -211,7 +221,7 @@ async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     undo = None
     if not request.dry_run:
         async with reserve_job_quota(services, len(job_ids)):
-            covered = _covered(request, selection, bounds)
+            covered = _covered(services, request, selection, bounds)
             undo = await open_undo(
                 services, "replay dead letters", len(job_ids), request.undo, covered
             )
@@ -266,7 +276,7 @@ async def purge(call: ApiRequest[PurgeRequest, Query]) -> DeadAnswer:
         items = await per_job_results(services, selection, codes, "failed")
         counted = bounds.counted(codes.count(0) + len(selection.later_ids))
         return replace(_bulk_answer(selection, items, None), counted=counted)
-    covered = _covered(call.body, selection, bounds)
+    covered = _covered(services, call.body, selection, bounds)
     undo = await open_undo(services, "purge dead letters", len(job_ids), call.body.undo, covered)
     codes = await propose_in_parts(services, lambda part: PurgeDead(part, undo.id), job_ids)
     return _bulk_answer(
