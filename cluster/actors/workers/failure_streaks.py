@@ -58,6 +58,7 @@ class Streak:
     pause_end_ms: int = 0
     probe_id: int = 0  # The job that the worker has got after its pause.
     probe_ms: int = 0
+    has_met_open_breaker: bool = False  # Whether one of its outage errors has left a breaker open.
 
     def follow_failures(self, pause_max_ms: int) -> None:
         """Begin the next pause if an attempt has failed since the last pause. Attempts that fail
@@ -125,6 +126,14 @@ class TaskHealth:
     def _recovered_at(self, now_ms: int) -> float:
         halvings = (now_ms - self.recovered_ms) / RECOVERY_HALF_LIFE_MS
         return self.recovered * math.pow(0.5, halvings)
+
+    def recovered_since(self, since_ms: int) -> list[int]:
+        """Return the workers whose latest outcome is a success since that time."""
+        return [
+            worker_id
+            for worker_id, completion in self.completions.items()
+            if completion.at_ms >= since_ms and worker_id not in self.streaks
+        ]
 
     def is_flaky(self, now_ms: int) -> bool:
         """Return whether the task has long streaks by chance, as recent recoveries show."""

@@ -40,6 +40,7 @@ from cluster.clock import Clock
 from cluster.machine.durable.step_journal import Save
 from cluster.machine.effects import Effects, EndedRun
 from cluster.machine.jobs import lifecycle
+from cluster.machine.limits.circuit_breakers import has_open_breaker
 from cluster.machine.tables import Job
 from cluster.machine.workers.worker_sets import Workers
 from cluster.raft_state import RaftState
@@ -245,6 +246,18 @@ class WorkerRests:
         streak = self.streak_of(job.spec_row.lane, job.worker_id)
         probation = self._probations.get(job.worker_id)
         return any(each is not None and each.probe_id == job_id for each in (streak, probation))
+
+    def is_to_blame(self, job: Job) -> bool:
+        """Return whether the job's failure is its worker's fault, and so must not open a breaker
+        again. The worker has had no success since a breaker opened, and a peer has recovered."""
+        health = self._tasks.get(job.spec_row.lane)
+        streak = None if health is None else health.streaks.get(job.worker_id)
+        if health is None or streak is None or not streak.has_met_open_breaker:
+            return False
+        if has_open_breaker(self._raft.state.tables, job):
+            return False  # A failed probe must begin a pause.
+        peers = (self._sessions().get(each) for each in health.recovered_since(streak.began_ms))
+        return any(peer is not None and peer.bit for peer in peers)
 
     def failing_workers(self) -> Iterator[list[FailingWorker]]:
         """Yield for each task the workers that keep failing it, although a peer has completed it.

@@ -1,7 +1,8 @@
 """Handles the failed tries of durable steps once they are saved.
 
 A worker retries a step by itself, without the dispatcher. If the next try must pass the
-dispatcher's gates, the leader therefore answers that the function has to suspend first.
+dispatcher's gates, the leader therefore answers that the function has to suspend first. A
+suspension releases the function's locks, so a function that has run a step under one stays instead.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from cluster.actors.dispatch.past_failures import avoided_workers
 from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
-from cluster.api.jobs.step_outages import waits_for_breaker
+from cluster.api.jobs.step_outages import has_step_under_lock, outage_error, waits_for_breaker
 from cluster.machine.durable.step_journal import FailedTries
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.storage.rows import Job
@@ -46,8 +47,13 @@ def answer_failed_try(
     if move.known and not report.is_postponed:
         took_ms = round(move.seconds * 1000)
         services.registry.rests.note_failed_step(job, report.type, took_ms)
-    has_next_try = move.kind == "tried" or answer.uses_no_retry
-    if has_next_try and _must_suspend(services, job, report, answer):
+    if outage_error(move) is not None:
+        services.registry.note_outage(job)
+    if move.kind != "tried" and not answer.uses_no_retry:
+        return answer
+    if not report.is_postponed and has_step_under_lock(services.raft.state, job):
+        return replace(answer, stays=True)
+    if _must_suspend(services, job, report, answer):
         return replace(answer, suspends=True)
     return answer
 
@@ -55,6 +61,8 @@ def answer_failed_try(
 def _must_suspend(services: Services, job: Job, report: _Report, answer: wire.MoveAnswer) -> bool:
     """Returns whether the step's next try must go through the dispatcher."""
     if answer.uses_no_retry and waits_for_breaker(services.raft.state, job):
+        return True
+    if not report.is_postponed and services.registry.rests.is_to_blame(job):
         return True
     return _avoids_its_worker(services, job, report)
 

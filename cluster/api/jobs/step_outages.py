@@ -15,7 +15,14 @@ from cluster.actors.services_for_api import Services
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
-from cluster.machine.durable.step_journal import FREE_TRY_MARK, TRIED, Close, JournalOperation, Save
+from cluster.machine.durable.step_journal import (
+    ENDED,
+    FREE_TRY_MARK,
+    TRIED,
+    Close,
+    JournalOperation,
+    Save,
+)
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.ending.failed_attempts import ATTEMPTS_KEPT_MAX
 from cluster.machine.jobs.storage.rows import Job
@@ -53,7 +60,7 @@ def step_error(move: wire.Move) -> StepError:
         return StepError()
 
 
-def _outage_error(move: wire.Move) -> StepError | None:
+def outage_error(move: wire.Move) -> StepError | None:
     """Returns the error of a failed try, if it is retryable and indicates an outage."""
     if move.kind not in ("tried", "failed") or not move.known:
         return None
@@ -66,6 +73,16 @@ def waits_for_breaker(state: State, job: Job) -> bool:
     if state.level < LEVEL_18 or is_cleaning_up(state, job.id):
         return False
     return breakers.has_open_breaker(state.tables, job)
+
+
+def has_step_under_lock(state: State, job: Job) -> bool:
+    """Returns whether the job holds a lock or a semaphore under which a step or call has completed.
+    Undos do not keep it, because their retries last a day."""
+    row = state.tables.functions.find(job.id)
+    if row is None or state.tables.lock_queues.get(job.id) is None or row.only_cleans_up():
+        return False
+    of_attempt = (each for each in reversed(row.records) if each.attempt == job.attempt)
+    return any(each.has_effect or each.kind == ENDED for each in of_attempt)
 
 
 def _ends_with_free_tries(state: State, job: Job) -> bool:
@@ -87,7 +104,7 @@ class StepOutages:
         """Counts the move if it reports an outage. Returns the operation to propose, and the answer
         for the case that it is applied. Raises ProblemError."""
         unchanged = save, wire.MoveAnswer(seconds=pause_ms / 1000)
-        error = _outage_error(move)
+        error = outage_error(move)
         if error is None:
             return unchanged
         await self._propose_counts(save)
@@ -102,8 +119,9 @@ class StepOutages:
             pause_ms = max(pause_ms, breakers.deferred_until_ms(state, job) - state.now_ms)
             if _ends_with_free_tries(state, job):
                 saves_nothing = Close(save.job_id, save.attempt, save.number, 0)
-                answer = wire.MoveAnswer(seconds=pause_ms / 1000, uses_no_retry=True, suspends=True)
-                return saves_nothing, answer
+                stays = has_step_under_lock(state, job)
+                answer = wire.MoveAnswer(seconds=pause_ms / 1000, uses_no_retry=True)
+                return saves_nothing, replace(answer, suspends=not stays, stays=stays)
         elif not self._has_free_try(job):
             return unchanged
         self._free_tries[save.job_id] += 1
@@ -120,7 +138,7 @@ class StepOutages:
     async def _propose_counts(self, save: Save) -> None:
         state = self._services.raft.state
         job = self._running_job(save)
-        if job is None:
+        if job is None or self._services.registry.rests.is_to_blame(job):
             return
         row = state.tables.functions.find(job.id)
         last_applied = (0, 0) if row is None else (row.attempt, row.move_number)

@@ -318,7 +318,7 @@ def _open_breaker(services: Services, demand: LimitCheck) -> Obstacle:
         f"the circuit breaker of {subject_label} has been open since "
         f"{time_text(breaker.opened_ms)}{note}; "
     )
-    if breaker.probe_id:
+    if breaker.is_probed:
         return Obstacle(
             "breaker_open", f"{text}job {breaker.probe_id} is running as a probe", "passes"
         )

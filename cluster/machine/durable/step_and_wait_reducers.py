@@ -30,6 +30,8 @@ from cluster.machine.durable.step_journal import (
     NOTE_MARKS,
     RECEIVED,
     SELF_SAVED_KINDS,
+    SLEPT,
+    TRIED,
     UNDO_MARKS,
     AcceptChanges,
     AdvanceFunctions,
@@ -261,7 +263,15 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
         code = _apply_control_move(state, job, row, move, effects)
     if not code:
         row.attempt, row.move_number = move.attempt, move.number
+        if job.id in state.tables.breakers.probes and _begins_wait(move):
+            circuit_breakers.note_wait(state, job.id)
     return code
+
+
+def _begins_wait(move: JournalOperation) -> bool:
+    if isinstance(move, Save):
+        return move.record.kind in (SLEPT, TRIED)
+    return isinstance(move, Await | Call)
 
 
 def _may_be_ahead(state: State, job: Job, row: Function, move: JournalOperation) -> bool:

@@ -100,7 +100,7 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
 def _probe_demands(tables: Tables, subject: LimitSubject) -> list[LimitCheck]:
     """Return the demand of an open circuit breaker, which allows one probe job at a time."""
     row = tables.breakers.open.get(subject)
-    return [] if row is None else [LimitCheck(row.limit, subject, 1 if row.probe_id else 0)]
+    return [] if row is None else [LimitCheck(row.limit, subject, int(row.is_probed))]
 
 
 def key_limit_checks(tables: Tables, asks: SubjectCosts) -> list[LimitCheck]:

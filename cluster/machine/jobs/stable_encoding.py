@@ -25,6 +25,7 @@ from cluster.machine.jobs.commands import ChangeJob, FailByOutage
 from cluster.machine.jobs.dead_letters import DeadColumns, RetryFunctions
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.limits.circuit_breakers import Breaker
 from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import Limit, SetLimit
 from cluster.machine.mailboxes.resource_type import SendMessage
@@ -131,6 +132,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     SwitchVersion: "name expected_version to served owned read changes",
     FailByOutage: "worker_id failures",
     LowerLimits: "job_id attempt",
+    Breaker: "name value in_a_row opened_ms probe_ms note probe_id",
     Limit: "kind name value concurrency rate weight fair_by paused_ms note breaker probe_ms "
     "aging_ms by_deadline sticky_by",
     SetLimit: "kind name value concurrency rate weight fair_by paused note breaker probe_ms "

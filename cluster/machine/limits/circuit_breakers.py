@@ -3,7 +3,8 @@
 A breaker belongs to a task or to one value of a key. It opens after a configured number of
 consecutive outage failures. While it is open, one probe job runs at a time, after a pause. A
 successful probe closes it. The leader decides which failures indicate an outage. The failed tries
-and completed steps of a durable function count like failed and completed jobs.
+and completed steps of a durable function count like failed and completed jobs. A probe that has
+begun a durable wait no longer holds back the next one.
 
 An open breaker is expressed as an ordinary `Limit` (one job at a time, one start per pause), so
 admission needs no special case for it.
@@ -51,6 +52,12 @@ class Breaker(Struct, array_like=True, frozen=True, gc=False):
     probe_ms: Ms = PROBE_MS
     note: str = ""  # given when it was opened manually
     probe_id: int = 0  # the running probe job
+    probe_waits: bool = False  # Whether the latest probe has begun a durable wait.
+
+    @property
+    def is_probed(self) -> bool:
+        """Whether the next probe must wait for the running one."""
+        return bool(self.probe_id) and not self.probe_waits
 
     @property
     def subject(self) -> LimitSubject:
@@ -135,7 +142,7 @@ class Breakers(KeyedTable[LimitSubject, Breaker]):
 
     def start_probe(self, subject: LimitSubject, job_id: int) -> None:
         """Record that this job is the breaker's probe."""
-        self.put(replace(self._rows[subject], probe_id=job_id))
+        self.put(replace(self._rows[subject], probe_id=job_id, probe_waits=False))
 
     def set_back(self, shift: ClockCorrection) -> None:
         for row in [*self.open.values()]:
@@ -231,12 +238,33 @@ def deferred_until_ms(state: State, job: Job) -> int:
 
 def record_success(state: State, job: Job) -> None:
     """Reset the breakers of a job that has completed, or has completed a step with an effect. Only
-    its probe job closes an open breaker."""
+    a probe closes an open breaker."""
     table = state.tables.breakers
     for subject, _ in [*_breakers_of(state.tables, job)]:
         row = table.find(subject)
-        if row is not None and (not row.opened_ms or row.probe_id == job.id):
+        if row is not None and (not row.opened_ms or _has_probed(state, row, job)):
             _close(state, row)
+
+
+def _has_probed(state: State, row: Breaker, job: Job) -> bool:
+    """Return whether the open breaker has admitted the job's attempt. Another probe may have
+    started since, while this one waited."""
+    if row.probe_id == job.id:
+        return True
+    if state.level < LEVEL_18 or job.started_ms <= row.opened_ms:
+        return False
+    return not passes_breakers(state, job.id)
+
+
+def note_wait(state: State, job_id: int) -> None:
+    """If the job is a probe, let the next one start when the pause is over. A function may wait
+    for days without being suspended."""
+    table = state.tables.breakers
+    if state.level < LEVEL_18:
+        return
+    for subject in [*table.probes.get(job_id, ())]:
+        table.put(replace(table.open[subject], probe_waits=True))
+        state.tables.job_keys.freed.append(subject)
 
 
 def _close(state: State, row: Breaker) -> None:
@@ -307,6 +335,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="breaker",
     level=LEVEL_6,
+    later={LEVEL_18: ("Breaker.probe_waits",)},
     counts_as="definitions",
     tables=(Breakers,),
     audited={SetBreaker: "change"},

@@ -227,7 +227,9 @@ class StepRunner:
         stream_chunks.invalidate_chunks(self._context, step.key)
         step.failed_on = tries.failed_on
         due = self._store.time() + answer.seconds
-        await self._wait_before_retry(step, due, must_suspend=answer.suspends)
+        await self._wait_before_retry(
+            step, due, must_suspend=answer.suspends, must_stay=answer.stays
+        )
 
     async def _save_refused(
         self,
@@ -303,12 +305,14 @@ class StepRunner:
                     self._capacity_checked_at = self._store.time()
 
     async def _wait_before_retry(
-        self, step: OpenCall, until: float, *, must_suspend: bool = False
+        self, step: OpenCall, until: float, *, must_suspend: bool = False, must_stay: bool = False
     ) -> None:
         if self._function.is_finishing:
             await self._function.refuse()
         self._function.undos.postpone_if_timed_out(step.key, until - self._store.time())
-        await self._function.waits.until(step, until, must_suspend=must_suspend)
+        await self._function.waits.until(
+            step, until, must_suspend=must_suspend, must_stay=must_stay
+        )
         if self._journal.needs_tokens:
             await OwedToken().take(self._function, step)
 

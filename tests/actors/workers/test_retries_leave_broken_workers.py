@@ -30,6 +30,11 @@ async def test_no_function_dies_of_a_broken_worker(seed: int, workers: int) -> N
     assert await functions_with_a_broken_step(seed, workers, 100) == {"completed": 100}
 
 
+@pytest.mark.parametrize("seed", first(2, range(10)))
+async def test_a_concurrency_limit_keeps_no_function_on_a_broken_worker(seed: int) -> None:
+    assert await functions_with_a_broken_step(seed, 4, 60, concurrency=16) == {"completed": 60}
+
+
 @pytest.mark.parametrize("seed", first(1, range(50)))
 @pytest.mark.parametrize("load", first(1, [2, 0.9]))
 async def test_no_job_dies_on_a_worker_that_completes_some(seed: int, load: float) -> None:
