@@ -62,8 +62,8 @@ def test_the_readme_for_pypi_has_only_full_links(tmp_path: Path) -> None:
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     readme = tmp_path / "README.md"
-    outside = "[Raft](https://raft.example/paper)"
-    readme.write_text((ROOT / "README.md").read_text(encoding="utf-8") + outside, encoding="utf-8")
+    added = "[Raft](https://raft.example/paper) [limits](docs/use/queues.md#limits)"
+    readme.write_text((ROOT / "README.md").read_text(encoding="utf-8") + added, encoding="utf-8")
     repository = "https://git.example/acme/quorate"
     subprocess.run([tmp_path / ".ci/release", "readme", repository, "abc"], check=True)
     links = re.findall(r"\]\(([^)]+)\)", readme.read_text(encoding="utf-8"))

@@ -122,7 +122,8 @@ async def test_allowed_roles_are_accepted_and_a_viewer_changes_nothing(
             assert answer.status not in (401, 403), (name, answer)
             assert HIDDEN.encode() not in answer.raw, name
             assert state.digest == before, name
-            assert method == "GET" or name in READING_POSTS or need.is_open, name
+            is_reading = method == "GET" or name in READING_POSTS
+            assert is_reading or name == "POST /v1/access/logout" or need.is_open, name
         elif "submit" in need.rights:
             answer = await ask(api, method, path, keys["submitter"])
             assert answer.status not in (401, 403), (name, answer)
