@@ -118,6 +118,17 @@ async def jobs_with_keys_locks_and_limits(caller: Caller) -> AsyncIterator[None]
 
 
 @kind
+async def a_spent_budget(caller: Caller) -> AsyncIterator[None]:
+    budget = {"budget": "100/month", "when_spent": "fail"}
+    await caller.site.admin.must("PUT", f"/v1/limits/{ENCRYPTED}.tokens", budget)
+    charged = {"queue": QUEUE, "keys": {"tokens": "ann"}, "costs": {"tokens": 100}}
+    await output(caller, await submit(caller, **charged))
+    yield
+    job = await caller.must("GET", f"/v1/jobs/{await submit(caller, **charged)}?wait=60")
+    assert job["error_type"] == "BudgetSpent", job
+
+
+@kind
 async def records_of_a_chord(caller: Caller) -> AsyncIterator[None]:
     member = {"payload": {"result": 1}, "pinned": True, "final": True, "ttl_seconds": 86_400}
     await caller.must("POST", "/v1/broker/records", {"put": {**member, "name": "chord/a"}})
@@ -402,6 +413,7 @@ UNUSED: dict[str, str] = {
         ("cell_identity", "cells", "cell_clusters", "placements", "shard_map", "shard_change"),
         "It needs cells; see tests/cells.",
     ),
+    "failed_steps": "It holds no work, but only the workers that a step's next try avoids.",
     "streamed_calls": "It holds no work. test_streamed_calls follows it to a new leader.",
     "erasures": "It holds no work. test_erased_jobs follows it through a snapshot.",
     **dict.fromkeys(("scrub_requests", "cleaned_stores"), "It holds no work; see test_scrubs."),
