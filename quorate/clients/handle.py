@@ -115,8 +115,7 @@ class Handle(_InBatch, Generic[R]):
         before. It yields a `Gap` when some values are no longer stored on any node.
 
         Args:
-            step: Yield only the values that this step or call sends, or a step whose name is a
-                tuple that begins with this name.
+            step: Yield only the values that this step sends.
             only_new: Skip the values that were sent before this call.
             after: The `position` of an earlier stream of this job. The stream continues there,
                 and yields every later `Restart`. None and an empty string mean no position.

@@ -95,7 +95,7 @@ class Stream(Generic[R]):
             return
         chunk = _read_chunk(data)
         step = bytes(chunk.step)
-        if not self._wants(step):
+        if self._step_filter not in (None, step):
             return
         if kind == "piece":
             self._received_steps.add(step)
@@ -104,11 +104,6 @@ class Stream(Generic[R]):
         elif self._is_resumed or step in self._received_steps:  # Else there is nothing to discard.
             self._received_steps.discard(step)
             yield Restart(_decode_step_name(step))
-
-    def _wants(self, step: bytes) -> bool:
-        """The name of a call also selects the steps of the called job, which are pairs."""
-        wanted = self._step_filter
-        return wanted is None or step == wanted or step.startswith(b"[%b," % wanted)
 
     @property
     def step(self) -> Any:

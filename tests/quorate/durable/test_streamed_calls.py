@@ -155,8 +155,7 @@ async def test_parallel_calls_and_their_steps_keep_their_names(cluster: Observed
     job = await agent.submit()
     await page.follow(job)
     assert page.shown == {(f"call {n}", "write"): [2] for n in range(count)}
-    for step in "call 1", ("call 1", "write"):
-        assert [item async for item in job.stream(step=step)][-1:] == [2]
+    assert [item async for item in job.stream(step=("call 1", "write"))][-1:] == [2]
 
 
 @simulation()
