@@ -6,6 +6,7 @@ hidden names and links. This matcher lists only the folders in which a wildcard 
 
 from __future__ import annotations
 
+import errno
 import glob
 import os
 import re
@@ -25,14 +26,17 @@ from ..wire.parsing.url_credential_masking import mask_url_credentials, strip_pa
 
 WILDCARD = re.compile(r"[*?[]")
 UNFINISHED_OUTPUT = "_temporary"  # the folder in which Spark and Hadoop write before they commit
+RECOVERED_FILES = "lost+found"  # the folder at the top of a volume that only root can read
+# Matches `folder/?.csv`, but neither `a.csv?1` nor `download?file=a.csv`.
+_QUERY_AS_WILDCARD = re.compile(r"[^?]*/[^/.?]*\?[^=/]*(/.*)?\.[A-Za-z]{2,7}")
 _SERVER = re.compile(r"https?://[^/]*/?")
 _PERCENT_ENCODED = re.compile(r"(%[0-9A-Fa-f]{2})+")
 
 Kind = Literal["file", "folder", "link", "missing"]
 
 
-class AmbiguousFolder(NonRetryable):
-    """A match lies in a folder that may hold either the user's data or a tool's own files."""
+class AmbiguousPattern(NonRetryable):
+    """A pattern may match something other than the user's data, such as a tool's own files."""
 
 
 class Match(NamedTuple):
@@ -68,6 +72,8 @@ class _Disk:
 
     def is_match(self, name: str, part: str) -> bool:
         if name.startswith(".") and not part.startswith("."):
+            return False
+        if name == RECOVERED_FILES:
             return False
         if name == UNFINISHED_OUTPUT and not part.startswith("_"):
             return False
@@ -149,6 +155,11 @@ class _Site(_Store):
 
     def __init__(self, file_system: Any, pattern: str) -> None:
         super().__init__(file_system)
+        if _QUERY_AS_WILDCARD.fullmatch(pattern):
+            raise AmbiguousPattern(
+                f"The `?` after {strip_credentials(pattern.partition('?')[0])} is not a wildcard, "
+                "because it starts the query of an HTTP URL. Write `*` instead."
+            )
         _, _, self._query = self.split(pattern)
 
     def split(self, pattern: str) -> tuple[str, str, str]:
@@ -201,7 +212,7 @@ def local_matches(pattern: str) -> list[Match]:
 def remote_matches(file_system: Any, pattern: str, address: str) -> list[Match]:
     """Returns the file or folder of that name, or else the matches in the order of their names.
 
-    `file_system` and `pattern` are the result of connecting to `address`. Raises AmbiguousFolder,
+    `file_system` and `pattern` are the result of connecting to `address`. Raises AmbiguousPattern,
     or an OSError that names an unreadable folder."""
     if is_http(file_system):
         folders: _Disk = _Site(file_system, pattern)
@@ -219,6 +230,20 @@ def remote_matches(file_system: Any, pattern: str, address: str) -> list[Match]:
 def has_wildcard(file_system: Any, pattern: str) -> bool:
     path = _Site(file_system, pattern).split(pattern)[1] if is_http(file_system) else pattern
     return bool(WILDCARD.search(path))
+
+
+def _underscore_advice(part: str, below: str) -> str:
+    """`[!_]*` matches exactly one level of folders, so it alone cannot replace `**`."""
+    if part == "**":
+        return (
+            "Move that folder away, or use two patterns, because one would miss files: in place "
+            f"of `**` and what follows it, use both `{below}` and `[!_]*/**/{below}`. To include "
+            "such folders, write `?*` for `[!_]*`."
+        )
+    return (
+        f"For that level of folders, replace `{part}` with `[!_]*` to skip such folders, or with "
+        "`?*` to include them."
+    )
 
 
 class _Search:
@@ -294,7 +319,7 @@ class _Search:
                 if part == "**" and listed == "link" and self._is_circle(path, above):
                     continue
                 for match in self._walk(f"{path}/", parts if part == "**" else rest, above):
-                    self._require_unambiguous(path, part)
+                    self._require_unambiguous(path, part, rest)
                     yield match
             elif kind == "folder":
                 yield (f"{path}/" if part.endswith("/") else path), kind
@@ -310,15 +335,14 @@ class _Search:
         target = self._folders.real_path(link)
         return any(Path(self._folders.real_path(each)).is_relative_to(target) for each in parents)
 
-    def _require_unambiguous(self, folder: str, part: str) -> None:
+    def _require_unambiguous(self, folder: str, part: str, rest: Sequence[str]) -> None:
         """Spark, Hive and pyarrow skip a folder such as `_delta_log`, and a shell does not."""
         name = unquote(folder.rpartition("/")[2])
         if part.startswith("*") and name.startswith("_") and "=" not in name:
-            raise AmbiguousFolder(
+            raise AmbiguousPattern(
                 f"The pattern matches files in {self._shown(f'{folder}/')}, but tools such as "
-                "Spark keep their own files in folders that start with an underscore. For that "
-                f"level of folders, replace `{part}` with `[!_]*` to skip such folders, or with "
-                "`?*` to include them."
+                "Spark keep their own files in folders that start with an underscore. "
+                + _underscore_advice(part, "/".join(rest))
             )
 
     def _shown(self, folder: str) -> str:
@@ -332,6 +356,11 @@ class _Search:
         except (FileNotFoundError, NotADirectoryError):
             pass
         except Exception as error:  # Each storage library has its own exceptions.
+            if isinstance(error, OSError) and error.errno == errno.ELOOP:
+                return  # A link that leads to itself has no target, like a broken link.
             reason = strip_credentials(str(error) or type(error).__name__)
-            failure = OSError(f"The folder {self._shown(folder)} cannot be read: {reason}")
+            failure = OSError(
+                f"The folder {self._shown(folder)} cannot be read: {reason.rstrip('.')}. "
+                "Make the folder readable, or use a pattern that does not match it."
+            )
             raise failure from (None if self._query else error)  # The query may be a signature.

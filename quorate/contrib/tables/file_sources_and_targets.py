@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib.util import find_spec
@@ -20,7 +22,7 @@ from ...wire.outgoing.timed_file_system import connected
 from ...wire.self_cleaning_temp_folders import LockedTempFolder
 from ..file_patterns import (
     WILDCARD,
-    AmbiguousFolder,
+    AmbiguousPattern,
     has_wildcard,
     is_http,
     local_matches,
@@ -52,7 +54,7 @@ def open_source_file(
     with LockedTempFolder("quorate-load-") as folder:
         try:
             files = _download(file.path, folder) if "://" in file.path else _local_files(file.path)
-        except AmbiguousFolder as error:
+        except AmbiguousPattern as error:
             raise LoadRefused(str(error)) from None
         if not files:
             raise LoadRefused(f"No file matches {strip_credentials(file.path)}.")
@@ -223,15 +225,26 @@ class TargetFile:
             with _connected(self._address) as (filesystem, target):
                 put_whole_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
         else:
-            with part.open("rb") as file:
-                sync_file(file.fileno())
-            part.replace(self._path.with_name(name))
-            sync_folder(self._path.parent)
+            _replace_local_file(part, self._path.with_name(name))
         return count
 
     def close(self) -> None:
         self._store.close()
         self._temp_folder.close()
+
+
+def _replace_local_file(part: Path, target: Path) -> None:
+    """Keep the target's mode, and follow a link, which may lead to another file system."""
+    target = Path(os.path.realpath(target))
+    with LockedTempFolder(f".{target.name}.", ".loading", target.parent) as folder:
+        moved = folder / part.name
+        shutil.move(part, moved)
+        with moved.open("rb") as file:
+            with suppress(FileNotFoundError, PermissionError):  # Some file systems have no modes.
+                shutil.copymode(target, moved)
+            sync_file(file.fileno())
+        moved.replace(target)
+    sync_folder(target.parent)
 
 
 def _for_parquet(name: str, type_name: str) -> str:

@@ -6,6 +6,7 @@ By default s3fs reads ten parts of 50 MiB at once and copies each, which is too 
 from __future__ import annotations
 
 import secrets
+import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -33,14 +34,41 @@ def put_whole_file(files: Any, path: Path, target: str) -> None:
     if "sftp" not in files.protocol:
         put_file(files, path, target)
         return
-    part = f"{target.rpartition('/')[0]}/.quorate-{secrets.token_hex(8)}.part"
+    target, mode = _real_path_and_mode(files, target)
+    folder = f"{target.rpartition('/')[0]}/"
+    part = f"{folder}.quorate-{secrets.token_hex(8)}.part"
     try:
-        put_file(files, path, part)
+        _put_with_mode(files, path, part, mode)
         rename_over_sftp(files, part, target)
-    except BaseException:
+    except BaseException as error:
         with suppress(Exception):  # The connection may be broken, and the first error matters.
             files.rm_file(part)
+        if isinstance(error, PermissionError):
+            raise PermissionError(
+                f"Cannot write {target}: {error}. The upload uses a temporary file, so the SFTP "
+                f"account needs the right to create and rename files in {folder}."
+            ) from error
         raise
+
+
+def _real_path_and_mode(files: Any, target: str) -> tuple[str, int | None]:
+    """Follows a link. The mode is None for a new file, or if the account may only write."""
+    mode = None
+    with suppress(FileNotFoundError, PermissionError):
+        if stat.S_ISLNK(sized(files, "ftp.lstat", 0)(target).st_mode or 0):
+            target = sized(files, "ftp.normalize", 0)(target)
+        mode = sized(files, "ftp.stat", 0)(target).st_mode
+    return target, None if mode is None else mode & 0o777
+
+
+def _put_with_mode(files: Any, path: Path, part: str, mode: int | None) -> None:
+    if mode is None:
+        put_file(files, path, part)
+        return
+    files.create_empty(part, mode | stat.S_IWUSR)
+    put_file(files, path, part)
+    with suppress(OSError):  # This only undoes the server's umask, and some servers have no chmod.
+        sized(files, "ftp.chmod", 0)(part, mode)
 
 
 def rename_over_sftp(files: Any, part: str, target: str) -> None:

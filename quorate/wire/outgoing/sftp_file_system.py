@@ -9,6 +9,7 @@ from typing import Any
 
 import paramiko
 from fsspec.implementations.sftp import SFTPFileSystem
+from paramiko.sftp import CMD_CLOSE, CMD_OPEN, SFTP_FLAG_CREATE, SFTP_FLAG_WRITE
 
 from .known_hosts import SSH_PORT, KnownHost
 
@@ -38,6 +39,14 @@ class CheckedSFTPFileSystem(SFTPFileSystem):  # type: ignore[misc]
         except BaseException:
             close()
             raise
+
+    def create_empty(self, path: str, mode: int) -> None:
+        """paramiko's `open` sends no mode, so others could open the file before a `chmod`."""
+        attributes = paramiko.SFTPAttributes()
+        attributes.st_mode = mode
+        flags = SFTP_FLAG_CREATE | SFTP_FLAG_WRITE
+        _, response = self.ftp._request(CMD_OPEN, path, flags, attributes)
+        self.ftp._request(CMD_CLOSE, response.get_binary())
 
     @classmethod
     def _strip_protocol(cls, path: str) -> str:

@@ -19,6 +19,8 @@ from quorate.tables import LoadRefused, copy
 
 duckdb = pytest.importorskip("duckdb")
 
+MIDNIGHT = "2027-01-05 00:00:00"
+
 
 @pytest.fixture(params=["", "file://"], ids=["disk", "fsspec"])
 def lake(request: pytest.FixtureRequest, tmp_path: Path) -> str:
@@ -114,11 +116,32 @@ def test_a_match_in_a_folder_with_an_underscore_needs_a_decision(
     shop: Shop, tmp_path: Path, lake: str
 ) -> None:
     write_ids(tmp_path, "_old/a.csv", "new/a.csv")
-    for pattern in ("*/a.csv", "**/*.csv"):
-        with pytest.raises(LoadRefused, match=r"_old/.*`\[!_\]\*`.*`\?\*`"):
-            load(shop, f"{lake}/{pattern}")
+    with pytest.raises(LoadRefused, match=r"_old/.*`\[!_\]\*`.*`\?\*`"):
+        load(shop, f"{lake}/*/a.csv")
     assert load(shop, f"{lake}/[!_]*/a.csv") == [(2,)]
     assert load(shop, f"{lake}/?*/a.csv") == [(1,), (2,)]
+
+
+def test_the_advice_for_two_stars_covers_every_depth(shop: Shop, tmp_path: Path, lake: str) -> None:
+    write_ids(tmp_path, "top.csv", "_meta/a.csv", "eu/2027/a.csv", "eu/a.csv")
+    with pytest.raises(LoadRefused, match=r"_meta/.*both `\*\.csv` and `\[!_\]\*/\*\*/\*\.csv`"):
+        load(shop, f"{lake}/**/*.csv")
+    assert load(shop, f"{lake}/*.csv") == [(1,)]
+    assert load(shop, f"{lake}/[!_]*/**/*.csv") == [(3,), (4,)]
+    assert load(shop, f"{lake}/?*/**/*.csv") == [(2,), (3,), (4,)]
+
+
+@pytest.mark.parametrize("pattern", ["*/*.csv", "**/*.csv", "*/a.csv"])
+def test_wildcards_skip_lost_and_found(shop: Shop, tmp_path: Path, lake: str, pattern: str) -> None:
+    write_ids(tmp_path, "day/a.csv", "lost+found/a.csv")
+    assert load(shop, f"{lake}/{pattern}") == [(1,)]
+    assert load(shop, f"{lake}/lost+found/*.csv") == [(2,)]
+
+
+def test_a_link_to_itself_is_skipped(shop: Shop, tmp_path: Path, lake: str) -> None:
+    write_ids(tmp_path, "a.csv")
+    (tmp_path / "loop.csv").symlink_to("loop.csv")
+    assert load(shop, f"{lake}/*.csv") == [(1,)]
 
 
 def test_links_are_followed_but_not_in_circles(shop: Shop, tmp_path: Path, lake: str) -> None:
@@ -142,7 +165,7 @@ def test_an_unreadable_folder_fails_the_load(
         return scandir(path)
 
     monkeypatch.setattr(os, "scandir", refusing)
-    with pytest.raises(OSError, match=r"closed/ cannot be read.*Permission denied"):
+    with pytest.raises(OSError, match=r"closed/ cannot be read.*Permission denied.*Make"):
         load(shop, f"{lake}/{pattern}")
     assert load(shop, f"{lake}/o*/*.csv") == [(1,)]
 
@@ -150,6 +173,29 @@ def test_an_unreadable_folder_fails_the_load(
 def test_a_single_file_has_its_partition_columns(shop: Shop, tmp_path: Path, lake: str) -> None:
     write_parquet(tmp_path / "region=eu/a.parquet", "1 AS id")
     assert load(shop, f"{lake}/region=eu/a.parquet") == [(1, "eu")]
+
+
+@pytest.mark.parametrize(
+    ("folder", "own", "loaded"),
+    [("01", "1", 1), ("1", "'1'", "1"), ("2027-01-05", "TIMESTAMP '2027-01-05'", MIDNIGHT)],
+)
+def test_a_files_own_column_keeps_its_type_in_a_partition_folder(
+    shop: Shop, tmp_path: Path, folder: str, own: str, loaded: object
+) -> None:
+    write_parquet(tmp_path / f"part={folder}/shop=7/a.parquet", f"{own} AS Part")
+    assert load(shop, f"{tmp_path}/**/a.parquet") == [(loaded, 7)]
+
+
+@pytest.mark.parametrize("value", ["all", "1.5"])
+def test_a_partition_folder_must_fit_the_column_of_other_files(
+    shop: Shop, tmp_path: Path, value: str
+) -> None:
+    write_parquet(tmp_path / "month=01/a.parquet", "1 AS id, 1 AS month")
+    write_parquet(tmp_path / "month=02/a.parquet", "2 AS id")
+    assert load(shop, f"{tmp_path}/*/a.parquet") == [(1, 1), (2, 2)]
+    write_parquet(tmp_path / f"month={value}/a.parquet", "3 AS id")
+    with pytest.raises(LoadRefused, match=f"`month={value}` does not fit"):
+        load(shop, f"{tmp_path}/*/a.parquet")
 
 
 def test_a_partition_folder_must_agree_with_the_files_column(
@@ -261,3 +307,30 @@ def test_a_url_may_have_a_query(shop: Shop, tmp_path: Path, site: str) -> None:
         assert "expired" not in str(refused.value)
     with pytest.raises(LoadRefused, match="query"):
         copy(f"{tmp_path}/signed/a.parquet", f"{site}/b.csv?Signature=a")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("pattern", ["in/?.csv", "in?.csv", "?/day=1/a.csv"])
+def test_a_question_mark_is_no_wildcard_over_http(
+    shop: Shop, tmp_path: Path, site: str, pattern: str
+) -> None:
+    write_ids(tmp_path, "in/a.csv")
+    with pytest.raises(LoadRefused, match="starts the query"):
+        load(shop, f"{site}/{pattern}")
+
+
+@pytest.mark.real
+def test_a_query_parameter_may_name_the_file(shop: Shop, tmp_path: Path, site: str) -> None:
+    write_ids(tmp_path, "download")
+    assert load(shop, f"{site}/download?file=a.csv") == [(1,)]
+
+
+def test_a_replaced_target_keeps_its_mode_and_its_link(tmp_path: Path) -> None:
+    write_ids(tmp_path, "source.csv", "private/real.csv")
+    real = tmp_path / "private/real.csv"
+    real.chmod(0o600)
+    (tmp_path / "link.csv").symlink_to(real)
+    copy(f"{tmp_path}/source.csv", f"{tmp_path}/link.csv")
+    assert (tmp_path / "link.csv").is_symlink()
+    assert real.read_text() == "id\n1\n"
+    assert real.stat().st_mode & 0o777 == 0o600
