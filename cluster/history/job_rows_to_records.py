@@ -392,7 +392,8 @@ def _needs_column(needs: list[Needs | KeyRow | None]) -> list[bytes]:
 def _needs_prefix_and_suffix(key: str) -> tuple[bytes, bytes]:
     """Returns the constant prefix and suffix of the encoded `needs` field for jobs whose only limit
     key is named `key`. Only the key's value then has to be encoded for each job."""
-    encoded, value = _encode(((), (((key, "", 1, False),), None))), _encode("")
+    encoded = _encode(((), (((key, "", 1, False),), None)))
+    value = _encode("")
     offset = encoded.rindex(value)
     return encoded[:offset], encoded[offset + len(value) :]
 

@@ -139,7 +139,8 @@ async def survives_interruptions(
     """
     from .durable_interruption_check import InterruptionCheck
 
-    stub, script = _stub_for(task, context), StepScript(steps or {}, answers or {})
+    stub = _stub_for(task, context)
+    script = StepScript(steps or {}, answers or {})
     outcome = await InterruptionCheck(task, _encode_payload(task, payload), stub, script).survive(
         _event_pairs(events)
     )

@@ -331,7 +331,8 @@ class MemoryNode(SingleNode):
     async def charge(self, job: Assignment, used: Mapping[str, int], *, has_replayed: bool) -> None:
         """Reports an attempt's costs just before its end. This node has no journals, so it must be
         told that the totals also cover earlier attempts."""
-        job_keys, row = self.state.tables.job_keys, self.state.tables.jobs.row(job.job_id)
+        job_keys = self.state.tables.job_keys
+        row = self.state.tables.jobs.row(job.job_id)
         if row is None:
             return
         if has_replayed:
@@ -346,7 +347,8 @@ class MemoryNode(SingleNode):
     def set_next_costs(self, job_id: int, *, is_suspended: bool) -> None:
         """This node takes a resumption for a start, which stands for the function's next step. That
         step is free under a key with `costs`."""
-        job_keys, estimates = self.state.tables.job_keys, self._estimates.pop(job_id, None)
+        job_keys = self.state.tables.job_keys
+        estimates = self._estimates.pop(job_id, None)
         if job_id not in job_keys.jobs or not (is_suspended or estimates):
             return
         keys = estimates or job_keys.of(job_id)

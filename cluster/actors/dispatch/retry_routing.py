@@ -68,7 +68,8 @@ class RetryRouter:
 
     def review(self) -> None:
         """Return as many retries to their lines as may start now."""
-        retries, pools = self._ready.retries, self._registry.capacity
+        retries = self._ready.retries
+        pools = self._registry.capacity
         if self._raft.now_ms >= self._cleaned_ms + REVIEW_MS:
             self._cleaned_ms = self._raft.now_ms
             retries.forget_departed()

@@ -99,7 +99,8 @@ class ChunkReader:
     def _next_chunks(self, form: EventFormat, until: ChunkPosition) -> bytes:
         if (buffer := self._buffer) is None:
             return b""
-        view, streams = self.view, self._streams
+        view = self.view
+        streams = self._streams
         attempt, number = self.place
         if not number and view.state == lifecycle.RUNNING:
             skipped = range(attempt, buffer.first_attempt_from(attempt))
@@ -115,7 +116,8 @@ class ChunkReader:
     @property
     def may_lack_chunks(self) -> bool:
         """Whether the worker may still resend the ended job's last chunks to this new leader."""
-        place, view = self.place, self.view
+        place = self.place
+        view = self.view
         if place == STREAM_START or place[0] > view.attempt or not self._streams.is_new_leader:
             return False
         buffer = self._buffer
@@ -132,7 +134,8 @@ class ChunkReader:
         none after the last attempt that the client has in full. The job's worker is alive and would
         still have such chunks, but has reported none to this leader.
         """
-        raft, view = self._services.raft, self.view
+        raft = self._services.raft
+        view = self.view
         attempt, number = self.place
         ends = self._streams.chunk_counts_of(view.id)
         if number or any(count for each, count in ends.items() if each >= attempt):

@@ -120,14 +120,16 @@ class MergedChunkReader:
         if not is_over:
             return b""
         del self._open[number]
-        form, place = self._own_format(name), self._own.place
+        form = self._own_format(name)
+        place = self._own.place
         return (reader.has_ended and reader.final_events(form, place)) or form.move(place)
 
     async def _reach(self, call: StreamedCall) -> bytes:
         """Opens the next call, and returns the events that precede its chunks. Only the last event
         has the new position, so a client that resumes between them gets all of them again."""
         steps = self._close_earlier_call(call) if call.repeats_job else []
-        name, place = self._name_of(call), self._own.place
+        name = self._name_of(call)
+        place = self._own.place
         before = self._own_format(name)
         is_open = await self._open_call(self._calls_reached, STREAM_START)
         self._calls_reached += 1

@@ -267,7 +267,8 @@ async def get_linked(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
 )  # fmt: skip
 async def answer_linked(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The link needs no API key and accepts only one answer."""
-    services, row = call.services, _question_of_link(call)
+    services = call.services
+    row = _question_of_link(call)
     tenant = services.data_keys.owner_of(row.to)
     prefix = "" if tenant == NO_TENANT else f"{tenant}."
     link_description = f"the link sent to {row.to.removeprefix(prefix)}"

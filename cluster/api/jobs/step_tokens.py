@@ -36,7 +36,8 @@ async def answer_token_moves(
 ) -> dict[int, wire.MoveAnswer]:
     """Returns the answers by the positions of the moves. A step that has to wait costs no log
     entry. Raises ProblemError."""
-    answers, proposed = dict[int, wire.MoveAnswer](), list[int]()
+    answers = dict[int, wire.MoveAnswer]()
+    proposed = list[int]()
     for position, move in moves.items():
         if (answer := _answer_without_token(services, move)) is not None:
             answers[position] = answer
@@ -62,7 +63,9 @@ def _step_of(move: wire.Move) -> StepId:
 
 def _answer_without_token(services: Services, move: wire.Move) -> wire.MoveAnswer | None:
     """Returns the answer, or None if the step can take a token now."""
-    state, waits, step = services.raft.state, services.ready.token_waits, _step_of(move)
+    state = services.raft.state
+    waits = services.ready.token_waits
+    step = _step_of(move)
     job = wait_reasons.live_row(state, step.job_id)
     if job is None or not PRINCIPAL.get().sees(job.spec_row.spec.queue):
         return rejected_move_answer(Rejected.UNKNOWN_JOB)
@@ -85,9 +88,11 @@ def _due_times(
     services: Services, job: Job, step: StepId, now_ns: int
 ) -> list[tuple[int, LimitCheck]]:
     """Returns when each of the job's rates has a token that is not kept for another step."""
-    state, found = services.raft.state, []
+    state = services.raft.state
+    found = []
     for check in step_rates(state, job):
-        rate, due_ns = check.limit.rate, token_due_ns(state, check)
+        rate = check.limit.rate
+        due_ns = token_due_ns(state, check)
         if kept := services.ready.token_waits.kept(check.subject, now_ns, step):
             due_ns = max(due_ns, check.limit.opens_ns(now_ns)) + kept * rate.interval_ns
         found.append((due_ns, check))

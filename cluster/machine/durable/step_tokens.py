@@ -43,7 +43,8 @@ def token_due_ns(state: State, check: LimitCheck) -> int:
 
 def take_token(state: State, job_id: int, attempt: int) -> Rejected | int:
     """Take a token under all of the job's rates and return 0, or take none."""
-    tables, now_ns = state.tables, state.now_ms * MS_NS
+    tables = state.tables
+    now_ns = state.now_ms * MS_NS
     job = tables.jobs.row(job_id)
     if job is None or job.state != lifecycle.RUNNING or job.attempt != attempt:
         return Rejected.STALE_ATTEMPT

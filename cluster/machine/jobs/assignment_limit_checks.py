@@ -364,7 +364,8 @@ class _Admission:
 
     def _note_further_start(self, job_id: int) -> None:
         """A durable function's next report also replaces the estimate of this start."""
-        tables, job = self._tables, self._tables.jobs.row(job_id)
+        tables = self._tables
+        job = self._tables.jobs.row(job_id)
         if self._state.level >= LEVEL_18 and job is not None:
             tables.job_keys.charges.add(
                 job, [(key, key.cost) for key in tables.job_keys.of(job_id)]

@@ -94,7 +94,8 @@ def _rows_of(text: str) -> list[Row]:
 
 def _split(text: str, delimiter: str) -> list[Row]:
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter)
-    rows, line = [], 1
+    rows = []
+    line = 1
     try:
         for cells in reader:
             if any(cell.strip() for cell in cells):

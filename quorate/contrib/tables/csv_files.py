@@ -247,7 +247,8 @@ def csv_query(
         raise ValueError(f"`decimal` must be '.' or ',', not {options.decimal!r}.")
     if options.skip < 0:
         raise ValueError(f"`skip` must not be negative, but is {options.skip}.")
-    shapes, may_group = [], False
+    shapes = []
+    may_group = False
     for number, file in enumerate(files):
         with _refusing(file):
             utf8 = _as_utf8(file.path, options.encoding, folder / f"utf-8-{number}.csv")

@@ -434,7 +434,8 @@ class ReadyQueues:
             return False
         if self._add_if_cleaning_up(entry):
             return True
-        lane, row = entry.spec_row.lane, self._keys.jobs.get(entry.id)
+        lane = entry.spec_row.lane
+        row = self._keys.jobs.get(entry.id)
         is_plain = row is None and self._functions.is_suspended(entry.id, entry.attempt)
         if is_plain and self._lane(lane).add_resuming(to_queue_entry(entry)):
             return True
