@@ -270,9 +270,7 @@ def _custom_decoder(kind: Any) -> Callable[[bytes], Any] | None:
     origin = typing.get_origin(kind) or kind
     if origin not in (Counter, OrderedDict):
         return None
-    keys = *typing.get_args(kind)
-    items = Any
-    *_ = Any
+    keys, items, *_ = (*typing.get_args(kind), Any, Any)
     mapping: Any = dict
     decode = decoders.decoder(mapping[keys, items], dec_hook=from_plain).decode
     return lambda raw: origin(decode(raw))
