@@ -76,6 +76,16 @@ async def test_each_job_of_a_group_keeps_its_own_data(desk: Desk, edit: Edit) ->
     assert await payloads_of(desk, job_ids) == orders
 
 
+@pytest.mark.parametrize("value", [0, 7])
+async def test_a_new_value_may_equal_many_others(desk: Desk, value: int) -> None:
+    payloads = [{"retries": 5, "rows": [value] * 1001, "id": f"n{number}"} for number in range(2)]
+    job_ids = await open_group(desk, payloads)
+    await edit_example(desk, lambda job: job.update(retries=value))
+    await desk.at.click("Replay 2 jobs")
+    await desk.at.closes_dialog()
+    assert await payloads_of(desk, job_ids) == [each | {"retries": value} for each in payloads]
+
+
 CONVERSION = "may be a conversion"
 AMBIGUOUS: list[tuple[Edit, str]] = [
     (lambda job: job.update(amont=str(job["amont"])), CONVERSION),
@@ -83,6 +93,7 @@ AMBIGUOUS: list[tuple[Edit, str]] = [
     (lambda job: job.update(price={"net": job.pop("amont")}), CONVERSION),
     (lambda job: job["items"][0].update(qty=job.pop("amont") + 1), CONVERSION),
     (lambda job: job.update(lines=[{**job.pop("items")[0], "qty": 1}]), CONVERSION),
+    (lambda job: job.update(archive=job["amont"], amont=77), CONVERSION),
     (lambda job: job.update(id=job["amont"], amont=job["id"]), "have changed places"),
     (lambda job: job["a/b"].reverse(), "have changed places"),
     (lambda job: job.update(items=[{"sku": "A"}, {"sku": "B"}]), "unclear which items"),

@@ -132,15 +132,24 @@ function leavesOf(value, path = "") {
   return Object.entries(value).flatMap(([name, inner]) => leavesOf(inner, pointerTo(path, name)));
 }
 
+/** The node compares at most 1,000 paths, and the guards need their share. */
+const SOURCES_MAX = 500;
+
+/** Returns the new values that may be copies of other values, as texts. 5 may be a copy of "5". */
+function writtenTexts(changes) {
+  const written = changes.flatMap((change) => leavesOf(change.value ?? null));
+  return new Set(written.filter((leaf) => !isCommon(leaf.value)).map((leaf) => `${leaf.value}`));
+}
+
 /** Returns the tests with which the node compares each job with the example: the `guards`, and the
- * `sources` from which the user may have copied a new value. 5 may be a copy of "5". */
+ * `sources` from which the user may have copied a new value. */
 export function comparisonOf(changes, example) {
   const guards = guardsOf(changes);
-  const written = changes.flatMap((change) => leavesOf(change.value ?? null));
-  const texts = new Set(written.map((leaf) => `${leaf.value}`));
+  const texts = writtenTexts(changes);
   const sources = leavesOf(example)
     .filter((leaf) => texts.has(`${leaf.value}`))
     .filter((leaf) => !guards.some((guard) => guard.path === leaf.path))
+    .slice(0, SOURCES_MAX)
     .map((leaf) => ({ op: "test", ...leaf }));
   return { guards, sources };
 }
@@ -154,18 +163,27 @@ function kindOf(value) {
 const changesKind = ({ op, old, value }) =>
   op === "replace" && old !== null && value !== null && kindOf(old) !== kindOf(value);
 
+/** Returns what makes one of the changes look like a conversion, or undefined. */
+function signOfConversion(change, changes) {
+  const otherWrites = changes.filter((other) => other !== change && "value" in other);
+  if (change.op === "remove" && otherWrites.length) return "removes it and sets another value";
+  if (changesKind(change)) return "changes its type";
+  const texts = writtenTexts(otherWrites);
+  const isMoved = change.op === "replace" && texts.has(`${change.old}`);
+  return isMoved ? "moves its value to another field" : undefined;
+}
+
 /** Returns why the changes cannot be told from a conversion, or undefined. `differingPaths` are the
  * paths at which other jobs have other values than the example. */
 export function conversionProblem(changes, differingPaths) {
-  const writes = changes.some((change) => "value" in change);
   const suspect = changes
     .filter((change) => differingPaths.includes(change.path))
-    .find((change) => (change.op === "remove" ? writes : changesKind(change)));
+    .find((change) => signOfConversion(change, changes));
   if (!suspect) return undefined;
-  const edit = suspect.op === "remove" ? "removes it and sets another value" : "changes its type";
-  return `The jobs differ in ${placeOf(suspect.path)}, and this edit ${edit}. That may be a ` +
+  const sign = signOfConversion(suspect, changes);
+  return `The jobs differ in ${placeOf(suspect.path)}, and this edit ${sign}. That may be a ` +
     "conversion, which would give every job the example's result. To rename a field, leave its " +
-    `value unchanged. ${ALTERNATIVES}`;
+    `value unchanged, and confirm the rename below if the dialog asks. ${ALTERNATIVES}`;
 }
 
 /** Returns the JSON Patch. Unless it `overwrites`, it fits only jobs that lose no value of their
