@@ -64,7 +64,8 @@ class Founders:
 
     async def level(self) -> int:
         await self.client.submit("probe")
-        return int((await self.client.cluster())["feature_level"]["level"])
+        status = await self.client.cluster(consistency="leader")  # A follower may lag.
+        return int(status["feature_level"]["level"])
 
 
 @pytest.fixture

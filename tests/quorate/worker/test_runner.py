@@ -457,6 +457,9 @@ async def test_each_job_is_stopped_at_its_own_timeout(
     assert first[2:5] == ["timeout", "ran longer than its timeout of 1 s", True]
 
 
+KEEPS_BACKOFF = (False, False, False, True)  # The last four fields of `FailedItem`.
+
+
 @pytest.mark.parametrize(
     ("error", "reported"),
     [
@@ -464,8 +467,8 @@ async def test_each_job_is_stopped_at_its_own_timeout(
         (ValueError(), ["ValueError", "ValueError", True]),
         (NonRetryable("never"), ["NonRetryable", "never", False]),
         (LookupError("declared"), ["LookupError", "declared", False]),
-        (HttpFailed("busy", 30), ["HttpFailed", "busy", True, 30_000]),
-        (HttpFailed("busy", 0), ["HttpFailed", "busy", True, 0]),
+        (HttpFailed("busy", 30), ["HttpFailed", "busy", True, 30_000, *KEEPS_BACKOFF]),
+        (HttpFailed("busy", 0), ["HttpFailed", "busy", True, 0, *KEEPS_BACKOFF]),
         (RetryLater(7, "not yet"), ["retry_later", "not yet", True, 7_000, True]),
     ],
     ids=repr,
