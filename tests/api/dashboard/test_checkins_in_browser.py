@@ -31,4 +31,5 @@ async def test_the_next_runs_of_a_schedule_name_the_zone_they_are_shown_in() -> 
         )
         await at.open("#schedules?schedule=night")
         await at.sees("(Asia/Tokyo)")
-        await at.sees("18:00 UTC")
+        await at.sees("03:00 UTC+09:00")
+        assert "18:00 UTC" in await at.page.locator(".coming time").first.get_attribute("title")
