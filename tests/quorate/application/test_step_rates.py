@@ -374,7 +374,9 @@ async def test_a_wait_for_a_token_keeps_locks_and_concurrency_limits(
     assert balances == [*range(7)]
 
 
-@pytest.mark.parametrize("form", ["timeout", "wait_for", "wait_for of a task", "late wait_for"])
+@pytest.mark.parametrize(
+    "form", ["timeout", "timeout of a task", "wait_for", "wait_for of a task", "late wait_for"]
+)
 async def test_a_wait_for_a_token_does_not_count_against_the_functions_timeout(
     site: Site, form: str
 ) -> None:
@@ -385,6 +387,9 @@ async def test_a_wait_for_a_token_does_not_count_against_the_functions_timeout(
         if form == "timeout":
             async with asyncio.timeout(4):
                 await ctx.run("send", provider.call)
+        elif form == "timeout of a task":
+            async with asyncio.timeout(4):
+                await asyncio.ensure_future(ctx.run("send", provider.call))
         elif form == "wait_for":
             await asyncio.wait_for(ctx.run("send", provider.call), 4)
         else:
@@ -420,6 +425,58 @@ async def test_a_timeout_runs_on_when_the_token_has_come(
     await deploy(site, send, "declared task", "1/m", timeout=attempt_timeout)
     await finish(await submit(site, 1))
     assert (len(provider.times), round(provider.span)) == (2, seconds_left)
+
+
+@pytest.mark.parametrize("work", ["step", "event", "gather", "wait", "group", "loop", "task"])
+async def test_a_timeout_that_guards_other_work_runs_during_a_wait_for_a_token(
+    site: Site, work: str
+) -> None:
+    clock = Provider()
+
+    async def send(ctx: Context) -> None:
+        async def limited() -> None:
+            await ctx.run("limited", int)
+
+        async def hang() -> None:
+            await ctx.with_options(max_retries=0).run("hang", asyncio.sleep, 100)
+
+        async def poll() -> None:
+            for turn in itertools.count():
+                await ctx.sleep(("pause", turn), 1)
+                await ctx.run(("poll", turn), int)
+
+        async def guarded() -> None:
+            if work == "step":
+                await hang()
+            elif work == "event":
+                await ctx.event("approval", "approved", timeout="1d")
+            elif work == "gather":
+                await asyncio.gather(hang(), poll())
+            elif work == "wait":
+                await asyncio.wait([asyncio.create_task(hang()), background])
+            elif work == "group":
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(ctx.event("approval", "approved", timeout="1d"))
+                    await limited()
+            elif work == "loop":
+                await poll()
+            else:
+                await asyncio.wait_for(poll(), 100)
+
+        has_background = work in ("step", "event", "wait")
+        background = asyncio.create_task(poll() if has_background else asyncio.sleep(0))
+        if work == "group":
+            await ctx.sleep("pause", 1)
+        clock.note()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(5):
+                await guarded()
+        clock.note()
+        background.cancel()
+
+    await deploy(site, send, "declared task", "1/m")
+    await finish(await submit(site, 1))
+    assert (len(clock.times), round(clock.span)) == (2, 5)
 
 
 async def test_cancelled_functions_give_their_turns_back(site: Site) -> None:
