@@ -2,7 +2,8 @@
 
 A worker retries a step by itself, without the dispatcher. If the next try must pass the
 dispatcher's gates, the leader therefore answers that the function has to suspend first. A
-suspension releases the function's locks, so a function that has run a step under one stays instead.
+function that has completed a step under a lock or a concurrency limit of 1 stays instead, because a
+suspension would release the lock or the place.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from cluster.actors.dispatch.past_failures import avoided_workers
 from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
-from cluster.api.jobs.step_outages import has_step_under_lock, outage_error, waits_for_breaker
+from cluster.api.jobs.step_outages import outage_error, waits_for_breaker
 from cluster.machine.durable.step_journal import FailedTries
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.storage.rows import Job
@@ -51,7 +52,7 @@ def answer_failed_try(
         services.registry.note_outage(job)
     if move.kind != "tried" and not answer.uses_no_retry:
         return answer
-    if not report.is_postponed and has_step_under_lock(services.raft.state, job):
+    if not report.is_postponed and wait_reasons.has_exclusive_step(services.raft.state, job):
         return replace(answer, stays=True)
     if _must_suspend(services, job, report, answer):
         return replace(answer, suspends=True)

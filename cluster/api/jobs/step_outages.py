@@ -15,14 +15,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
-from cluster.machine.durable.step_journal import (
-    ENDED,
-    FREE_TRY_MARK,
-    TRIED,
-    Close,
-    JournalOperation,
-    Save,
-)
+from cluster.machine.durable.step_journal import FREE_TRY_MARK, TRIED, Close, JournalOperation, Save
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.ending.failed_attempts import ATTEMPTS_KEPT_MAX
 from cluster.machine.jobs.storage.rows import Job
@@ -75,16 +68,6 @@ def waits_for_breaker(state: State, job: Job) -> bool:
     return breakers.has_open_breaker(state.tables, job)
 
 
-def has_step_under_lock(state: State, job: Job) -> bool:
-    """Returns whether the job holds a lock or a semaphore under which a step or call has completed.
-    Undos do not keep it, because their retries last a day."""
-    row = state.tables.functions.find(job.id)
-    if row is None or state.tables.lock_queues.get(job.id) is None or row.only_cleans_up():
-        return False
-    of_attempt = (each for each in reversed(row.records) if each.attempt == job.attempt)
-    return any(each.has_effect or each.kind == ENDED for each in of_attempt)
-
-
 def _ends_with_free_tries(state: State, job: Job) -> bool:
     row = state.tables.functions.find(job.id)
     latest = () if row is None else row.records[-SAVED_PROBES_MAX:]
@@ -119,7 +102,7 @@ class StepOutages:
             pause_ms = max(pause_ms, breakers.deferred_until_ms(state, job) - state.now_ms)
             if _ends_with_free_tries(state, job):
                 saves_nothing = Close(save.job_id, save.attempt, save.number, 0)
-                stays = has_step_under_lock(state, job)
+                stays = wait_reasons.has_exclusive_step(state, job)
                 answer = wire.MoveAnswer(seconds=pause_ms / 1000, uses_no_retry=True)
                 return saves_nothing, replace(answer, suspends=not stays, stays=stays)
         elif not self._has_free_try(job):

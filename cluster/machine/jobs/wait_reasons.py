@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.machine.durable.step_journal import ENDED
 from cluster.machine.jobs.assignment_limit_checks import (
     LimitCheck,
     job_limit_checks,
@@ -53,15 +54,32 @@ def has_concurrency_limit(state: State, view: JobView) -> bool:
     return any(demand.limit.concurrency for demand in limits_of(state, view))
 
 
-def excludes_others(state: State, job: Job) -> bool:
-    """Return whether a running job holds a lock, a semaphore or a place of a concurrency limit.
-    A suspension would release it between two steps, so the cluster must not cause one."""
+def holds_lock(state: State, job: Job) -> bool:
+    """Return whether a running job holds a lock or a semaphore."""
+    return state.tables.lock_queues.get(job.id) is not None
+
+
+def has_exclusive_step(state: State, job: Job) -> bool:
+    """Return whether the attempt has completed a step or call under a lock, a semaphore or a
+    concurrency limit of 1. A suspension would let another job run between two steps, so the cluster
+    must not cause one. Undos are exempt, because their retries last a day."""
+    row = state.tables.functions.find(job.id)
+    if row is None or not (holds_lock(state, job) or _has_limit_of_one(state, job)):
+        return False
+    if row.only_cleans_up():
+        return False
+    of_attempt = (each for each in reversed(row.records) if each.attempt == job.attempt)
+    return any(each.has_effect or each.kind == ENDED for each in of_attempt)
+
+
+def _has_limit_of_one(state: State, job: Job) -> bool:
+    """An adaptive limit that is lowered to 1 does not count, because no code can rely on it."""
     tables = state.tables
-    if tables.lock_queues.get(job.id) is not None:
-        return True
-    asks = tuple([(key.subject, 1) for key in tables.job_keys.of(job.id)])
-    checks = without_breakers(job_limit_checks(tables, job.spec_row.lane, asks))
-    return any(check.limit.concurrency for check in checks)
+    checks = job_limit_checks(tables, job.spec_row.lane, tables.job_keys.asks(job.id))
+    return any(
+        check.limit.concurrency == 1 and check.subject not in tables.limits.lowered
+        for check in without_breakers(checks)
+    )
 
 
 def blocking_limits(state: State, view: JobView, now_ms: int) -> list[LimitCheck]:

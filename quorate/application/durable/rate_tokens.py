@@ -33,7 +33,7 @@ class OwedToken:
 
     async def take(self, function: Function, step: OpenCall) -> None:
         """Returns when the step may run. Like any wait, this takes no slot. The function may be
-        suspended, unless that would release a lock or a place of a concurrency limit. The
+        suspended, unless that would release a lock or a concurrency limit of 1. The
         function's timeouts around this step alone do not run meanwhile."""
         if _is_counted(function, step) and not _cleans_up_after_error(step):
             with nullcontext() if step.branch is None else step.branch.pausing_timeouts():

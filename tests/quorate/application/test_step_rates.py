@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
+from quorate import Argument, Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.application.durable.rate_tokens import OwedTokens
 from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.worker.step_store import WorkerStepStore
@@ -372,6 +372,37 @@ async def test_a_wait_for_a_token_keeps_locks_and_concurrency_limits(
         await site.client.limits.set("api", concurrency=1, rate="15/m")
     await finish(await submit(site, 6))
     assert balances == [*range(7)]
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "has_step"), [(4, False), (4, True), (1, False)], ids=["4", "4, step", "1"]
+)
+async def test_a_wait_for_a_token_leaves_its_place_to_other_customers(
+    site: Site, concurrency: int, has_step: bool
+) -> None:
+    app = site.app()
+    app.limit("customer", rate="1/m")
+
+    @app.task(keys={"customer": Argument("customer")}, concurrency=concurrency)
+    async def send(customer: str, ctx: Context) -> None:
+        if customer == "big":
+            await ctx.event("approval", "approved", timeout="1d")
+            if has_step:
+                await ctx.call("look up", look_up)
+                await ctx.sleep("settle", 0.2)
+        await ctx.run("send", int)
+
+    @app.task()
+    async def look_up() -> None:
+        pass
+
+    await site.start(app)
+    for _ in range(6):
+        await send.submit("big")
+    await asyncio.sleep(330)
+    await site.client.events.send("approved")
+    await asyncio.sleep(10)
+    await (await send.submit("small")).result(timeout=1)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A function keeps its lock while a step that follows another one waits for its retry."""
+"""A function keeps its lock or its limit of 1 while a step after its first waits for a retry."""
 
 from __future__ import annotations
 
@@ -13,6 +13,10 @@ from quorate.testing.simulation.process_task_tracking import PROCESS
 
 pytestmark = pytest.mark.slow
 
+Guard = dict[str, Any]
+LOCK: Guard = {"locks": ["account"]}
+each_guard = pytest.mark.parametrize("guard", [LOCK, {"concurrency": 1}], ids=["lock", "limit"])
+
 
 class Refused(Exception):
     status_code = 429
@@ -22,14 +26,14 @@ class Refused(Exception):
 
 
 class Account:
-    """Each deposit reads and writes the balance under a lock. The first writes raise `errors`."""
+    """Each deposit reads and writes the balance. The first writes raise `errors`."""
 
     def __init__(self, errors: list[Exception], **options: Any) -> None:
         self.app = Scheduler(name="bank")
         self.balance = 0
         self._errors = errors
 
-        @self.app.task(locks=["account"], **options)
+        @self.app.task(**options)
         async def deposit(ctx: Context, number: int) -> None:
             balance = await ctx.run("read", self._read)
             await ctx.run("write", self._write, balance + 1)
@@ -51,33 +55,58 @@ class Account:
         assert [job.status for job in world.jobs] == ["completed"] * 3
 
 
-async def test_a_last_try_does_not_leave_its_worker() -> None:
-    account = Account([OSError()], max_retries=1)
+@each_guard
+async def test_a_last_try_does_not_leave_its_worker(guard: Guard) -> None:
+    account = Account([OSError()], max_retries=1, **guard)
     await account.deposit_three_times(workers=2)
     assert account.balance == 3
 
 
-@pytest.mark.parametrize("failures", [1, 13])  # The journal lists only ten free tries.
-async def test_a_step_waits_for_an_open_breaker_in_place(failures: int) -> None:
-    account = Account([Refused() for _ in range(failures)], breaker=1, probe_seconds=5)
+@each_guard
+@pytest.mark.parametrize("failures", [1, 2, 13])  # The journal lists only ten free tries.
+async def test_a_step_waits_for_an_open_breaker_in_place(guard: Guard, failures: int) -> None:
+    account = Account([Refused() for _ in range(failures)], breaker=1, probe_seconds=5, **guard)
     await account.deposit_three_times()
     assert account.balance == 3
 
 
+@each_guard
 @pytest.mark.parametrize("errors", [[Refused(retry_after=100)], [OSError()] * 3])
-async def test_a_long_backoff_keeps_the_lock(errors: list[Exception]) -> None:
-    account = Account(list(errors))
+async def test_a_long_backoff_keeps_the_lock(guard: Guard, errors: list[Exception]) -> None:
+    account = Account(list(errors), **guard)
     await account.deposit_three_times()
     assert account.balance == 3
 
 
-async def test_a_postponed_step_releases_the_lock_like_a_sleep() -> None:
-    account = Account([RetryLater(100)])
+@each_guard
+async def test_a_postponed_step_releases_the_lock_like_a_sleep(guard: Guard) -> None:
+    account = Account([RetryLater(100)], **guard)
     await account.deposit_three_times()
     assert account.balance == 1
 
 
-async def test_the_first_step_under_a_lock_leaves_a_broken_worker() -> None:
+@pytest.mark.parametrize("adaptive", [False, True], ids=["fixed", "lowered to 1"])
+async def test_a_backoff_gives_up_a_place_of_a_larger_limit(adaptive: bool) -> None:
+    app, attempts = Scheduler(name="bank"), list[int]()
+
+    @app.task(concurrency=2, adaptive=adaptive)
+    async def deposit(ctx: Context) -> None:
+        async def write() -> None:
+            attempts.append(ctx.attempt)
+            if len(attempts) == 1:
+                raise Refused(retry_after=100)
+
+        await ctx.run("read", int)
+        await ctx.run("write", write)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        await deposit.submit()
+        await world.settle()
+    assert attempts == [1, 2]
+
+
+@each_guard
+async def test_the_first_step_under_a_lock_leaves_a_broken_worker(guard: Guard) -> None:
     app, workers = Scheduler(name="bank"), list[str]()
 
     async def read() -> None:
@@ -86,7 +115,7 @@ async def test_the_first_step_under_a_lock_leaves_a_broken_worker() -> None:
         if workers[-1] == workers[0]:
             raise OSError
 
-    @app.task(locks=["account"], max_retries=1)
+    @app.task(max_retries=1, **guard)
     async def deposit(ctx: Context) -> None:
         await ctx.now()
         await ctx.run("read", read)
