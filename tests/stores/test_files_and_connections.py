@@ -138,6 +138,8 @@ async def test_a_chained_address_works_again_and_opens_no_further_connections(
     server: StoreServer, tmp_path: Path
 ) -> None:
     upload_rows(f"{server.address}/a.csv", 0, tmp_path)
+    # fsspec caches the inner file system, with the endpoint of an earlier test's server.
+    pytest.importorskip("s3fs").S3FileSystem.clear_instance_cache()
     before, closed = server.open_connections(), []
     for _ in range(3):
         with connected(f"simplecache::{server.address}/a.csv") as (files, path):
