@@ -546,7 +546,7 @@ class SyncLimits:
         """Returns the limit that applies to each value of `key`, or the limit of one `value`. For a value with a budget, the answer has `spent`, `left` and `resets_at`."""
         ...
     def set(self, key: str, value: str | None=None, *, concurrency: int | Literal['unlimited'] | None=None, rate: str | None=None, burst: int | None=None, weight: int | None=None, breaker: int | Literal['unlimited'] | None=None, probe_seconds: float | None=None, adaptive: bool=False, budget: str | None=None, timezone: str | None=None, when_spent: Literal['wait', 'fail'] | None=None) -> LimitView:
-        """Replaces the limit for each value of `key`, or for one `value`. Each field that you give overrides the one that the code declares, also with "unlimited"."""
+        """Replaces the limit for each value of `key`, or for one `value`. Each field that you give overrides the one that the code declares, also with "unlimited". A call without `budget` keeps the budget, and a call with only a budget keeps the other limits."""
         ...
     def pause(self, key: str, value: str, *, note: str='') -> LimitView:
         """Stops starting jobs with this key value. Running jobs continue."""
