@@ -17,7 +17,6 @@ from chaos.live.processes import ROOT
 from quorate import PayloadInvalid, QuorateError, Scheduler
 from quorate.contrib.outbox.placeholder_handles import NotSubmitted
 from quorate.errors import Conflict
-from quorate.outbox import outbox_table
 from quorate.testing import SubmittedJobs, submitted
 
 sqlalchemy = pytest.importorskip("sqlalchemy")
@@ -237,6 +236,8 @@ async def test_the_kit_follows_the_outbox_of_an_async_session(jobs: SubmittedJob
 
 
 def test_the_kit_finds_the_outbox_among_several_databases(jobs: SubmittedJobs) -> None:
+    from quorate.outbox import outbox_table  # It needs SQLAlchemy, which may be missing.
+
     own, other = (sqlalchemy.create_engine("sqlite://") for _ in range(2))
     tables = outbox_table(sqlalchemy.MetaData()), sqlalchemy.Table("other", sqlalchemy.MetaData())
     with orm.Session(binds=dict(zip(tables, (own, other), strict=True))) as session:
