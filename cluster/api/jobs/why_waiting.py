@@ -199,7 +199,9 @@ def _token_waits(services: Services, view: JobView) -> Iterator[Obstacle]:
     state = services.raft.state
     job = wait_reasons.live_row(state, view.id)
     turns = services.ready.token_waits.turns_of(view.id, services.raft.now_ms)
-    for limit, subject, _, _ in step_rates(state, job) if turns and job is not None else ():
+    if not turns or job is None:
+        return
+    for limit, subject, _, _ in step_rates(state, job):
         if turn_ms := turns.get(subject):
             label = _subject_label(subject, binding_release(state, subject, "rate"))
             text = (

@@ -160,6 +160,8 @@ def correct_charge(state: State, job: Job, key: JobKey, total: int, *, is_durabl
 def exempt_undos(state: State, job_ids: Iterable[int]) -> None:
     """Record that these new jobs are undos, which no budget holds back or counts."""
     job_keys = state.tables.job_keys
-    for job_id in job_ids if state.level >= LEVEL_18 and job_keys.jobs else ():
+    if state.level < LEVEL_18 or not job_keys.jobs:
+        return
+    for job_id in job_ids:
         if any(key.has_cost for key in job_keys.of(job_id)):
             job_keys.charges.mark_undo(job_id)
