@@ -11,7 +11,7 @@ from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.storage.room_gate import RoomGate
 from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.machine.jobs.assignment_limit_checks import key_limit_checks
+from cluster.machine.jobs.assignment_limit_checks import has_full_limit, key_limit_checks
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.tables import Job, Tables
@@ -73,4 +73,4 @@ def _holds_resources_or_full_key(tables: Tables, job: Job, keys: KeyRow) -> bool
         return True
     asks = tables.declared_limits.with_scoped(job.spec_row.lane, keys.asks)
     checks = key_limit_checks(tables, asks)
-    return any(0 < each.limit.concurrency <= each.running for each in checks)
+    return has_full_limit(checks)

@@ -78,7 +78,7 @@ class WaitingResourceHolders:
             limit, subject, running, _ = demand
             if subject.kind != kind or demand.headroom(state.tables, now_ns):
                 continue
-            if limit.paused_ms or not 0 < limit.concurrency <= running:
+            if limit.paused_ms or not limit.is_full(running):
                 continue  # An operator or the passing of time unblocks this limit.
             holders = self._waiting.holders_of(state, subject)
             if kind == "breaker":  # Only the circuit breaker's probe job counts.

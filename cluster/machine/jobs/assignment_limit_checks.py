@@ -69,6 +69,14 @@ class LimitCheck(NamedTuple):
         return self.limit.headroom(self.running, free_ns, now_ns, self.cost)
 
 
+def has_full_limit(checks: list[LimitCheck]) -> bool:
+    """Return whether one of the checks is at its concurrency limit."""
+    for check in checks:  # noqa: SIM110 - a generator would double the Python calls
+        if check.limit.is_full(check.running):
+            return True
+    return False
+
+
 def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
     """Return the limits and open breakers that apply to a queue and task, including the
     tenant's."""

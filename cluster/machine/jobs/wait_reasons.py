@@ -92,7 +92,7 @@ def next_start_ms(state: State, demand: LimitCheck) -> int:
     """Return when a rate limit allows the next start, or 0 if a pause or concurrency limit blocks
     it."""
     limit, subject, running, cost = demand
-    if limit.paused_ms or (limit.concurrency and running >= limit.concurrency):
+    if limit.paused_ms or limit.is_full(running):
         return 0
     return -(-limit.opens_ns(state.tables.starts.free_ns(subject, limit.rate), cost) // MS_NS)
 

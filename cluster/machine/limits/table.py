@@ -256,6 +256,10 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         check."""
         return self.kind == "key" and bool(self.rate.count or self.paused_ms)
 
+    def is_full(self, running: int) -> bool:
+        """Return whether so many running jobs reach the concurrency limit."""
+        return 0 < self.concurrency <= running
+
     def headroom(self, running: int, free_ns: int, now_ns: int, cost: int = 1) -> int:
         """Return how many more jobs may start now, given the `running` jobs and a debt that ends at
         `free_ns`. Each job counts as `cost` starts. A job that costs more than the tolerance starts
@@ -489,7 +493,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             running = usage.running + usage.going if count_uncommitted else usage.running
             if running >= self.key_concurrency.get(usage.name, COUNT_MAX):
                 limit = self.of_key(usage.subject)
-                if limit is not None and 0 < limit.concurrency <= running:
+                if limit is not None and limit.is_full(running):
                     return False
         return True
 

@@ -201,7 +201,7 @@ class Headroom:
         if after is not None:
             free_ns += after.cost * limit.rate.interval_ns
         room = limit.headroom(running, free_ns, now_ns, cost)
-        if room or (limit.concurrency and running >= limit.concurrency):
+        if room or limit.is_full(running):
             return room, 0
         return 0, -(-limit.opens_ns(free_ns, cost) // MS_NS)
 

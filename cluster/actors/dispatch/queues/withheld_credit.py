@@ -9,7 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.machine.jobs.assignment_limit_checks import key_limit_checks, limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    has_full_limit,
+    key_limit_checks,
+    limit_checks,
+)
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 
@@ -77,7 +81,7 @@ def _holds_awaited_key(tables: Tables, job_id: int) -> bool:
             checks = key_limit_checks(
                 tables, tables.declared_limits.with_scoped(job.spec_row.lane, row.asks)
             )
-            return any(0 < each.limit.concurrency <= each.running for each in checks)
+            return has_full_limit(checks)
     return False
 
 
@@ -94,12 +98,12 @@ def _may_have_full_lane(tables: Tables, jobs: int) -> bool:
         return True
     for by_name, rows in ((limits.queues, tables.queues), (limits.tasks, tables.task_names)):
         for name, limit in by_name.items():
-            if (row := rows.get(name)) is not None and 0 < limit.concurrency <= row.running:
+            if (row := rows.get(name)) is not None and limit.is_full(row.running):
                 return True
-    of_tenants = (limits.tenants | limits.tenant_tasks).values()
-    return any(
-        0 < each.concurrency <= tables.tenants_running.get(each.name, 0) for each in of_tenants
-    )
+    for limit in (limits.tenants | limits.tenant_tasks).values():
+        if limit.is_full(tables.tenants_running.get(limit.name, 0)):
+            return True
+    return False
 
 
 def _is_in_full_lane(tables: Tables, job_id: int, known: dict[tuple[str, str], bool]) -> bool:
@@ -114,4 +118,4 @@ def _is_in_full_lane(tables: Tables, job_id: int, known: dict[tuple[str, str], b
 
 def is_lane_full(tables: Tables, lane: tuple[str, str]) -> bool:
     """Return whether the lane's queue, task or tenant is at its concurrency limit."""
-    return any(0 < each.limit.concurrency <= each.running for each in limit_checks(tables, lane))
+    return has_full_limit(limit_checks(tables, lane))
