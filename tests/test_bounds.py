@@ -15,8 +15,7 @@ from cluster.api.workers import frame_codec
 from cluster.consensus.network import message_format
 from cluster.consensus.replication import replicator
 from cluster.settings import Settings
-from quorate.application import context
-from quorate.application.attempts import exception_reports
+from quorate.application.attempts import attempt_log_buffer, exception_reports
 from quorate.clients import transport
 from quorate.executors import command, http
 from quorate.wire.frames import from_worker
@@ -27,7 +26,7 @@ SETTINGS = Settings()
 TEXT = 4
 ATTEMPT, NAME = 15, from_worker.LABEL_CHARACTERS_MAX + 2  # Maximum packed sizes.
 RESULT = large_output_store.OUTPUT_BYTES_MAX + TEXT * (
-    context.LOG_BYTES_MAX + exception_reports.MESSAGE_CHARS_MAX
+    attempt_log_buffer.LOG_BYTES_MAX + exception_reports.MESSAGE_CHARS_MAX
 )
 
 PAIRS = {
@@ -48,7 +47,7 @@ PAIRS = {
         forwarding.FRAME_BYTES_MAX,
     ),
     "live log of a worker": (
-        TEXT * (report_queue.FRAME_BYTES_MAX + context.LOG_BYTES_MAX),
+        TEXT * (report_queue.FRAME_BYTES_MAX + attempt_log_buffer.LOG_BYTES_MAX),
         frame_codec.READ_BYTES_MAX,
     ),
     "a registration": (
@@ -59,7 +58,7 @@ PAIRS = {
         output_limits.CONSUMED_OUTPUT_BYTES_MAX,
         large_output_store.OUTPUT_BYTES_MAX,
     ),
-    "one log": (context.LOG_BYTES_MAX, frame_codec.LOG_CHARACTERS_MAX),
+    "one log": (attempt_log_buffer.LOG_BYTES_MAX, frame_codec.LOG_CHARACTERS_MAX),
     "items in a frame of results": (
         report_queue.FRAME_BYTES_MAX // report_queue.ITEM_OVERHEAD_BYTES,
         from_worker.ITEMS.max_length,

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import astuple
 
-from ..application.context import LOG_BYTES_MAX
+from ..application.attempts.attempt_log_buffer import LOG_BYTES_MAX
 from ..clients.texts import escape_surrogates
 from ..clients.texts.log_masking import register_log_mask
 from ..clients.texts.secret_masking import SecretMask

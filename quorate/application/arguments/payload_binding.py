@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from ...clients import payloads
+from ...clients.current_job import CURRENT, RunningJob
 from ...clients.response_types import EndedJob
 from ...clients.values.markers import without_validation
 from ...errors import PayloadInvalid, RetryLater
@@ -32,7 +33,6 @@ from ...wire.parsing.encoded_attributes import (
     SINGLE_ARGUMENT,
 )
 from ...wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
-from ..context import CURRENT, Context
 
 ArgumentDecoder = Callable[[bytes], dict[str, Any]]
 Parameters = Sequence[inspect.Parameter]
@@ -179,7 +179,7 @@ def _decode_named(by_name: ArgumentDecoder, raw: bytes, names: Sequence[str]) ->
         raise
 
 
-def _times_deferred(context: Context) -> int:
+def _times_deferred(context: RunningJob) -> int:
     """Returns how often the job has been deferred, this time included. After a restore the attempt
     number does not tell, so this process counts from the first attempt that it saw."""
     times = context.attempt - context.failures

@@ -21,7 +21,7 @@ from ...clients.durations import retry_delay_seconds
 from ...clients.texts import escape_surrogates
 from ...clients.texts.secret_masking import SecretMask, mask_urls
 from ...errors import NonRetryable, PayloadInvalid, RetryLater
-from ..context import LOG_BYTES_MAX
+from .attempt_log_buffer import LOG_BYTES_MAX
 from .outages import ClassifiedError, header_delay_seconds
 
 TRACEBACK_FRAMES = 6

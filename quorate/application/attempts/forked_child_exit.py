@@ -11,7 +11,7 @@ import sys
 import traceback
 from contextlib import suppress
 
-from ..context import CURRENT
+from ...clients.current_job import CURRENT
 
 EXIT_FAILED = 1
 

@@ -55,6 +55,6 @@ def is_thread_interrupted() -> bool:
 
 
 def _raise_thread_stopped() -> NoReturn:
-    from ..durable.interruptible_thread_call import ThreadStopped  # It imports `context`.
+    from ..durable.interruptible_thread_call import ThreadStopped
 
     raise ThreadStopped

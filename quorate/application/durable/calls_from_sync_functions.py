@@ -18,6 +18,7 @@ from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ...clients.current_job import CURRENT
 from ...errors import NonRetryable
 from .step_threads import REINTERRUPT_SECONDS, StepStopped, run_in_thread
 from .unawaited_calls import UnawaitedCalls
@@ -182,8 +183,6 @@ class ThreadWait:
     # -- on the loop -----------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        from ..context import CURRENT
-
         _CURRENT_WAIT.set(self)
         _CALLED_DIRECTLY.set(False)
         if CURRENT.get(None) is None:  # A thread that the job started lacks its context variables.

@@ -120,10 +120,6 @@ def interruption_of(item: StepView) -> SavedInterruption | None:
     return decision
 
 
-def is_decision(item: StepView, kind: str) -> bool:
-    return isinstance(item.name, list) and item.name[-1:] == [kind]
-
-
 class Decisions:
     """Records, saves and replays the decisions of one attempt."""
 

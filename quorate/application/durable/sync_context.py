@@ -19,3 +19,5 @@ class SyncContext(_Plain):
     """`Context` in a plain function: the same calls return values instead of awaitables."""
 
     __slots__ = ()
+
+    _is_sync = True

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from observed_nodes import ObservedCluster, simulation
 
+from quorate.application.attempts.attempt_log_buffer import LOG_BYTES_MAX
 from quorate.application.attempts.exception_reports import (
     EXCEPTIONS_MAX,
     RECORD_CHARS_MAX,
     short_traceback,
 )
-from quorate.application.context import LOG_BYTES_MAX
 
 
 class Coded(Exception):
