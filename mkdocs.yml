@@ -185,6 +185,7 @@ nav:
           - reference/extensions.md
           - reference/repairs.md
           - reference/after-commit.md
+          - reference/outbox.md
           - reference/shutdown.md
           - reference/contracts.md
           - reference/versions.md
