@@ -16,8 +16,18 @@ from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, NAME, as_te
 _MARKER_FROM_ENV = os.environ.get("QUORATE_SECRET_MARKER", "")
 if _MARKER_FROM_ENV and not markers.MARKER.fullmatch(_MARKER_FROM_ENV):
     raise ValueError(f"QUORATE_SECRET_MARKER must have {markers.MARKER_RULE}")
-MARKER = _MARKER_FROM_ENV or os.urandom(16).hex()
-MARKER_BYTES = MARKER.encode()
+MARKER: str
+MARKER_BYTES: bytes
+
+
+def renew_marker() -> None:
+    """Chooses this process's marker. A pool process calls it before it imports the application."""
+    global MARKER, MARKER_BYTES
+    MARKER = _MARKER_FROM_ENV or os.urandom(16).hex()
+    MARKER_BYTES = MARKER.encode()
+
+
+renew_marker()
 
 
 class Secret(str):

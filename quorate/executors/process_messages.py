@@ -33,8 +33,8 @@ class Initialize(msgspec.Struct, array_like=True, tag="begin"):
     limits: dict[str, int] = {}
     nodes: list[str] = []  # the nodes of the worker's application
     measures: bool = False  # whether to measure the resource usage of jobs
-    is_forked: bool = False  # the process is a copy of the worker, with the application loaded
-    mark: str = ""  # NAME=VALUE, by which the watchdog finds the programs that tasks start
+    environment: dict[bytes, bytes] | None = None  # None keeps the variables of the process.
+    folder: bytes = b""  # the worker's working directory
     sandbox: Any = None  # the `Policy` of the sandbox, if there is one
     log_capture: bool = True
     follow_members: bool = True  # that option of the worker's application

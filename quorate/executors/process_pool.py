@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from . import process_messages as wire
+from .fork_server_handle import ForkServer
 from .pool_process_handle import PoolProcess, ProcessGone
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ class ProcessPool:
         # circular imports may work in only one order.
         self.first_modules: set[str] = set()
         self._tools = tools
+        self._server = ForkServer()
         self._min_size = 0
         self._idle: deque[PoolProcess] = deque()
         self._processes: set[PoolProcess] = set()
@@ -90,7 +92,7 @@ class ProcessPool:
             self._changed.set()
 
     async def _start(self) -> PoolProcess:
-        process = PoolProcess(self._tools)
+        process = PoolProcess(self._tools, self._server)
         self._processes.add(process)
         try:
             other_modules = self.modules - self.first_modules
@@ -192,3 +194,4 @@ class ProcessPool:
             for task in late:
                 task.cancel()
         self._processes.clear()
+        await self._server.close()

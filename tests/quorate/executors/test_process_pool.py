@@ -33,7 +33,7 @@ def work() -> None: ...
 class ScriptedProcess:
     """Sends the messages in `script`, and then exits."""
 
-    def __init__(self, tools: Tools) -> None:
+    def __init__(self, tools: Tools, server: object) -> None:
         self.jobs = self.size = 0
         self.is_ready = self.has_ended = False
         self.script: list[wire.ToWorker] = []

@@ -22,7 +22,7 @@ from quorate.application.context import Context
 from quorate.errors import TaskDefinitionError
 from quorate.executors import Tools, executors_for
 from quorate.executors import process_messages as wire
-from quorate.executors.pool_process_handle import PROGRAM
+from quorate.executors.fork_server import PROCESS_PROGRAM
 from quorate.executors.process_child import Process
 from quorate.executors.process_function import ProcessFunction
 
@@ -217,7 +217,7 @@ def test_a_process_exits_silently_when_its_worker_is_gone() -> None:
             wire.encode_frame(wire.Initialize([], "", sys.path, 20, False, False, {}, []))
         )
         other.close()
-        argv = [sys.executable, "-c", PROGRAM, str(own.fileno())]
+        argv = [sys.executable, "-c", PROCESS_PROGRAM, str(own.fileno())]
         ended = subprocess.run(
             argv, pass_fds=(own.fileno(),), cwd=ROOT, capture_output=True, text=True, check=False
         )

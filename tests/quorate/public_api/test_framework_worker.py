@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import pytest
@@ -22,7 +21,6 @@ class Adapter(extend.FrameworkScheduler):
     def prepare_worker(self, flags):
         prepared_in.append(os.getpid())
         self.worker_defaults = extend.WorkerDefaults(processes=1)
-        return True
 
 scheduler = Adapter(name="shop")
 
@@ -49,18 +47,13 @@ app = Framework()
 """
 
 
-@pytest.mark.skipif(sys.platform == "darwin", reason="macOS has no fork server")
-async def test_pool_processes_are_forked_from_the_prepared_worker(
+async def test_the_hook_sets_the_worker_defaults_and_runs_in_no_pool_process(
     app: Scheduler, start_process: Any
 ) -> None:
-    await start_process(FRAMEWORK)
-    (prepared_in,), first = await (await app.submit("processes")).result(60)
-    assert prepared_in != first
-
-    await (await app.submit("crash")).wait(60)
-    (still_prepared_in,), second = await (await app.submit("processes")).result(60)
-    assert still_prepared_in == prepared_in
-    assert second != first
+    worker = await start_process(FRAMEWORK)
+    prepared_in, pid = await (await app.submit("processes")).result(60)
+    assert prepared_in == []
+    assert pid != worker.pid
 
 
 @pytest.mark.parametrize("task", ["crash", "hang"])
