@@ -61,6 +61,7 @@ async def test_a_task_that_repeats_no_interruption_runs_once(
     app: Scheduler, start_process: Any, task: str
 ) -> None:
     await start_process(FRAMEWORK)
+    await (await app.submit("processes")).result(60)  # Now a process is ready.
     handle = await app.submit(task, max_retries=3, timeout=NO_TIMEOUT_SECONDS)
     with pytest.raises(JobFailed):
         await handle.result(60)
