@@ -21,11 +21,10 @@ from bench.peers.catalogue import ROOT
 from bench.peers.cluster import Quorate
 from bench.peers.harness import RATE_PER_S, Run
 from bench.peers.outcome import check
-from bench.peers.processes import family
+from bench.peers.processes import CALL_COUNTER, python_calls
 
 ROUNDS = 5
 COUNTED_ROUNDS = 3  # Counts vary less than CPU times.
-CALL_COUNTER = Path(__file__).with_name("peers") / "call_counter"
 
 NODE_CALLS = "Python calls of the nodes"
 OTHER_CALLS = "Python calls of the worker and the clients"
@@ -139,17 +138,12 @@ async def _time(run: Run, workload: Workload) -> Costs:
 async def _count_calls(run: Run, workload: Workload) -> Costs:
     nodes, worker, clients = run.groups()
     groups = {NODE_CALLS: nodes, OTHER_CALLS: worker + clients}
-    before = {name: _calls(run.folder, pids) for name, pids in groups.items()}
+    before = {name: python_calls(run.folder, pids) for name, pids in groups.items()}
     await run.load(workload.jobs, rate=workload.rate)
     return {
-        name: (_calls(run.folder, pids) - before[name]) / workload.jobs
+        name: (python_calls(run.folder, pids) - before[name]) / workload.jobs
         for name, pids in groups.items()
     }
-
-
-def _calls(folder: Path, pids: Sequence[int]) -> int:
-    files = [folder / str(pid) for pid in family(pids)]
-    return sum(int.from_bytes(file.read_bytes(), sys.byteorder) for file in files if file.exists())
 
 
 def table(comparisons: Sequence[Comparison]) -> str:

@@ -10,24 +10,21 @@ import argparse
 import asyncio
 import os
 import shutil
-import signal
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
 
 from bench.__main__ import RUNS, commit
 from bench.machine import description
 from bench.peers import disk, install, page, table
 from bench.peers.catalogue import PEERS, TABLES, Peer, chosen, with_baseline
 from bench.peers.harness import Figures, Plan, measure
+from bench.peers.processes import interruptible
 
 START_S = 120.0  # the limit for starting and warming up one peer; most need a few seconds
-T = TypeVar("T")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -62,23 +59,12 @@ def main() -> int:
     distinct = list({peer.name: peer for peer in peers}.values())
     if arguments.check:
         return _check(distinct)
-    left_out = {peer.name: why for peer in distinct if (why := _obstacle(peer))}
+    left_out = {peer.name: why for peer in distinct if (why := install.obstacle(peer))}
     for name, why in left_out.items():
         print(f"{name} is left out: {why}", file=sys.stderr)
     if arguments.install:
         return 0
     return _compare([peer for peer in peers if peer.name not in left_out], left_out, arguments)
-
-
-def _obstacle(peer: Peer) -> str:
-    """Install the peer. Returns why it cannot run here, or an empty string."""
-    if lacks := install.missing(peer):
-        return f"needs {', '.join(lacks)}"
-    try:
-        install.install(peer)
-    except (subprocess.CalledProcessError, OSError):
-        return f"cannot install {' '.join(peer.packages)}"
-    return ""
 
 
 def _check(peers: Sequence[Peer]) -> int:
@@ -132,18 +118,10 @@ def _one(peer: Peer, plan: Plan, rounds: int, place: Path, keep: bool) -> list[d
     folder.chmod(0o755)  # PostgreSQL runs as another user in a folder below this one.
     limit_s = START_S + 20 * rounds * (plan.seconds + plan.latency_s)
     try:
-        return asyncio.run(_interruptible(measure(peer, plan, folder, rounds), limit_s))
+        return asyncio.run(interruptible(measure(peer, plan, folder, rounds), limit_s))
     finally:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
-
-
-async def _interruptible(work: Coroutine[Any, Any, T], limit_s: float) -> T:
-    """SIGTERM ends the run as Ctrl-C does, so that no server is left behind."""
-    task = asyncio.ensure_future(work)
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    async with asyncio.timeout(limit_s):
-        return await task
 
 
 def _state(folder: Path) -> str:

@@ -85,6 +85,17 @@ def install(peer: Peer) -> None:
     _mark(peer).write_text(_wanted(peer))
 
 
+def obstacle(peer: Peer) -> str:
+    """Install the peer. Returns why it cannot run here, or an empty string."""
+    if lacks := missing(peer):
+        return f"needs {', '.join(lacks)}"
+    try:
+        install(peer)
+    except (subprocess.CalledProcessError, OSError):
+        return f"cannot install {' '.join(peer.packages)}"
+    return ""
+
+
 def _install_python(peer: Peer) -> None:
     assert peer.environment is not None
     if not (peer.environment / "bin/python").exists():

@@ -11,11 +11,12 @@ import contextlib
 import json
 import os
 import signal
+import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from quorate.utils.child_processes import ChildProcess
 
@@ -23,6 +24,8 @@ STOP_S = 15.0
 ORDER_S = 60.0  # The timeout of one command to a client.
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PPID, _CUTIME, _CSTIME = 1, 13, 14  # Fields of /proc/*/stat, counted from after the name.
+CALL_COUNTER = Path(__file__).with_name("call_counter")  # for the PYTHONPATH of a process
+T = TypeVar("T")
 
 
 async def launch_group(
@@ -87,6 +90,14 @@ class Driver(Process):
         return answer
 
 
+async def interruptible(work: Coroutine[Any, Any, T], limit_s: float | None = None) -> T:
+    """SIGTERM ends the run as Ctrl-C does, so that no server is left behind."""
+    task = asyncio.ensure_future(work)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    async with asyncio.timeout(limit_s):
+        return await task
+
+
 def family(roots: Iterable[int]) -> list[int]:
     """Return the process ids in `roots` and those of all their descendants."""
     children: dict[int, list[int]] = {}
@@ -111,6 +122,12 @@ def cpu_seconds(roots: Iterable[int]) -> float:
             seconds += time.clock_gettime(~pid << 3 | 2)
         seconds += sum(map(int, _stat(pid)[_CUTIME : _CSTIME + 1])) / TICKS_PER_S
     return seconds
+
+
+def python_calls(folder: Path, pids: Sequence[int]) -> int:
+    """Return the calls of the process trees, which `CALL_COUNTER` has counted in `folder`."""
+    files = [folder / str(pid) for pid in family(pids)]
+    return sum(int.from_bytes(file.read_bytes(), sys.byteorder) for file in files if file.exists())
 
 
 def memory_mib(roots: Iterable[int]) -> float:

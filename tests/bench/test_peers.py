@@ -207,7 +207,7 @@ def test_every_peer_is_measured_in_every_round(
         return [{"singles": CPU | {"rate": next(rates)}} for _ in range(rounds)]
 
     monkeypatch.setattr("bench.peers.__main__.measure", measure)
-    monkeypatch.setattr("bench.peers.__main__._obstacle", lambda peer: "")
+    monkeypatch.setattr("bench.peers.install.obstacle", lambda peer: "")
     monkeypatch.setattr(disk, "SYNCS", 1)
     flags = ["--only", "quorate,nats", "--tables", "singles", "--rounds", "3", "--no-record"]
     monkeypatch.setattr(sys, "argv", ["peers", *flags, "--folder", str(tmp_path)])

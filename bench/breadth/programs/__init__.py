@@ -1,0 +1,1 @@
+"""Small applications that run in processes of their own, for Quorate and for Celery."""

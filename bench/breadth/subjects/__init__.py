@@ -1,0 +1,1 @@
+"""The workloads and their tasks, in one file for each subject."""

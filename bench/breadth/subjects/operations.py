@@ -1,0 +1,104 @@
+"""What operators do: list, search, cancel, replay and erase. The size is a number of jobs."""
+
+from __future__ import annotations
+
+from bench.breadth.application import app, double
+from bench.breadth.interfaces import Cli, Http, Sdk
+from bench.breadth.subjects.jobs import expect_doubles
+from bench.breadth.workload import SDK, Interface, Run, Setup, expect, workload
+from quorate import Context, NonRetryable
+
+LIST_COUNTS = {10: 60, 1000: 4}
+
+
+async def _finish_jobs(run: Run, sdk: Sdk) -> None:
+    await sdk.submit_many(double, range(run.size), tags=[run.token], metadata={"user": run.token})
+    await sdk.drain()
+
+
+@workload("operations.list", "list", LIST_COUNTS, SDK, also_on=[Setup.CELLS])
+async def list_by_tag(run: Run, sdk: Sdk) -> None:
+    await _finish_jobs(run, sdk)
+    with run.timed(run.count):
+        lists = [await sdk.jobs(tag=run.token) for _ in range(run.count)]
+    expect([len(jobs) for jobs in lists], [run.size] * run.count)
+
+
+@workload("operations.list", "list", LIST_COUNTS, [Interface.HTTP])
+async def list_over_http(run: Run, http: Http) -> None:
+    await _finish_jobs(run, http.sdk)
+    with run.timed(run.count):
+        pages = [http.get(f"/v1/jobs?tag={run.token}&limit={run.size}") for _ in range(run.count)]
+    expect([len(page["items"]) for page in pages], [run.size] * run.count)
+
+
+@workload("operations.list", "list", {10: 2, 1000: 2}, [Interface.CLI])
+async def list_from_cli(run: Run, cli: Cli) -> None:
+    await _finish_jobs(run, cli.sdk)
+    words = ["jobs", "list", "--tag", run.token, "--limit", str(run.size)]
+    with run.timed(run.count):
+        lists = [cli(*words) for _ in range(run.count)]
+    expect([len(jobs) for jobs in lists], [run.size] * run.count)
+
+
+@workload("operations.search", "search", LIST_COUNTS)
+async def search(run: Run, sdk: Sdk) -> None:
+    await _finish_jobs(run, sdk)
+    with run.timed(run.count):
+        lists = [await sdk.jobs(metadata={"user": run.token}) for _ in range(run.count)]
+    expect([len(jobs) for jobs in lists], [run.size] * run.count)
+
+
+@workload("operations.why", "call", {1: 200}, SDK)
+async def why(run: Run, sdk: Sdk) -> None:
+    job = await sdk.submit(double, 1, queue="unserved")
+    with run.timed(run.count):
+        answers = [await sdk(job.why()) for _ in range(run.count)]
+    expect({answer.status for answer in answers}, {"pending"})
+    await sdk(job.cancel())
+
+
+@workload("operations.cancel", "job", {10: 40, 5000: 1}, SDK, also_on=[Setup.THREE_NODES])
+async def cancel(run: Run, sdk: Sdk) -> None:
+    tags = [f"{run.token}-{number}" for number in range(run.count)]
+    for tag in tags:
+        await sdk.submit_many(double, range(run.size), tags=[tag], delay="1h")
+    with run.timed(run.count * run.size):
+        answers = [await sdk(sdk.client.jobs.cancel_many(tag=tag)) for tag in tags]
+    expect([len(items) for items in answers], [run.size] * run.count)
+    expect((await sdk(sdk.client.queues.get("default"))).scheduled, 0)
+
+
+@app.task(queue="replayed")
+async def fail_once(number: int, ctx: Context) -> int:
+    if ctx.attempt == 1:
+        raise NonRetryable("not yet")
+    return 2 * number
+
+
+@workload("operations.replay", "job", {10: 30, 1000: 1})
+async def replay(run: Run, sdk: Sdk) -> None:
+    jobs = await sdk.submit_many(fail_once, range(run.count * run.size), tags=[run.token])
+    await sdk.drain("replayed")
+    with run.timed(len(jobs)):
+        for first in range(0, len(jobs), run.size):
+            await sdk.client.dlq.replay([job.id for job in jobs[first : first + run.size]])
+        await sdk.drain("replayed")
+    await expect_doubles(sdk, len(jobs), tag=run.token)
+
+
+@app.task()
+async def submit_children(count: int) -> None:
+    await double.submit_many(range(count))
+
+
+@workload("operations.erase", "job", {10: 10, 1000: 1}, also_on=[Setup.THREE_NODES])
+async def erase(run: Run, sdk: Sdk) -> None:
+    """The size is the number of descendants of an erased job."""
+    parents = await submit_children.submit_many([run.size] * run.count)
+    await sdk.drain()
+    with run.timed(run.count * run.size):
+        answers = [await sdk.client.jobs.erase([job.id], descendants=True) for job in parents]
+    expect(
+        [(each.complete, len(each.jobs)) for each in answers], [(True, run.size + 1)] * run.count
+    )

@@ -1,0 +1,78 @@
+"""Chains, groups and declared workflows. The size is the number of tasks or items."""
+
+from __future__ import annotations
+
+from bench.breadth.application import app, double
+from bench.breadth.interfaces import Cli, Http, Sdk
+from bench.breadth.workload import SDK_AND_KIT, Interface, Run, Setup, expect, workload
+
+flow = app.workflow("fan-out")
+
+
+@flow.task()
+async def numbers(count: int) -> list[int]:
+    return list(range(count))
+
+
+@flow.task(each=numbers)
+async def twice(number: int) -> int:
+    return 2 * number
+
+
+@flow.task()
+async def summed(twice: list[int]) -> int:
+    return sum(twice)
+
+
+@app.task()
+async def total(numbers: list[int]) -> int:
+    return sum(numbers)
+
+
+@workload("workflows.chain", "task", {2: 40, 20: 8}, SDK_AND_KIT, also_on=[Setup.THREE_NODES])
+async def chain(run: Run, sdk: Sdk) -> None:
+    rest = [double] * (run.size - 1)
+    with run.timed(run.count * run.size):
+        results = [await sdk.result(app.chain(double.job(1), *rest)) for _ in range(run.count)]
+    expect(results, [2**run.size] * run.count)
+
+
+@workload("workflows.chain", "task", {2: 40, 20: 8}, [Interface.HTTP])
+async def chain_over_http(run: Run, http: Http) -> None:
+    steps = [{"id": "s0", "name": "double", "payload": 1}]
+    for number in range(1, run.size):
+        earlier = f"s{number - 1}"
+        step = {"id": f"s{number}", "name": "double", "payload": {"$output": earlier}}
+        steps.append(step | {"after": [{"step": earlier}]})
+    statuses = []
+    with run.timed(run.count * run.size):
+        for _ in range(run.count):
+            made = http.post("/v1/workflows", {"name": "chain", "steps": steps})
+            statuses.append(http.get(f"/v1/workflows/{made['id']}?wait=30s")["status"])
+    expect(statuses, ["completed"] * run.count)
+
+
+@workload("workflows.group", "task", {5: 25, 200: 2}, SDK_AND_KIT)
+async def group(run: Run, sdk: Sdk) -> None:
+    results = []
+    with run.timed(run.count * run.size):
+        for _ in range(run.count):
+            members = app.group(*(double.job(number) for number in range(run.size)))
+            results.append(await sdk.result(app.chain(members, total)))
+    expect(results, [run.size * (run.size - 1)] * run.count)
+
+
+@workload("workflows.fan-out", "item", {5: 20, 1000: 1}, SDK_AND_KIT, also_on=[Setup.THREE_NODES])
+async def fan_out(run: Run, sdk: Sdk) -> None:
+    with run.timed(run.count * run.size):
+        results = [await sdk.result(flow, run.size) for _ in range(run.count)]
+    expect(results, [run.size * (run.size - 1)] * run.count)
+
+
+@workload("workflows.show", "command", {1000: 2}, [Interface.CLI])
+async def show(run: Run, cli: Cli) -> None:
+    workflow = await cli.sdk.submit(flow, run.size)
+    workflow.result()
+    with run.timed(run.count):
+        views = [cli("workflows", "show", workflow.id) for _ in range(run.count)]
+    expect([view["status"] for (view,) in views], ["completed"] * run.count)
