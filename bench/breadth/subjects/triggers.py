@@ -104,7 +104,7 @@ async def backfill(run: Run, sdk: Sdk) -> None:
     async def has_run_all() -> bool:
         return (
             await schedules.backfill_progress(run.token, started.backfill_id)
-        ).status == "completed"
+        ).status == "finished"
 
     with run.timed(run.size):
         started = await schedules.backfill(
