@@ -207,7 +207,7 @@ class State:
         if self.tables.job_keys.jobs:
             self.tables.job_keys.end(job.id, job.worker_id)
             if self.tables.limits.has_keys_in_code:
-                self.tables.declared_limits.count_keys(job.spec_row.lane, job.id, -1)
+                self.tables.declared_limits.count_keys(job.spec_row.lane, (job.id,), -1)
         if self.tables.breakers.probes:
             end_probe(self, job.id)
         worker = self.tables.workers.get(job.worker_id)

@@ -314,7 +314,7 @@ def declare_limits(run: Run) -> None:
     lowering, other = [run.start_new(spec) for _ in range(2)]
     run.tell(LowerLimits(lowering, 1))
     run.complete(other)
-    assert [*run.state.tables.declared_limits.running.values()] == [1]
+    assert [*run.state.tables.declared_limits.running().values()] == [1]
     run.complete(lowering)
 
 

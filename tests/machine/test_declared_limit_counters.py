@@ -20,7 +20,7 @@ from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.machine.jobs.assignment_limit_checks import job_limit_checks
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.limits.table import Limit
+from cluster.machine.limits.table import Limit, Rate
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from quorate.wire.applications import VERSION_LABEL
@@ -83,8 +83,8 @@ def test_a_node_that_restarts_counts_as_one_that_does_not(first_seed: int) -> No
             entry = c.encode_batch(c.Batch(1, state.now_ms + 900, random_commands(rng, state)))
             results, effects = book(state, entry)
             assert results == book(restarted, entry)[0]
-            counts = state.tables.declared_limits.running
-            assert counts == restarted.tables.declared_limits.running
+            counts = state.tables.declared_limits.running()
+            assert counts == restarted.tables.declared_limits.running()
             state.tables.declared_limits.check()
             for job in effects.jobs_assigned:
                 checks = job_limit_checks(
@@ -99,6 +99,23 @@ def test_a_node_that_restarts_counts_as_one_that_does_not(first_seed: int) -> No
         invariants.check_invariants(state)
         assert state.totals.rejected_internal == 0
     assert counted > 300  # Otherwise the test has exercised too little.
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_comparing_counters_admits_the_same_jobs_as_checking_each_limit(seed: int) -> None:
+    rng = random.Random(seed)
+    counting = Run().state
+    checking = reloaded(counting)
+    checking.tables.limits.put(Limit("key", "unused", rate=Rate(1, 1_000, 1)))
+    counted = 0
+    for _ in range(300):
+        entry = c.encode_batch(c.Batch(1, counting.now_ms + 900, random_commands(rng, counting)))
+        assert book(counting, entry)[0] == book(checking, entry)[0]
+        running = counting.tables.job_keys.scoped_running()
+        assert running == checking.tables.job_keys.scoped_running()
+        counted += bool(running) and not counting.tables.limits.keys_need_checks
+    assert checking.tables.limits.keys_need_checks
+    assert counted > 10  # Otherwise the test has exercised too little.
 
 
 def test_raising_the_level_applies_the_limit_of_a_release_that_is_not_current() -> None:

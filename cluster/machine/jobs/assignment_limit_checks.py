@@ -7,7 +7,6 @@ everything that it needs at once, and a refused job takes nothing.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -92,7 +91,7 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
         found += _probe_demands(tables, LimitSubject("breaker", lane[1]))
     if limits.has_tasks_in_code and (subject := tables.declared_limits.of_lane(lane).task):
         if (limit := limits.of_scoped(subject)) is not None:
-            found.append(LimitCheck(limit, subject, tables.declared_limits.running[subject]))
+            found.append(LimitCheck(limit, subject, tables.declared_limits.runs(subject)))
         found += _probe_demands(tables, LimitSubject("breaker", subject.name))
     if limits.knows_tenants and (limits.tenant_tasks or tables.breakers.open):
         tenant_task = tenant_task_name(lane)
@@ -115,9 +114,8 @@ def key_limit_checks(tables: Tables, asks: SubjectCosts) -> list[LimitCheck]:
     """Return the limits and open breakers that apply to a job with these keys. For declared limits,
     `asks` must come from `DeclaredLimits`."""
     limits = tables.limits
-    runs = partial(running_with_key, tables) if limits.has_keys_in_code else tables.job_keys.runs
     found = [
-        LimitCheck(limit, subject, runs(subject), cost)
+        LimitCheck(limit, subject, tables.job_keys.runs(subject), cost)
         for subject, cost in (asks if limits.keys or limits.has_keys_in_code else ())
         if (limit := limits.of_key(subject)) is not None
     ]
@@ -144,11 +142,6 @@ def resumes_under_rate(state: State, job_id: int) -> bool:
         return False
     checks = job_limit_checks(tables, job.spec_row.lane, tables.job_keys.asks(job.id))
     return any(check.limit.rate.count for check in without_breakers(checks))
-
-
-def running_with_key(tables: Tables, subject: LimitSubject) -> int:
-    """Return the number of running jobs with a key value, whose name may be scoped."""
-    return tables.declared_limits.running.get(subject) or tables.job_keys.runs(subject)
 
 
 def worker_can_run(tables: Tables, worker_id: int, wants: Wants) -> bool:
@@ -201,10 +194,12 @@ class _Admission:
             return bool(self(job.spec_row, (job.id,), (worker_id,)))
         if row is None:
             return True
+        limits = self._tables.limits
         if (
             self._only_concurrency_limits
             and type(row) is KeyUsage
-            and row.running < self._tables.limits.key_concurrency.get(row.name, COUNT_MAX)
+            and not limits.has_keys_in_code
+            and row.running < limits.key_concurrency.get(row.name, COUNT_MAX)
         ):
             row.running += 1
             return True
@@ -292,7 +287,9 @@ class _Admission:
         their ids."""
         keyed, admitted, is_counted = self._key_rows, list[int](), self._only_concurrency_limits
         rows = list(map(keyed.get, ids))
-        if is_counted and 1 < len(ids) <= headroom and self._all_have_room(rows):
+        scoped_names = self._tables.declared_limits.of_lane(lane).keys
+        has_one_counter = is_counted and not scoped_names  # for each key value
+        if has_one_counter and 1 < len(ids) <= headroom and self._all_have_room(rows):
             for row in rows:
                 row.running += 1  # type: ignore[union-attr]
             return ids
@@ -301,25 +298,23 @@ class _Admission:
             self._try_admit,
             self._tables.limits.allows_one_more,
         )
-        is_limited, concurrency_of = (
-            bool(self._tables.limits.keys),
-            self._tables.limits.key_concurrency.get,
-        )
+        concurrency_of = self._tables.limits.key_concurrency.get
         for job_id, row, worker_id in zip(ids, rows, worker_ids, strict=True):
             if len(admitted) >= headroom:
                 break
             if row is None:
                 pass
             elif (
-                is_counted
+                has_one_counter
                 and type(row) is KeyUsage
                 and row.running < concurrency_of(row.name, COUNT_MAX)
             ):
                 row.running += 1  # the common case
             elif is_counted and row.wants is None:
-                if is_limited and not allows_one_more(row.places):
+                places = row.places_under(scoped_names)
+                if not allows_one_more(places):
                     continue
-                for usage in row.places:
+                for usage in places:
                     usage.running += 1
             elif try_admit(lane, row, job_id, worker_id):
                 count_start(row, worker_id)
@@ -356,7 +351,7 @@ class _Admission:
         if job_id in tables.functions.declarations.by_job and not is_resuming:
             self._note_further_start(job_id)
         if tables.limits.has_keys_in_code:
-            tables.declared_limits.count_keys(lane, job_id, +1)
+            tables.declared_limits.count_keys(lane, (job_id,), +1)
         return True
 
     def _charge_budgets(self, lane: Lane, job_id: int) -> bool:

@@ -31,7 +31,6 @@ from cluster.machine.jobs.assignment_limit_checks import (
     LimitCheck,
     job_limit_checks,
     limit_checks,
-    running_with_key,
 )
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.limits.lowered_limits import ONE_JOB, RECOVERY_MS, LoweredLimit, LowerLimits
@@ -120,7 +119,7 @@ def recover(state: State, key: str, due_ms: int, effects: Effects) -> None:
 
 def _running(tables: Tables, subject: LimitSubject) -> int:
     if is_scoped(subject.name):
-        return tables.declared_limits.running[subject]
+        return tables.declared_limits.runs(subject)
     if subject.kind == "key":
         return tables.job_keys.runs(subject)
     if subject.owner:
@@ -176,7 +175,7 @@ def record_successes(
         for subject, _ in tables.declared_limits.asks_of(job):
             if subject in lowered:
                 successes[subject] += 1
-                running[subject] = running_with_key(tables, subject)
+                running[subject] = tables.job_keys.runs(subject)
     for subject, count in successes.items():
         _raise_limit(tables, subject, successes=count, running=running[subject])
 

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from itertools import chain, groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.base.change_flag import ChangeFlag
@@ -22,12 +24,15 @@ from cluster.machine.task_declarations import LimitScope
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
+    from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsages, SubjectCosts
     from cluster.machine.tables import Job, Tables
 
 LANES_CACHED = 10_000
 
 Lane = tuple[str, str]
+
+_id_of = attrgetter("id")
+_lane_of = attrgetter("spec_row.lane")
 
 
 class LaneLimits(NamedTuple):
@@ -41,7 +46,8 @@ NO_LIMITS = LaneLimits()
 
 
 class DeclaredLimits:
-    """The index of declared limits. `running` counts the running jobs of each scoped subject."""
+    """The index of declared limits. `running_tasks` counts the running jobs of each scoped task. A
+    scoped key value has a `KeyUsage`, as under an operator's limit."""
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
@@ -49,7 +55,7 @@ class DeclaredLimits:
         self._basis: object = None  # what `_sources` was built from
         self.changed = ChangeFlag()
         self._lanes: dict[Lane, LaneLimits] = {}
-        self.running = Counter[LimitSubject]()
+        self.running_tasks = Counter[LimitSubject]()
         self._all_releases_bind = False  # from level 18 on
 
     def let_all_releases_bind(self, all_releases_bind: bool) -> None:
@@ -66,12 +72,26 @@ class DeclaredLimits:
         return declared.get(subject) or declared.get(subject._replace(value=""), [])
 
     def of_lane(self, lane: Lane) -> LaneLimits:
+        if self._sources is None:
+            return NO_LIMITS
         if (found := self._lanes.get(lane)) is None:
             if len(self._lanes) >= LANES_CACHED:
                 self._lanes.clear()
-            scope = None if self._sources is None else self._sources.for_lane(*lane)
+            scope = self._sources.for_lane(*lane)
             found = self._lanes[lane] = NO_LIMITS if scope is None else _lane_limits(lane, scope)
         return found
+
+    def places(self, lane: Lane, row: KeyRow) -> KeyUsages:
+        """Return the counters of a job's keys, followed by those under its declared limits."""
+        if not self._tables.limits.has_keys_in_code:
+            return row.places
+        return row.places_under(self.of_lane(lane).keys)
+
+    def runs(self, subject: LimitSubject) -> int:
+        """Return the number of running jobs of a scoped subject."""
+        if subject.kind == "task":
+            return self.running_tasks[subject]
+        return self._tables.job_keys.runs(subject)
 
     def with_scoped(self, lane: Lane, asks: SubjectCosts) -> SubjectCosts:
         """Return a job's keys, followed by the scoped subjects of those with a declared limit."""
@@ -89,34 +109,26 @@ class DeclaredLimits:
 
     def count_task(self, lane: Lane, delta: int) -> None:
         if (subject := self.of_lane(lane).task) is not None:
-            self._add(subject, delta)
+            self.running_tasks[subject] += delta
+            if not self.running_tasks[subject]:
+                del self.running_tasks[subject]
 
-    def count_keys(self, lane: Lane, job_id: int, delta: int) -> None:
-        """Count an attempt that begins (+1) or ends (-1) under its declared key limits."""
+    def count_keys(self, lane: Lane, job_ids: Iterable[int], delta: int) -> None:
+        """Count attempts that begin (+1) or end (-1) under their declared key limits."""
         job_keys = self._tables.job_keys
-        for subject in self._scoped_keys(lane, job_id):
-            self._add(subject, delta)
+        if not (names := self.of_lane(lane).keys):
+            return
+        for row in filter(None, map(job_keys.jobs.get, job_ids)):
+            scoped = row.places_under(names)[len(row.places) :]
+            for usage in scoped:
+                usage.running += delta
             if delta < 0:
-                job_keys.freed.append(subject)
+                job_keys.freed += scoped
 
     def count_completed(self, jobs: Iterable[Job]) -> None:
         if self._tables.limits.has_keys_in_code:
-            for job in jobs:
-                self.count_keys(job.spec_row.lane, job.id, -1)
-
-    def _scoped_keys(self, lane: Lane, job_id: int) -> list[LimitSubject]:
-        names = self.of_lane(lane).keys
-        row = self._tables.job_keys.jobs.get(job_id) if names else None
-        return [
-            LimitSubject("key", names[usage.name], usage.value)
-            for usage in (() if row is None else row.places)
-            if usage.name in names
-        ]
-
-    def _add(self, subject: LimitSubject, delta: int) -> None:
-        self.running[subject] += delta
-        if not self.running[subject]:
-            del self.running[subject]
+            for lane, same_lane in groupby(jobs, _lane_of):
+                self.count_keys(lane, map(_id_of, same_lane), -1)
 
     def rebuild(self) -> bool:
         """Index the limits, and count the running jobs again. Returns False if nothing that they
@@ -136,17 +148,24 @@ class DeclaredLimits:
         self._lanes.clear()
         tables.limits.set_in_code({} if self._sources is None else self._sources.limits)
         tables.choose_counters()
-        self.running = self._recounted()
+        self._count_again()
         return True
+
+    def _count_again(self) -> None:
+        jobs = [*self._tables.running_jobs()]
+        self.running_tasks.clear()
+        for row in filter(None, map(self._tables.job_keys.jobs.get, map(_id_of, jobs))):
+            for usage in chain.from_iterable(each.scoped for each in row.places):
+                usage.running = 0
+        for job in jobs:
+            self.count_task(job.spec_row.lane, +1)
+            self.count_keys(job.spec_row.lane, (job.id,), +1)
 
     def _recounted(self) -> Counter[LimitSubject]:
         running = Counter[LimitSubject]()
-        if not self._tables.limits.in_code:
-            return running
         for job in self._tables.running_jobs():
-            lane = job.spec_row.lane
-            running.update(self._scoped_keys(lane, job.id))
-            if (subject := self.of_lane(lane).task) is not None:
+            running.update(subject for subject, _ in self.asks_of(job) if is_scoped(subject.name))
+            if (subject := self.of_lane(job.spec_row.lane).task) is not None:
                 running[subject] += 1
         return running
 
@@ -169,8 +188,12 @@ class DeclaredLimits:
         for subject in [each for each in tables.limits.lowered if is_scoped(each.name)]:
             tables.lowered_limits.follow_change(subject)
 
+    def running(self) -> dict[LimitSubject, int]:
+        """Return the counts of all scoped subjects with running jobs. This reads all key values."""
+        return {**self.running_tasks, **self._tables.job_keys.scoped_running()}
+
     def check(self) -> None:
-        assert self.running == self._recounted(), "the running counts of declared limits are wrong"
+        assert self.running() == self._recounted(), "the counts of declared limits are wrong"
 
 
 def _lane_limits(lane: Lane, scope: LimitScope) -> LaneLimits:

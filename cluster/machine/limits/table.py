@@ -35,7 +35,7 @@ from quorate.wire.parsing.rates import UNITS_MS
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.keys.limit_key_table import KeyUsages
+    from cluster.machine.jobs.keys.limit_key_table import KeyUsage, KeyUsages
     from cluster.machine.state import State
 
 LIMITS_MAX, LIMITS_SHARE = 100_000, 1_000
@@ -349,6 +349,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.has_keys_in_code = False
         self.has_breakers_in_code = False
         self.has_adaptive_in_code = False
+        self._has_key_rates_in_code = False
         self.keys_need_checks = False  # whether comparing the keys' own counters does not suffice
         self.lowered = PaginatedDict[LimitSubject, int]()  # the values of `LoweredLimits`
         self._lowered_values: Counter[str] = Counter()  # the number of lowered values of each key
@@ -364,7 +365,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         """Return the limit for one value of a key: its own, or else the one for all values."""
         if subject.name not in self.keys:
             is_in_code = self.has_keys_in_code and SCOPE_SEPARATOR in subject.name
-            return self._of_scoped_key(subject) if is_in_code else None
+            return self._of_scoped_key(subject.name, subject.value) if is_in_code else None
         value_limit, fallback = self._rows.get(subject), self._for_all_values.get(subject.name)
         if value_limit is None or fallback is None or not self.inherits_options:
             limit = value_limit or fallback
@@ -374,20 +375,20 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             return self._current(subject, limit)
         return limit
 
-    def _of_scoped_key(self, subject: LimitSubject) -> Limit | None:
+    def _of_scoped_key(self, name: str, value: str) -> Limit | None:
         """Cache `of_scoped` for the values that have no limit of their own. All get the same."""
-        kind, name, value = subject
         if name not in self._scoped_keys:
-            self._scoped_keys[name] = _ScopedKey(without_scope(name), self.name_in_code(subject))
+            name_in_code = self.name_in_code(LimitSubject("key", name))
+            self._scoped_keys[name] = _ScopedKey(without_scope(name), name_in_code)
         key = self._scoped_keys[name]
         if (
-            (kind, key.name_in_code, value) in self.in_code
-            or (kind, key.plain_name, value) in self._rows
-            or subject in self.lowered
+            ("key", key.name_in_code, value) in self.in_code
+            or ("key", key.plain_name, value) in self._rows
+            or ("key", name, value) in self.lowered
         ):
-            return self.of_scoped(subject)
+            return self.of_scoped(LimitSubject("key", name, value))
         if key.limit is UNSET:
-            key.limit = self.of_scoped(subject)
+            key.limit = self.of_scoped(LimitSubject("key", name, value))
         return key.limit
 
     def of_scoped(self, subject: LimitSubject) -> Limit | None:
@@ -441,13 +442,14 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.has_keys_in_code = any(subject.kind == "key" for subject in limits)
         self.has_breakers_in_code = any(limit.breaker for limit in limits.values())
         self.has_adaptive_in_code = any(limit.is_adaptive for limit in limits.values())
+        self._has_key_rates_in_code = any(limit.has_key_rate_or_pause for limit in limits.values())
         self._code_calendars = {each.calendar for row in limits.values() for each in row.budgets}
         self._note_key_checks()
 
     def _note_key_checks(self) -> None:
         self.budget_calendars = self._code_calendars.union(self._row_calendars)
         self.keys_need_checks = bool(
-            self.has_keys_in_code or self.keys_with_rate_or_pause or self.budget_calendars
+            self._has_key_rates_in_code or self.keys_with_rate_or_pause or self.budget_calendars
         )
 
     @property
@@ -491,11 +493,19 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         committed."""
         for usage in usages:
             running = usage.running + usage.going if count_uncommitted else usage.running
-            if running >= self.key_concurrency.get(usage.name, COUNT_MAX):
-                limit = self.of_key(usage.subject)
-                if limit is not None and limit.is_full(running):
-                    return False
+            if running and running >= self.concurrency_for(usage):
+                return False
         return True
+
+    def concurrency_for(self, usage: KeyUsage) -> int:
+        """Return how many jobs may run now with a key value, whose name may be scoped."""
+        if SCOPE_SEPARATOR in usage.name:
+            limit = self._of_scoped_key(usage.name, usage.value)
+        elif of_all_values := self.key_concurrency.get(usage.name, COUNT_MAX):
+            return of_all_values
+        else:
+            limit = self.of_key(usage.subject)
+        return COUNT_MAX if limit is None else limit.concurrency or COUNT_MAX
 
     def put(self, row: Limit) -> None:
         rows_before = len(self._rows)

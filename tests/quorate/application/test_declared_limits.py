@@ -61,8 +61,13 @@ async def test_applications_with_one_task_name_count_separately(site: Site) -> N
     assert [service.peak[each] for each in limits] == [2, 3, 8]
 
 
-async def test_a_key_limit_spans_the_tasks_of_its_application_only(site: Site) -> None:
+@pytest.mark.parametrize("beside_a_rate", [False, True])
+async def test_a_key_limit_spans_the_tasks_of_its_application_only(
+    site: Site, beside_a_rate: bool
+) -> None:
     service = Service()
+    if beside_a_rate:  # Comparing counters then no longer suffices.
+        await site.client.limits.set("region", rate="1/s")
     shop = calling(site.app(), service, queue="shop", keys=BY_CUSTOMER)
     calling(shop, service, task="export", queue="shop")
     shop.limit("customer", concurrency=1)
@@ -77,7 +82,8 @@ async def test_a_key_limit_spans_the_tasks_of_its_application_only(site: Site) -
     await finish(jobs)
     assert [service.peak[each] for each in ("shop c1", "shop c2", "crm c1")] == [1, 3, 6]
     listed = [(each.key, each.value) for each in await site.client.limits.list()]
-    assert listed == [("customer", None), ("customer", "c2")]
+    assert listed[:2] == [("customer", None), ("customer", "c2")]
+    assert len(listed) == 2 + beside_a_rate
 
 
 async def test_tenants_count_separately_and_override_only_their_own(site: Site) -> None:

@@ -130,7 +130,7 @@ class BlockedLines:
             room, subject, opens_ms = limits.for_row(line.key, line.row)
         if subject is None:
             return room
-        for usage in line.row.places:
+        for usage in limits.places(line.key, line.row):
             usage.is_awaited = True
         self._wait_for(subject, line, head, limits)
         is_exempt = line.is_resuming and subject.kind == "key"
@@ -176,7 +176,7 @@ class BlockedLines:
             limits.track_freed()
             self._tracker = limits
         elif isinstance(line, KeyLine):
-            for usage in line.row.places if line.row is not None else ():
+            for usage in limits.places(line.key, line.row) if line.row is not None else ():
                 usage.is_awaited = True
         elif line.keyed is not None:
             line.keyed.set_first_aside(head)  # The jobs behind it may have other keys.

@@ -20,7 +20,6 @@ from cluster.machine.jobs.assignment_limit_checks import (
     job_limit_checks,
     key_limit_checks,
     limit_checks,
-    running_with_key,
     without_breakers,
 )
 from cluster.machine.jobs.keys.limit_key_table import (
@@ -34,7 +33,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
 from cluster.machine.limits.budgets import budget_checks, holding_budgets
 from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.declared_limits import NO_LIMITS
-from cluster.machine.limits.table import MS_NS, LimitSubject, is_scoped, without_scope
+from cluster.machine.limits.table import MS_NS, LimitSubject, without_scope
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -221,12 +220,17 @@ class Headroom:
         """Add the subjects of the key limits that the lane's application declares."""
         return self._state().tables.declared_limits.with_scoped(lane, asks)
 
+    def places(self, lane: LaneKey, row: KeyRow) -> KeyUsages:
+        """Return the counters of these keys, including those of the lane's declared limits."""
+        return self._state().tables.declared_limits.places(lane, row)
+
     def may_start(self, lane: LaneKey, row: KeyRow) -> bool:
         """Return whether a job with these keys can start now."""
         tables = self._state().tables
         if tables.breakers.open or tables.limits.keys_need_checks:
             return self.for_keys(self.with_scoped(lane, row.asks))[0] > 0
-        return tables.limits.allows_one_more(row.places, count_uncommitted=True)
+        places = tables.declared_limits.places(lane, row)
+        return tables.limits.allows_one_more(places, count_uncommitted=True)
 
     def holding_budget(self, lane: LaneKey, job_id: int) -> LimitSubject | None:
         """Return the key value for whose budget a job waits. Assignments in flight do not count,
@@ -252,11 +256,8 @@ class Headroom:
         if tables.breakers.open or tables.limits.keys_need_checks:
             return self.for_keys(self.with_scoped(lane, row.asks))
         room_min = COUNT_MAX
-        for usage in row.places:
-            concurrency = tables.limits.key_concurrency.get(usage.name, COUNT_MAX)
-            if not concurrency:
-                return self.for_keys(row.asks)
-            room = concurrency - usage.running - usage.going
+        for usage in tables.declared_limits.places(lane, row):
+            room = tables.limits.concurrency_for(usage) - usage.running - usage.going
             if room <= 0:
                 return 0, usage.subject, 0
             room_min = min(room_min, room)
@@ -268,7 +269,7 @@ class Headroom:
         limit = tables.limits.of_key(subject) if subject.kind == "key" else None
         if limit is None:
             return None
-        running = running_with_key(tables, subject)
+        running = tables.job_keys.runs(subject)
         room, opens_ms = self.room_under(LimitCheck(limit, subject, running, cost))
         return None if room else opens_ms
 
@@ -364,7 +365,9 @@ class Headroom:
         limits, keyed, reserved = tables.limits, tables.job_keys.jobs, self._reserved
         lane_demands = limit_checks(tables, lane)
         is_fast_path = not (tables.breakers.open or limits.keys_need_checks or lane_demands)
-        admitted, concurrency_of, may_start = 0, limits.key_concurrency.get, self.may_start
+        scoped_names = tables.declared_limits.of_lane(lane).keys
+        concurrency_of = limits.key_concurrency.get
+        admitted = 0
         for job_id, row in zip(job_ids, map(keyed.get, job_ids), strict=True):
             if row is not None and lined_keys and row in lined_keys:
                 break
@@ -376,18 +379,19 @@ class Headroom:
                 if self.has_budgets and self.holding_budget(lane, job_id):
                     break
                 self._reserve((job_id,), lane_demands + job_demands)
-            elif type(row) is KeyUsage:
-                if row.running + row.going >= concurrency_of(row.name, COUNT_MAX) and not may_start(
-                    lane, row
-                ):
-                    break
+            elif (
+                type(row) is KeyUsage
+                and not scoped_names
+                and row.running + row.going < concurrency_of(row.name, COUNT_MAX)
+            ):
                 reserved[job_id] = row
                 row.going += 1
             elif row is not None:
-                if not may_start(lane, row):
+                places = row.places_under(scoped_names)
+                if not limits.allows_one_more(places, count_uncommitted=True):
                     break
-                reserved[job_id] = row.places
-                for usage in row.places:
+                reserved[job_id] = places
+                for usage in places:
                     usage.going += 1
             admitted += 1
         return admitted
@@ -411,7 +415,7 @@ class Headroom:
         return self._state().tables.job_keys.usage_of(subject) or self._lane_usage.get(subject)
 
     def _ensure_usage(self, subject: LimitSubject) -> KeyUsage:
-        usage = self._find_usage(subject)
+        usage = self._find_usage(subject) or self._state().tables.job_keys.add_scoped(subject)
         if usage is None:
             usage = self._lane_usage[subject] = KeyUsage(
                 *subject[1:], subject.kind, is_awaited=True
@@ -445,12 +449,4 @@ class Headroom:
             for usage in usages:
                 usage.going -= count
             settled += usages * count
-        if self._lane_usage:
-            self._forget_scoped_keys(settled)
         return settled
-
-    def _forget_scoped_keys(self, usages: Sequence[KeyUsage]) -> None:
-        """Drop the idle in-flight counters of declared key limits, as each value has its own."""
-        for usage in usages:
-            if usage.kind == "key" and not usage.going and is_scoped(usage.name):
-                self._lane_usage.pop(usage.subject, None)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.jobs.assignment_limit_checks import (
     has_full_limit,
-    key_limit_checks,
     limit_checks,
 )
 from cluster.machine.state import State
@@ -69,19 +68,14 @@ class WithheldCredit:
 
 def _holds_awaited_key(tables: Tables, job_id: int) -> bool:
     """Return whether the job counts under a full key limit that further jobs may need."""
-    limits = tables.limits
-    if (row := tables.job_keys.jobs.get(job_id)) is not None:
-        has_others = False
-        for usage in row.places:
-            if usage.jobs + usage.sets > 1 or row.jobs > 1:
-                has_others = True
-                if not limits.allows_one_more((usage,), count_uncommitted=True):
-                    return True
-        if has_others and limits.has_keys_in_code and (job := tables.jobs.find(job_id)) is not None:
-            checks = key_limit_checks(
-                tables, tables.declared_limits.with_scoped(job.spec_row.lane, row.asks)
-            )
-            return has_full_limit(checks)
+    if (row := tables.job_keys.jobs.get(job_id)) is None:
+        return False
+    for usage in row.places:
+        if usage.jobs + usage.sets > 1 or row.jobs > 1:
+            job = tables.jobs.find(job_id) if tables.limits.has_keys_in_code else None
+            places = tables.declared_limits.places(job.spec_row.lane, usage) if job else (usage,)
+            if not tables.limits.allows_one_more(places, count_uncommitted=True):
+                return True
     return False
 
 

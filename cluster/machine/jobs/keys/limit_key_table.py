@@ -18,7 +18,7 @@ from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.snapshot_record_splitting import DictRecords
 from cluster.machine.jobs.keys.charges import Charge, Charges
-from cluster.machine.limits.table import LimitSubject, Name, SubjectKind
+from cluster.machine.limits.table import LimitSubject, Name, SubjectKind, without_scope
 from cluster.machine.workers.job_requirements import (
     ResourceReservations,
     Wants,
@@ -143,6 +143,9 @@ class KeyUsage(Struct, gc=False, eq=False):
     Three fields are local to the leader and not replicated: `going` counts uncommitted assignments,
     `extra` is their cost beyond one start each, and `is_awaited` says whether jobs wait for this
     value.
+
+    `scoped` has the value's counters under the limits that applications declare. They have scoped
+    names, count no `jobs` or `sets`, and live as long as this row: see `declared_limits`.
     """
 
     name: str
@@ -154,6 +157,7 @@ class KeyUsage(Struct, gc=False, eq=False):
     going: int = 0
     extra: int = 0
     is_awaited: bool = False
+    scoped: KeyUsages = ()
 
     wants = None
 
@@ -164,6 +168,19 @@ class KeyUsage(Struct, gc=False, eq=False):
     @property
     def places(self) -> KeyUsages:
         return (self,)
+
+    def places_under(self, scoped_names: Mapping[str, str]) -> KeyUsages:
+        """Return `places`, followed by their counters under declared limits. `scoped_names` has the
+        scoped name of each key with such a limit. A missing counter is created."""
+        if self.name not in scoped_names:
+            return (self,)
+        name = scoped_names[self.name]
+        for usage in self.scoped:
+            if usage.name == name:
+                return self, usage
+        usage = KeyUsage(name, self.value)
+        self.scoped += (usage,)
+        return self, usage
 
     @property
     def keys(self) -> KeySet:
@@ -184,6 +201,14 @@ class SetRow(Struct, gc=False, eq=False):
     wants: Wants | None
     places: KeyUsages
     jobs: int = 0
+
+    def places_under(self, scoped_names: Mapping[str, str]) -> KeyUsages:
+        """See `KeyUsage.places_under`."""
+        places = self.places
+        for usage in self.places:
+            if usage.name in scoped_names:
+                places += usage.places_under(scoped_names)[1:]
+        return places
 
     @property
     def keys(self) -> KeySet:
@@ -269,13 +294,26 @@ class JobKeys:
         return {row.wants for row in rows if row.wants is not None}
 
     def runs(self, subject: LimitSubject) -> int:
-        """Return the number of running jobs with this key value."""
+        """Return the number of running jobs with this key value, whose name may be scoped."""
         usage = self.usage_of(subject)
         return usage.running if usage is not None else 0
 
     def usage_of(self, subject: LimitSubject) -> KeyUsage | None:
-        values = self._values.get(subject.name) if subject.kind == "key" else None
-        return values.get(subject.value) if values is not None else None
+        kind, name, value = subject
+        if kind != "key":
+            return None
+        if name in self._values:
+            return self._values[name].get(value)
+        plain = self._values.get(without_scope(name), {}).get(value)
+        for usage in plain.scoped if plain is not None else ():
+            if usage.name == name:
+                return usage
+        return None
+
+    def add_scoped(self, subject: LimitSubject) -> KeyUsage | None:
+        """Return the counter of a scoped key value, or None if no job has that value."""
+        plain = self.usage_of(subject._replace(name=without_scope(subject.name)))
+        return None if plain is None else plain.places_under({plain.name: subject.name})[1]
 
     def has_values(self, name: str) -> bool:
         return name in self._values
@@ -492,6 +530,11 @@ class JobKeys:
                 for job_id in worker.running:
                     if (row := self.jobs.get(job_id)) is not None:
                         self.begin_attempt(row, worker.id)
+
+    def scoped_running(self) -> dict[LimitSubject, int]:
+        """Return how many jobs run under each declared limit of a key value."""
+        scoped = chain.from_iterable(usage.scoped for usage in self._all_usages())
+        return {usage.subject: usage.running for usage in scoped if usage.running}
 
     def recount_running(self, tables: Tables) -> None:
         """Recompute the running counts, which may be wrong. Resource reservations are left
