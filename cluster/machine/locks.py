@@ -2,7 +2,7 @@
 
 A lock with several *places* is a semaphore. A client takes one place, and a job takes one or more.
 A job takes its locks when it is assigned and keeps them until its attempt ends, because a time to
-live would end jobs that are merely slow.
+live would end jobs that are merely slow. For durable functions, see `lock_retention`.
 
 Each fencing token (`fence`) is larger than all earlier ones, so the protected resource can reject a
 former owner. Owners cannot renew while the cluster is unavailable, so each gets its full time to
@@ -257,9 +257,15 @@ def _grant(state: State, row: Lock, owner: str, ttl_ms: int, places: int = 1) ->
 
 
 def take_for_job(state: State, name: str, job_id: int, places: int) -> None:
-    """Grant places of a lock to a job that was just assigned."""
+    """Grant places of a lock to a job that was just assigned. If the job has retained its places,
+    the grant replaces the earlier one."""
     row = state.tables.locks.by_name.get(name) or Lock(name)
-    _grant(state, row, f"job {job_id}", 0, min(places, row.size))
+    owner = f"job {job_id}"
+    places = min(places, row.size)
+    if job_id in state.tables.lock_holders.by_job and (retained := row.find(owner)) is not None:
+        places = retained.places  # The lock may have been resized, and its new places taken.
+        row = replace(row, holders=tuple(each for each in row.holders if each is not retained))
+    _grant(state, row, owner, 0, places)
 
 
 def release_job_hold(state: State, name: str, job_id: int, effects: Effects) -> None:

@@ -245,6 +245,7 @@ class State:
         elif tables.functions.by_job:
             tables.functions.note_cancelled_waits(job.id, self)
             tables.functions.close_all(job.id)
+            tables.lock_holders.drop(job.id)
         tables.jobs.remove(job.id)
         tables.release_spec(job.spec_row)
         effects.jobs_finished.append(finished)

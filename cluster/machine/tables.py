@@ -39,6 +39,7 @@ from cluster.machine.cell_split_table import Splits
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.failed_steps import FailedSteps
+from cluster.machine.durable.lock_holders import LockHolders
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
@@ -103,6 +104,9 @@ FIRST_TABLE_CLASSES: tuple[type[AnyTable], ...] = (
     AuditShares, AuditDefinitions, StoppingJobs,
 )  # fmt: skip
 SEPARATELY_COUNTED = 3  # the first three tables are not part of `digest_row_counts`
+# The digest has what these tables decide: the placements, and the results of splits and
+# assignments.
+NOT_IN_DIGEST = (Splits, LockHolders)
 _LEVELS = {
     kind: resource_type.level_of(kind)
     for resource_type in RESOURCE_TYPES
@@ -347,9 +351,11 @@ class Tables:
         self.own_calls = self[OwnCalls]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
-        self.by_level = [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]
-        # Splits are left out, because the digest has their results and the placements.
-        del self.by_level[TABLE_CLASSES.index(Splits) - SEPARATELY_COUNTED]
+        self.by_level = [
+            (level, table)
+            for level, table in [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]
+            if not isinstance(table, NOT_IN_DIGEST)
+        ]
         self._digest_tables: list[Sized] = []
         self._digest_tables_level = 0
 
@@ -358,6 +364,8 @@ class Tables:
         self.functions.questions = self[Questions]
         self.functions.declarations = self[Declarations]
         self.functions.failed_steps = self[FailedSteps]
+        self.lock_holders = self.functions.lock_holders = self[LockHolders]
+        self.lock_holders.tables = self
         self.lowered_limits.limits = self.limits
         self.budget_periods = self[BudgetPeriods]
         self.budget_spending = self[BudgetSpending]

@@ -414,6 +414,7 @@ UNUSED: dict[str, str] = {
         "It needs cells; see tests/cells.",
     ),
     "failed_steps": "It holds no work, but only the workers that a step's next try avoids.",
+    "lock_holders": "It holds no work. test_retained_locks follows it through a snapshot.",
     "streamed_calls": "It holds no work. test_streamed_calls follows it to a new leader.",
     "erasures": "It holds no work. test_erased_jobs follows it through a snapshot.",
     **dict.fromkeys(("scrub_requests", "cleaned_stores"), "It holds no work; see test_scrubs."),

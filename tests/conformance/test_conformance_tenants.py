@@ -148,6 +148,7 @@ OF_ADMINS = "Only keys of no tenant can write to it."
 NOT_FILLED: dict[str, str] = {
     "function_declarations": OF_JOBS,
     "failed_steps": OF_JOBS,
+    "lock_holders": OF_JOBS,
     **dict.fromkeys(
         ("dependents", "callbacks", "job_keys", "turns", "stopping", "job_notes", "spending"),
         OF_JOBS,

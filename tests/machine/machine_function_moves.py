@@ -6,7 +6,7 @@ from machine_values import Move, later, pick, spec_of
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_18
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
 from cluster.machine.durable.step_journal import (
     CLEAN_UP,
@@ -52,7 +52,8 @@ def function(state: State, m: Move) -> c.Command:
             moves.append(Declare(*who, m.d != 4, "ab"[m.b % 2]))
         if m.c % 4 == 0:
             told = sum(record.kind not in SELF_SAVED_KINDS for record in row.records)
-            moves.append(Leave(*who, told + (m.d == 7), later(state, m.d)))
+            retains_locks = m.b % 2 == 0 and state.level >= LEVEL_18
+            moves.append(Leave(*who, told + (m.d == 7), later(state, m.d), None, retains_locks))
         elif m.c == 5 and row.waits:
             moves.append(Close(*who, row.waits[0].number))
         elif m.c == 6 and m.d == 6:

@@ -30,6 +30,7 @@ from cluster.machine.cell_split_table import Split, Splits
 from cluster.machine.cells import Placement, Placements
 from cluster.machine.commands import encode_batch
 from cluster.machine.durable.failed_steps import FailedStep, FailedSteps
+from cluster.machine.durable.lock_holders import LockHolder
 from cluster.machine.durable.step_journal import FailedTries
 from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
@@ -45,6 +46,7 @@ from cluster.machine.shards import ShardChange, ShardChanges, ShardMap, ShardMap
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
 from cluster.machine.state import State
+from cluster.machine.tables import Tables
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from quorate.wire.shards import BUCKETS
 from tests import nightly
@@ -81,6 +83,15 @@ def keep_an_item_result(state: State) -> None:
     book(state, encode_batch(c.Batch(state.epoch, state.now_ms, commands, state.setbacks)))
     done = c.CompleteJobs(worker_id, [job_id], [state.tables.jobs[job_id].attempt], [b"1"])
     book(state, encode_batch(c.Batch(state.epoch, state.now_ms, [done], state.setbacks)))
+
+
+def fill_side_tables_of_functions(tables: Tables) -> None:
+    function_ids = tables.functions.by_job.keys()
+    if function_ids and not tables[FailedSteps]:
+        tables[FailedSteps].load([FailedStep(max(function_ids), 1, FailedTries((1,), True))])
+    live_without_locks = (function_ids - tables.lock_queues.by_job.keys()) & {*tables.jobs}
+    if live_without_locks and not tables.lock_holders:
+        tables.lock_holders.put(LockHolder(max(live_without_locks), ()))
 
 
 @functools.cache
@@ -129,9 +140,7 @@ def busy() -> bytes:
         book(state, encode_batch(batch_of(state, 0, moves(4))))
         if not state.tables.stopping:
             leave_a_job_stopping(state)
-        if not state.tables[FailedSteps] and (function_ids := state.tables.functions.by_job):
-            failed = FailedStep(max(function_ids), 1, FailedTries((1,), True))
-            state.tables[FailedSteps].load([failed])
+        fill_side_tables_of_functions(state.tables)
         changed = dump(state)
         fills = {name for name, _ in records(changed)}
         if len(fills) >= len(filled):

@@ -48,10 +48,8 @@ class SharedLimits:
     def _subjects(self, line: Line) -> list[LimitSubject]:
         row = line.row if isinstance(line, KeyLine) else None
         if row is None or self._headroom.restricts(line.key):
-            subjects = self._headroom.subjects(line.key, () if row is None else row.asks)
-            if line.passes_breakers:
-                return [subject for subject in subjects if subject.kind != "breaker"]
-            return subjects
+            asks = () if row is None else row.asks
+            return self._headroom.subjects(line.key, asks, line.exemptions)
         limited = self._headroom.limited_keys
         return [usage.subject for usage in row.places if usage.name in limited]
 

@@ -77,7 +77,7 @@ class UnmetNeeds:
             return None
         lacks: dict[Need, int] = {}
         for check in self._checks(claim):
-            if check.limit.paused_ms or check.subject.kind == "breaker":
+            if check.limit.paused_ms or check.is_temporary:
                 return None
             room, opens_ms = self._headroom.room_under(check)
             if not room:

@@ -65,7 +65,7 @@ class DeadlockSearch:
         self._slot_holders = live.slot_holders
         self._waiting_holders = live.waiting
         # A cache, because thousands of similar jobs may wait at the same gates.
-        self._gate_cache: dict[tuple[tuple[str, str], KeyRow | None], WaitConditions] = {}
+        self._gate_cache: dict[tuple[tuple[str, str], KeyRow | None, bool], WaitConditions] = {}
 
     def find_cycle(self, waiter: int, wanted: AwaitedJobOrLock) -> list[WaitTarget]:
         """Return the cycle from `wanted` back to the job `waiter`, or an empty list if there is
@@ -187,6 +187,8 @@ class DeadlockSearch:
         """Return what a suspended durable function waits for: any one of the jobs that it called.
         Return NOT_BLOCKED if something else, such as a timer, can resume it.
         """
+        if job.id in self._tables.lock_holders.by_job:
+            return NOT_BLOCKED  # It waits for a retry or a token.
         functions = self._tables.functions
         row = functions.find(job.id) if functions.is_suspended(job.id, job.attempt) else None
         called = [wait.awaited_job for wait in row.waits] if row is not None else []
@@ -195,7 +197,8 @@ class DeadlockSearch:
 
     def _gate_needs(self, job: Job) -> WaitConditions:
         """Return what a ready job waits for: a slot, and capacity at each gate that blocks it."""
-        cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id)
+        is_holder = job.id in self._tables.lock_holders.by_job
+        cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id), is_holder
         if cache_key not in self._gate_cache:
             view = views.job(self._state, job.id)
             assert view is not None

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, job_limit_checks
+from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, exemptions_of, job_limit_checks
 from cluster.machine.limits.table import MS_NS, LimitSubject, without_scope
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -74,9 +74,9 @@ class WaitingResourceHolders:
 
     def of_limit(self, kind: str) -> Iterator[ExhaustedResource]:
         state, now_ns = self._state, self._state.now_ms * MS_NS
-        for demand in _demands(state, self._job):
+        for demand in exemptions_of(state, self._job.id).apply(_demands(state, self._job)):
             limit, subject, running, _ = demand
-            if subject.kind != kind or demand.headroom(state.tables, now_ns):
+            if limit.kind != kind or demand.headroom(state.tables, now_ns):
                 continue
             if limit.paused_ms or not limit.is_full(running):
                 continue  # An operator or the passing of time unblocks this limit.
@@ -84,6 +84,9 @@ class WaitingResourceHolders:
             if kind == "breaker":  # Only the circuit breaker's probe job counts.
                 probe_id = state.tables.breakers.open[subject].probe_id
                 holders = (probe_id,) * (probe_id in self._waiting)
+            elif subject.kind == "retained":
+                subject = limit.subject
+                holders = tuple(wait_reasons.retaining_jobs(state, demand))
             if len(holders) >= running:
                 name = without_scope(subject.name)
                 name = f"{name}={subject.value}" if subject.value else name

@@ -1,9 +1,7 @@
 """Handles the failed tries of durable steps once they are saved.
 
 A worker retries a step by itself, without the dispatcher. If the next try must pass the
-dispatcher's gates, the leader therefore answers that the function has to suspend first. A
-function that has completed a step under a lock or a concurrency limit of 1 stays instead, because a
-suspension would release the lock or the place.
+dispatcher's gates, the leader therefore answers that the function has to suspend first.
 """
 
 from __future__ import annotations
@@ -19,12 +17,14 @@ from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
 from cluster.api.jobs.step_outages import outage_error, waits_for_breaker
-from cluster.machine.durable.step_journal import FailedTries
+from cluster.machine.base.feature_levels import LEVEL_18
+from cluster.machine.durable.step_journal import FailedTries, Leave
 from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.lock_retention import has_exclusive_step
 from cluster.machine.jobs.storage.rows import Job
 from quorate.wire import decoders
 from quorate.wire import durable as wire
-from quorate.wire.durable_values import FailedOn
+from quorate.wire.durable_values import FailedOn, Suspension
 
 T = TypeVar("T")
 
@@ -52,8 +52,9 @@ def answer_failed_try(
         services.registry.note_outage(job)
     if move.kind != "tried" and not answer.uses_no_retry:
         return answer
-    if not report.is_postponed and wait_reasons.has_exclusive_step(services.raft.state, job):
-        return replace(answer, stays=True)
+    state = services.raft.state
+    if state.level < LEVEL_18 and has_exclusive_step(state.tables, job):
+        return answer  # At that level, a suspension releases the function's locks.
     if _must_suspend(services, job, report, answer):
         return replace(answer, suspends=True)
     return answer
@@ -79,10 +80,11 @@ def _avoids_its_worker(services: Services, job: Job, report: _Report) -> bool:
     return bool(avoided & session.bit)
 
 
-def failed_tries_of_leave(move: wire.Move) -> FailedTries | None:
-    """Returns where the steps have failed that a suspending function will retry."""
-    failed_on = _decode(move, FailedOn)
-    return None if failed_on is None else _failed_tries(failed_on)
+def with_waiting_steps(leave: Leave, move: wire.Move) -> Leave:
+    """Adds what a suspending function says about its waiting steps."""
+    suspension = _decode(move, Suspension) or Suspension()
+    failed_tries = None if suspension.failed_on is None else _failed_tries(suspension.failed_on)
+    return replace(leave, failed_tries=failed_tries, retains_locks=suspension.retains_locks)
 
 
 def _failed_tries(failed_on: FailedOn) -> FailedTries:

@@ -102,9 +102,8 @@ class StepOutages:
             pause_ms = max(pause_ms, breakers.deferred_until_ms(state, job) - state.now_ms)
             if _ends_with_free_tries(state, job):
                 saves_nothing = Close(save.job_id, save.attempt, save.number, 0)
-                stays = wait_reasons.has_exclusive_step(state, job)
                 answer = wire.MoveAnswer(seconds=pause_ms / 1000, uses_no_retry=True)
-                return saves_nothing, replace(answer, suspends=not stays, stays=stays)
+                return saves_nothing, replace(answer, suspends=True)
         elif not self._has_free_try(job):
             return unchanged
         self._free_tries[save.job_id] += 1

@@ -81,8 +81,7 @@ def _answer_without_token(services: Services, move: wire.Move) -> wire.MoveAnswe
     due_ns += -due_ns % MS_NS  # The cluster's time has whole milliseconds.
     waits.sweep(now_ns, partial(needs_tokens, services))
     seconds = (waits.add(step, check, due_ns, now_ns) - now_ns) / SECOND_NS
-    stays = wait_reasons.holds_lock(state, job) or wait_reasons.has_exclusive_step(state, job)
-    return wire.MoveAnswer(seconds=seconds, stays=stays)
+    return wire.MoveAnswer(seconds=seconds)
 
 
 def _due_times(

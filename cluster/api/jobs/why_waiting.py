@@ -233,6 +233,8 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
         for demand in blocking_limits:
             if gate == f"{demand.subject.kind}_limit":
                 yield _limit(services, gate, demand)
+            elif gate == f"{demand.limit.kind}_limit" and demand.subject.kind == "retained":
+                yield _retained_place(services, view, gate, demand)
             elif gate == "breaker_open" and demand.subject.kind == "breaker":
                 yield _open_breaker(services, demand)
 
@@ -293,6 +295,19 @@ def _limit(services: Services, gate: str, demand: LimitCheck) -> Obstacle:
         f"{time_text(opens_ms)}"
     )
     return Obstacle(gate, text, "passes", time_field(opens_ms))
+
+
+def _retained_place(services: Services, view: JobView, gate: str, demand: LimitCheck) -> Obstacle:
+    state = services.raft.state
+    holder_id = wait_reasons.retaining_jobs(state, demand)[0]
+    holder = wait_reasons.live_row(state, holder_id)
+    assert holder is not None
+    text = (
+        f"{_subject_label(demand.limit.subject)} has a concurrency limit of 1, and "
+        f"{job_label(view, holder.spec_row.spec.queue, holder_id)} keeps the place between two of "
+        "its steps"
+    )
+    return Obstacle(gate, text, "passes")
 
 
 def _budget(services: Services, check: BudgetCheck) -> Obstacle:
@@ -573,7 +588,7 @@ def _subject_label(subject: LimitSubject, release: str = "") -> str:
 
 def _limit_text(demand: LimitCheck) -> str:
     limit = demand.limit
-    if limit.kind == "breaker":
+    if demand.is_temporary:
         return ""
     setting = [f"{limit.concurrency} at a time"] if limit.concurrency else []
     setting += filter(None, [rate_text(limit.rate)])

@@ -24,7 +24,12 @@ from cluster.insight.forecast.key_and_lock_grouping import (
     lock_subject,
 )
 from cluster.insight.forecast.worker_pools import ForecastPools
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    LimitCheck,
+    key_limit_checks,
+    limit_checks,
+    without_retained,
+)
 from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
 from cluster.machine.limits.table import MS_NS, LimitSubject
 from cluster.machine.shared_value_types import PRIORITY_DEFAULT
@@ -104,13 +109,10 @@ class JobKinds:
         is_paused = tables.controls.pauses(queue, task)
         gate = next(blocking_gates(GateInputs(*is_paused, is_offered=bool(pools))), "")
         ungrouped_keys = [each for each in key_costs if each[0] not in self._key_groups.capacities]
-        limits = [
-            (self._limit(each), each.cost)
-            for each in (
-                *limit_checks(tables, (queue, task)),
-                *key_limit_checks(tables, tuple(ungrouped_keys)),
-            )
-        ]
+        checks = limit_checks(tables, (queue, task)) + key_limit_checks(
+            tables, tuple(ungrouped_keys)
+        )
+        limits = [(self._limit(each), each.cost) for each in without_retained(checks)]
         for subject, cost in key_costs:
             if subject in self._key_groups.capacities:
                 limits.append((self._shared_limit(subject, "key_limit"), cost))

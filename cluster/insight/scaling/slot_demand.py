@@ -20,7 +20,11 @@ from cluster.history.hourly_and_daily_totals import DUE_STEP_MS
 from cluster.insight.scaling.run_time_estimates import RunTimeEstimates
 from cluster.insight.scaling.worker_pools import ScalingPool, WorkerPools
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, job_limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    LimitCheck,
+    job_limit_checks,
+    without_retained,
+)
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.limits.budgets import holding_budgets
 from cluster.machine.limits.table import LimitSubject
@@ -280,7 +284,10 @@ class LimitHeadroom:
             return 0.0, "queue_paused" if queue_paused else "task_paused"
         if group.waits_for_budget:
             return 0.0, "budget_spent"
-        limit_demands = job_limit_checks(tables, (kind.queue, kind.name), kind.asks)
+        # The function that retains a place needs a worker to free it.
+        limit_demands = without_retained(
+            job_limit_checks(tables, (kind.queue, kind.name), kind.asks)
+        )
         granted, gate = slots, ""
         for demand in limit_demands:
             headroom = self._headroom(demand, kind.name, run_s) * group.values

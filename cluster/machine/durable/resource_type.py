@@ -19,6 +19,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.failed_steps import FailedSteps
+from cluster.machine.durable.lock_holders import LockHolders
 from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions
 from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import Functions, PastEvents
@@ -88,6 +89,8 @@ RESOURCE_TYPE = ResourceType(
             "AdvanceFunctions.tokens",
             FailedSteps,
             "Leave.failed_tries",
+            "Leave.retains_locks",
+            LockHolders,
             StreamedCalls,
             "Call.streams_after",
         ),
@@ -102,6 +105,7 @@ RESOURCE_TYPE = ResourceType(
         AwaitedTopics,
         Declarations,
         FailedSteps,
+        LockHolders,
         StreamedCalls,
     ),
     commands=(AdvanceFunctions, AcceptChanges),

@@ -131,7 +131,7 @@ def continue_as_new(
     if state.level >= LEVEL_18:
         state.tables.job_keys.charges.begin_run(job.id, state.tables.job_keys.of(job.id))
     job.payload, job.failures = payload, 0
-    suspend_attempt(state, job, state.now_ms, effects)
+    suspend_attempt(state, job, state.now_ms, effects, retains_locks=False)
 
 
 def store_question(state: State, job: Job, wait: Wait, question: Question) -> Wait:
@@ -289,7 +289,7 @@ def _may_be_ahead(state: State, job: Job, row: Function, move: JournalOperation)
 def restart_attempt(state: State, job: Job, effects: Effects) -> None:
     """End a running attempt without a failure, so that the next one replays the journal."""
     effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
-    suspend_attempt(state, job, state.now_ms, effects)
+    suspend_attempt(state, job, state.now_ms, effects, retains_locks=True)
 
 
 def _why_no_row(state: State, job_id: int) -> Rejected:
@@ -384,7 +384,9 @@ def _apply_control_move(
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
         if state.tables.limits.lowered:
             adaptive_concurrency.record_suspension(state, job, row)
-        suspend_attempt(state, job, move.run_at_ms, effects)
+        # The retries of an undo last a day, which is too long to hold up other jobs.
+        retains_locks = move.retains_locks and not row.only_cleans_up()
+        suspend_attempt(state, job, move.run_at_ms, effects, retains_locks=retains_locks)
         return 0
     if isinstance(move, Await):
         return _open_wait(state, job, row, move, effects)

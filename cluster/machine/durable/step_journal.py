@@ -456,12 +456,14 @@ class Leave(_Move, array_like=True, frozen=True, gc=False, tag=2):
 
     `known` is the number of records that the worker has seen and did not save itself. If there are
     more, the move is rejected, because the function has to process them first. From level 18 on,
-    `failed_tries` has those of the steps that wait for a retry.
+    `failed_tries` has those of the steps that wait for a retry, and `retains_locks` says that a
+    step waits although the function's code has not asked for that.
     """
 
     known: Count
     run_at_ms: Ms
     failed_tries: FailedTries | None = None
+    retains_locks: bool = False
 
 
 class Close(_Move, array_like=True, frozen=True, gc=False, tag=3):

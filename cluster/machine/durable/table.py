@@ -26,6 +26,7 @@ from cluster.machine.base.snapshot_record_splitting import (
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.failed_steps import FailedSteps
+from cluster.machine.durable.lock_holders import LockHolders
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
     CLEAN_UP,
@@ -79,6 +80,7 @@ class Functions:
         self.questions = Questions()  # shared with `Tables`; a question ends with its wait
         self.declarations = Declarations()  # shared with `Tables`
         self.failed_steps = FailedSteps()  # shared with `Tables`
+        self.lock_holders = LockHolders()  # shared with `Tables`
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -259,6 +261,8 @@ class Functions:
         self.declarations.drop(job_id)
         if job_id in self.failed_steps.by_job:
             del self.failed_steps.by_job[job_id]
+        if job_id in self.lock_holders.by_job:
+            self.lock_holders.drop(job_id)
         row = self.by_job.pop(job_id, None)
         if row is not None:
             self._count(row, -row.size)

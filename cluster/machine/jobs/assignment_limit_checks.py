@@ -13,6 +13,7 @@ from typing import NamedTuple
 from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.durable.lock_holders import retained_subject
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import Job, SpecRow
@@ -56,6 +57,11 @@ class LimitCheck(NamedTuple):
     running: int
     cost: int = 1
 
+    @property
+    def is_temporary(self) -> bool:
+        """Whether this stands for an open breaker or a retained place, and no configured limit."""
+        return self.subject.kind in ("breaker", "retained")
+
     def without_rate_cost(self) -> LimitCheck:
         """Return this demand for a resumed function, which does not count against rate limits."""
         return self if self.subject.kind == "breaker" else self._replace(cost=0)
@@ -66,6 +72,43 @@ class LimitCheck(NamedTuple):
             return self.limit.headroom(self.running, now_ns, now_ns, self.cost)
         free_ns = tables.starts.free_ns(self.subject, self.limit.rate)
         return self.limit.headroom(self.running, free_ns, now_ns, self.cost)
+
+
+class Exemptions(NamedTuple):
+    """What does not hold back a pending durable function.
+
+    * `from_rates`: it resumes, which is no start.
+    * `from_breakers`: it only runs undos or clean-up.
+    * `from_retained`: it is one of the `LockHolders`. It also passes the places that others retain,
+      which it can meet only after a change of limits. So two holders never wait for each other.
+    """
+
+    from_rates: bool = False
+    from_breakers: bool = False
+    from_retained: bool = False
+
+    def apply(self, checks: list[LimitCheck]) -> list[LimitCheck]:
+        """Return what remains of these checks for the function."""
+        if self.from_breakers:
+            checks = without_breakers(checks)
+        if self.from_retained:
+            checks = without_retained(checks)
+        return [each.without_rate_cost() for each in checks] if self.from_rates else checks
+
+
+NO_EXEMPTIONS = Exemptions()
+
+
+def exemptions_of(state: State, job_id: int) -> Exemptions:
+    tables = state.tables
+    job = tables.jobs.row(job_id) if job_id in tables.functions.by_job else None
+    if job is None:
+        return NO_EXEMPTIONS
+    return Exemptions(
+        from_rates=tables.functions.is_resuming(job_id, job.attempt, state.level),
+        from_breakers=passes_breakers(state, job_id),
+        from_retained=job_id in tables.lock_holders.by_job,
+    )
 
 
 def has_full_limit(checks: list[LimitCheck]) -> bool:
@@ -101,7 +144,18 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
     tenant, dot, _ = lane[0].partition(".") if limits.tenants else ("", "", "")
     if dot and (limit := limits.tenants.get(tenant)) is not None:
         found.append(LimitCheck(limit, limit.subject, tables.tenants_running[tenant]))
+    if tables.lock_holders.by_place:
+        found += _retained_places(tables, found)
     return found
+
+
+def _retained_places(tables: Tables, checks: list[LimitCheck]) -> list[LimitCheck]:
+    """Return a full limit for each of these limits of 1 whose place a pending function retains."""
+    return [
+        LimitCheck(Limit(*subject, concurrency=1), retained_subject(subject), running=1)
+        for limit, subject, running, _ in checks
+        if limit.concurrency == 1 and not running and subject in tables.lock_holders.by_place
+    ]
 
 
 def _probe_demands(tables: Tables, subject: LimitSubject) -> list[LimitCheck]:
@@ -119,6 +173,8 @@ def key_limit_checks(tables: Tables, asks: SubjectCosts) -> list[LimitCheck]:
         for subject, cost in (asks if limits.keys or limits.has_keys_in_code else ())
         if (limit := limits.of_key(subject)) is not None
     ]
+    if limits.retained_keys:
+        found += _retained_places(tables, found)
     for subject, _ in asks if tables.breakers.open else ():
         found += _probe_demands(tables, LimitSubject("breaker", subject.name, subject.value))
     return found
@@ -132,6 +188,10 @@ def job_limit_checks(tables: Tables, lane: tuple[str, str], asks: SubjectCosts) 
 
 def without_breakers(checks: list[LimitCheck]) -> list[LimitCheck]:
     return [check for check in checks if check.subject.kind != "breaker"]
+
+
+def without_retained(checks: list[LimitCheck]) -> list[LimitCheck]:
+    return [check for check in checks if check.subject.kind != "retained"]
 
 
 def resumes_under_rate(state: State, job_id: int) -> bool:
@@ -216,12 +276,10 @@ class _Admission:
         ):
             return ()
         limit_demands = limit_checks(tables, spec_row.lane) if self._has_lane_limits else []
-        if tables.breakers.open and len(ids) == 1 and passes_breakers(self._state, ids[0]):
-            limit_demands = without_breakers(limit_demands)
         if len(ids) > 1 and self._records_each_start and self.has_rate_limit(spec_row.lane):
             return self._admit_as_rows(spec_row.lane, limit_demands, ids, worker_ids)
-        if limit_demands and self._is_resuming(ids):
-            limit_demands = [demand.without_rate_cost() for demand in limit_demands]
+        if limit_demands and ids[0] in tables.functions.by_job and len(ids) == 1:
+            limit_demands = exemptions_of(self._state, ids[0]).apply(limit_demands)
         admitted = self._admit_together(spec_row.lane, limit_demands, ids, worker_ids)
         if admitted and limit_demands:
             self._record_starts(limit_demands, admitted)
@@ -271,14 +329,6 @@ class _Admission:
             for limit, subject, _, _ in checks
             if limit.rate.count
         )
-
-    def _is_resuming(self, ids: Sequence[int]) -> bool:
-        """Return whether `ids` is a single durable function that is being resumed."""
-        functions = self._tables.functions
-        if not functions.by_job or len(ids) > 1:
-            return False
-        job = self._tables.jobs.row(ids[0])
-        return job is not None and functions.is_resuming(job.id, job.attempt, self._state.level)
 
     def _admit_by_keys(
         self, lane: Lane, ids: Sequence[int], worker_ids: Sequence[int], headroom: int
@@ -339,16 +389,16 @@ class _Admission:
         if row.wants is not None and not worker_can_run(tables, worker_id, row.wants):
             return False
         limit_demands = key_limit_checks(tables, tables.declared_limits.with_scoped(lane, row.asks))
-        if tables.breakers.open and passes_breakers(self._state, job_id):
-            limit_demands = without_breakers(limit_demands)
-        if is_resuming := self._is_resuming((job_id,)):
-            limit_demands = [demand.without_rate_cost() for demand in limit_demands]
+        exemptions = NO_EXEMPTIONS
+        if job_id in tables.functions.by_job:
+            exemptions = exemptions_of(self._state, job_id)
+            limit_demands = exemptions.apply(limit_demands)
         if not all(demand.headroom(tables, self._now_ns) for demand in limit_demands):
             return False
         if tables.limits.budget_calendars and not self._charge_budgets(lane, job_id):
             return False
         self._record_starts(limit_demands, (job_id,))
-        if job_id in tables.functions.declarations.by_job and not is_resuming:
+        if job_id in tables.functions.declarations.by_job and not exemptions.from_rates:
             self._note_further_start(job_id)
         if tables.limits.has_keys_in_code:
             tables.declared_limits.count_keys(lane, (job_id,), +1)

@@ -5,10 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    NO_EXEMPTIONS,
+    Exemptions,
+    LimitCheck,
+    exemptions_of,
+    key_limit_checks,
+    limit_checks,
+)
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.limits.budgets import holding_budgets
-from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import RequirementChecker, Wants
@@ -30,14 +36,32 @@ class GateFacts(NamedTuple):
     is_tenant_full: bool
 
 
-def gate_facts(state: State, queue: str, name: str, *, is_resuming: bool = False) -> GateFacts:
+def gate_facts(
+    state: State, queue: str, name: str, exemptions: Exemptions = NO_EXEMPTIONS
+) -> GateFacts:
     tables = state.tables
     checks = limit_checks(tables, (queue, name))
-    blocking = _blocking_kinds(state, checks, is_resuming) if checks else ()
+    blocking = _blocking_kinds(state, exemptions.apply(checks)) if checks else ()
+    is_queue_paused, is_name_paused = tables.controls.pauses(queue, name)
     return GateFacts(
-        tables.workers.active.offers(queue, name), *tables.controls.pauses(queue, name),
-        "queue" in blocking, "task" in blocking, "breaker" in blocking, "tenant" in blocking,
-    )  # fmt: skip
+        is_offered=tables.workers.active.offers(queue, name),
+        is_queue_paused=is_queue_paused,
+        is_name_paused=is_name_paused,
+        is_queue_full="queue" in blocking,
+        is_name_full="task" in blocking,
+        is_broken="breaker" in blocking,
+        is_tenant_full="tenant" in blocking,
+    )
+
+
+def _set_gates(view: JobView, facts: GateFacts) -> None:
+    view.is_offered = facts.is_offered
+    view.is_queue_paused = facts.is_queue_paused
+    view.is_name_paused = facts.is_name_paused
+    view.is_queue_full = facts.is_queue_full
+    view.is_name_full = facts.is_name_full
+    view.is_broken = facts.is_broken
+    view.is_tenant_full = facts.is_tenant_full
 
 
 def _has_restrictions(state: State) -> bool:
@@ -46,23 +70,20 @@ def _has_restrictions(state: State) -> bool:
     return bool(workers.restrictions)
 
 
-def _blocking_kinds(state: State, limit_demands: list[LimitCheck], is_resuming: bool) -> set[str]:
+def _blocking_kinds(state: State, checks: list[LimitCheck]) -> set[str]:
     """Return the kinds of the limits that allow no start now."""
     now_ns = state.now_ms * MS_NS
-    if is_resuming:
-        limit_demands = [each.without_rate_cost() for each in limit_demands]
-    return {each.subject.kind for each in limit_demands if not each.headroom(state.tables, now_ns)}
+    return {each.limit.kind for each in checks if not each.headroom(state.tables, now_ns)}
 
 
 def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = False) -> None:
     """Add side-table data to job views, and to ready jobs the gates that block them. With
     `also_waiting`, jobs in other states get their gates too."""
-    facts_by_lane: dict[tuple[tuple[str, str], bool], GateFacts] = {}
+    facts_by_lane: dict[tuple[tuple[str, str], Exemptions], GateFacts] = {}
     checkers: dict[tuple[str, str], RequirementChecker] = {}
     requirement_results: dict[tuple[str, str, Wants], tuple[str, bool]] = {}
     job_keys, job_notes = state.tables.job_keys, state.tables.job_notes
     spending = state.tables.spending
-    functions = state.tables.functions
     for view in views:
         if view.id in job_keys.jobs:  # a finished job has its keys from the history
             view.keys, view.wants = job_keys.of(view.id), job_keys.wants(view.id)
@@ -77,23 +98,17 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
             view.is_away = state.tables.functions.is_suspended(view.id, view.attempt)
         if view.state == lifecycle.READY or also_waiting:
             lane = (view.spec.queue, view.spec.name)
-            is_resuming = view.id in functions.by_job and functions.is_resuming(
-                view.id, view.attempt, state.level
-            )
-            if (lane, is_resuming) not in facts_by_lane:
-                facts_by_lane[lane, is_resuming] = gate_facts(state, *lane, is_resuming=is_resuming)
-            (
-                view.is_offered, view.is_queue_paused, view.is_name_paused,
-                view.is_queue_full, view.is_name_full, view.is_broken,
-                view.is_tenant_full,
-            ) = facts_by_lane[lane, is_resuming]  # fmt: skip
+            exemptions = exemptions_of(state, view.id)
+            if (lane, exemptions) not in facts_by_lane:
+                facts_by_lane[lane, exemptions] = gate_facts(state, *lane, exemptions)
+            _set_gates(view, facts_by_lane[lane, exemptions])
             if view.keys:
                 asks = state.tables.declared_limits.with_scoped(lane, subject_costs(view.keys))
-                blocking = _blocking_kinds(state, key_limit_checks(state.tables, asks), is_resuming)
+                checks = exemptions.apply(key_limit_checks(state.tables, asks))
+                blocking = _blocking_kinds(state, checks)
                 view.is_key_full = "key" in blocking
                 view.waits_for_budget = bool(holding_budgets(state, lane, view.id))
                 view.is_broken = view.is_broken or "breaker" in blocking
-            view.is_broken = view.is_broken and not passes_breakers(state, view.id)
             if view.is_offered and (view.wants is not None or _has_restrictions(state)):
                 wants = view.wants or Wants()
                 cache_key = (*lane, wants)

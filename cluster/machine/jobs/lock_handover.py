@@ -30,7 +30,7 @@ KEY_PARTITIONS, REQUIREMENT_PARTITIONS = 8, 64
 
 
 def acquire_locks(state: State, job: Job, effects: Effects) -> None:
-    """Take the locks of a job that was just assigned."""
+    """Take the locks of a job that was just assigned. Retained locks get a new fencing token."""
     lock_queues = state.tables.lock_queues
     row = lock_queues.get(job.id)
     if row is None:
@@ -45,9 +45,10 @@ def hand_over_locks(
     state: State, effects: Effects, ended_from: int, ready_from: int
 ) -> Yielding[None]:
     """After a command, release the locks of ended attempts and queue the newly ready jobs for
-    theirs."""
+    theirs. A function that retains its locks does neither."""
     lock_queues = state.tables.lock_queues
     changed_locks, state.locks_changed = state.locks_changed, {}
+    holders = state.tables.lock_holders.by_job
     attempts, state.attempts_ended = state.attempts_ended, []
     stopping = state.tables.stopping.by_job
     finished_ids = effects.jobs_finished.job_ids(ended_from)
@@ -65,7 +66,7 @@ def hand_over_locks(
         if entry.state != lifecycle.READY:
             continue
         row = lock_queues.get(entry.id)
-        if row is None:
+        if row is None or entry.id in holders:
             continue
         if not row.place:  # it may already be queued if time was set back
             queue, name = entry.spec_row.lane
@@ -92,7 +93,7 @@ def _release_all(
         if not number % JOBS_PER_YIELD:
             yield
         row = lock_queues.get(job_id)
-        if row is not None:
+        if row is not None and job_id not in state.tables.lock_holders.by_job:
             changed_locks |= dict.fromkeys(row.locks)
             lock_queues.leave(job_id)
             for name in row.wants:

@@ -1,10 +1,10 @@
 """The wait queues of jobs that need locks.
 
-A job takes all its locks atomically when it is assigned, and releases them when the attempt ends.
-Until then it waits in a FIFO for each lock. There is one FIFO per queue, task and priority, so no
-job waits behind one that no worker serves or that is less urgent. Only the first job of a FIFO is
-ready, and only if all its locks are free. The others are scheduled for `BLOCKED_DUE_MS`, so they
-cost the dispatcher nothing.
+A job takes all its locks atomically when it is assigned, and releases them when the attempt ends,
+except as in `lock_retention`. Until then it waits in a FIFO for each lock. There is one FIFO per
+queue, task and priority, so no job waits behind one that no worker serves or that is less urgent.
+Only the first job of a FIFO is ready, and only if all its locks are free. The others are scheduled
+for `BLOCKED_DUE_MS`, so they cost the dispatcher nothing.
 
 A job that a spent budget holds moves to a FIFO for its key values, so that it blocks only the jobs
 that the same budget holds. The leader assigns the job although the budget is spent, and the refusal

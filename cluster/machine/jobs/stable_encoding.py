@@ -76,6 +76,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     step_journal.Wait: "number name due_ms events began opened_ms awaited_job question weight",
     step_journal.AdvanceFunctions: "worker_id moves",
     step_journal.Begin: "job_id attempt number records",
+    step_journal.Leave: "job_id attempt number known run_at_ms failed_tries",
     step_journal.Call: "job_id attempt number wait groups keys undo end notes",
     StepPlan: "id spec texts inputs after join each items max_parallel awaited_counts "
     "queue_timeout_ms total_timeout_ms undo needs wait is_whole on_success on_failure",

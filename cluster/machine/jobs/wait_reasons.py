@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from cluster.machine.durable.step_journal import ENDED
 from cluster.machine.jobs.assignment_limit_checks import (
     LimitCheck,
+    exemptions_of,
     job_limit_checks,
-    without_breakers,
 )
 from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
@@ -44,9 +43,7 @@ def limits_of(state: State, view: JobView) -> list[LimitCheck]:
     """Return all limits that apply to this job."""
     lane = view.spec.queue, view.spec.name
     checks = job_limit_checks(state.tables, lane, subject_costs(view.keys))
-    if checks and state.tables.functions.is_resuming(view.id, view.attempt, state.level):
-        return [each.without_rate_cost() for each in checks]
-    return checks
+    return exemptions_of(state, view.id).apply(checks) if checks else checks
 
 
 def has_concurrency_limit(state: State, view: JobView) -> bool:
@@ -54,32 +51,10 @@ def has_concurrency_limit(state: State, view: JobView) -> bool:
     return any(demand.limit.concurrency for demand in limits_of(state, view))
 
 
-def holds_lock(state: State, job: Job) -> bool:
-    """Return whether a running job holds a lock or a semaphore."""
-    return state.tables.lock_queues.get(job.id) is not None
-
-
-def has_exclusive_step(state: State, job: Job) -> bool:
-    """Return whether the attempt has completed a step or call under a lock, a semaphore or a
-    concurrency limit of 1. A suspension would let another job run between two steps, so the cluster
-    must not cause one. Undos are exempt, because their retries last a day."""
-    row = state.tables.functions.find(job.id)
-    if row is None or not (holds_lock(state, job) or _has_limit_of_one(state, job)):
-        return False
-    if row.only_cleans_up():
-        return False
-    of_attempt = (each for each in reversed(row.records) if each.attempt == job.attempt)
-    return any(each.has_effect or each.kind == ENDED for each in of_attempt)
-
-
-def _has_limit_of_one(state: State, job: Job) -> bool:
-    """An adaptive limit that is lowered to 1 does not count, because no code can rely on it."""
-    tables = state.tables
-    checks = job_limit_checks(tables, job.spec_row.lane, tables.job_keys.asks(job.id))
-    return any(
-        check.limit.concurrency == 1 and check.subject not in tables.limits.lowered
-        for check in without_breakers(checks)
-    )
+def retaining_jobs(state: State, check: LimitCheck) -> list[int]:
+    """Return the functions that retain the place for which this check of the kind "retained"
+    stands."""
+    return sorted(state.tables.lock_holders.by_place[check.limit.subject])
 
 
 def blocking_limits(state: State, view: JobView, now_ms: int) -> list[LimitCheck]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.feature_levels import LEVEL_6
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_18
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.snapshot_record_splitting import DictRows
@@ -229,5 +229,9 @@ class RateLimiters:
 
 
 RESOURCE_TYPE = ResourceType(
-    name="start", level=LEVEL_6, counts_as="definitions", tables=(RateLimiters,)
+    name="start",
+    level=LEVEL_6,
+    counts_as="definitions",
+    tables=(RateLimiters,),
+    later={LEVEL_18: ("Owed.kind=retained",)},
 )

@@ -52,8 +52,8 @@ SHOWN_IF_SET = (
 SCOPE_SEPARATOR = "\x1e"  # before the application in the name of a declared limit
 OF_TENANT = "."  # begins the name of a scope whose application belongs to a tenant
 
-# No stored limit has the kind "breaker": see `circuit_breakers`.
-SubjectKind = Literal["queue", "task", "key", "tenant", "breaker"]
+# No stored limit has the kind "breaker" or "retained": see `circuit_breakers` and `lock_holders`.
+SubjectKind = Literal["queue", "task", "key", "tenant", "breaker", "retained"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 Value = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
 Ns = Annotated[int, Meta(ge=0, le=DEBT_MAX_NS)]
@@ -350,6 +350,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self.has_breakers_in_code = False
         self.has_adaptive_in_code = False
         self._has_key_rates_in_code = False
+        self.retained_keys = 0  # the places of key limits in `LockHolders`
         self.keys_need_checks = False  # whether comparing the keys' own counters does not suffice
         self.lowered = PaginatedDict[LimitSubject, int]()  # the values of `LoweredLimits`
         self._lowered_values: Counter[str] = Counter()  # the number of lowered values of each key
@@ -446,10 +447,17 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self._code_calendars = {each.calendar for row in limits.values() for each in row.budgets}
         self._note_key_checks()
 
+    def count_retained_keys(self, delta: int) -> None:
+        self.retained_keys += delta
+        self._note_key_checks()
+
     def _note_key_checks(self) -> None:
         self.budget_calendars = self._code_calendars.union(self._row_calendars)
         self.keys_need_checks = bool(
-            self._has_key_rates_in_code or self.keys_with_rate_or_pause or self.budget_calendars
+            self._has_key_rates_in_code
+            or self.keys_with_rate_or_pause
+            or self.budget_calendars
+            or self.retained_keys
         )
 
     @property
@@ -692,6 +700,8 @@ RESOURCE_TYPE = ResourceType(
             "SetLimit.budgets",
             "Limit.unlimited=budget",
             "SetLimit.unlimited=budget",
+            "Limit.kind=retained",
+            "SetLimit.kind=retained",
         ),
     },
     audited={SetLimit: "change"},

@@ -302,6 +302,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
         *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),
         "function_declarations",
         "failed_steps",
+        "lock_holders",
         "turns",
     ),
     TenantRemoval.workers: ("workers", "past_pools"),

@@ -28,13 +28,11 @@ class OwedToken:
         self._step = b""  # The cluster keeps a place in line under this name.
         self._refusals = 0
         self._ask_at = 0.0
-        self._must_stay = False
         self._lock = asyncio.Lock()
 
     async def take(self, function: Function, step: OpenCall) -> None:
-        """Returns when the step may run. Like any wait, this takes no slot. The function may be
-        suspended, unless that would release a lock or a concurrency limit of 1. The
-        function's timeouts around this step alone do not run meanwhile."""
+        """Returns when the step may run. Like any wait, this takes no slot, and the function may
+        be suspended. The function's timeouts around this step alone do not run meanwhile."""
         if _is_counted(function, step) and not _cleans_up_after_error(step):
             with nullcontext() if step.branch is None else step.branch.pausing_timeouts():
                 await self._wait(function, step)
@@ -45,7 +43,7 @@ class OwedToken:
         while not self.is_settled and _is_counted(function, step):
             refusals = self._refusals
             if refusals:
-                await function.waits.until(step, self._ask_at, step.key, must_stay=self._must_stay)
+                await function.waits.until(step, self._ask_at, step.key, is_imposed=True)
             async with self._lock:  # One request serves all steps that share the token.
                 is_due = refusals == self._refusals and not self.is_settled
                 if is_due and _is_counted(function, step):
@@ -56,7 +54,6 @@ class OwedToken:
         self.is_settled = not answer.seconds
         self._refusals += not self.is_settled
         self._ask_at = function.store.time() + answer.seconds
-        self._must_stay = answer.stays
 
 
 class OwedTokens:

@@ -23,6 +23,7 @@ from ...wire.durable_values import (
     RefusedResult,
 )
 from ..attempts.checkpoints import CheckpointRefused
+from ..attempts.exception_reports import is_retry_later
 from . import refused_results, saved_errors, step_keys, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
@@ -228,7 +229,7 @@ class StepRunner:
         step.failed_on = tries.failed_on
         due = self._store.time() + answer.seconds
         await self._wait_before_retry(
-            step, due, must_suspend=answer.suspends, must_stay=answer.stays
+            step, due, must_suspend=answer.suspends, is_postponed=is_retry_later(error)
         )
 
     async def _save_refused(
@@ -267,15 +268,15 @@ class StepRunner:
         for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
             stream_chunks.invalidate_chunks(self._context, earlier)
         if record is not None:  # All tries so far have failed.
-            if tries.resume_from(record.result).key_round not in (None, self._journal.restarts):
+            saved = tries.resume_from(record.result)
+            if saved.key_round not in (None, self._journal.restarts):
                 self._context.log(
                     f"The payload has changed, so the completed step {names.format_key(step.key)} "
                     "runs again. Steps that have run keep their old idempotency keys."
                 )
             step.failed_on = tries.failed_on
-            await self._wait_before_retry(
-                step, self._journal.due_of(record) if record.due_seconds else 0.0
-            )
+            due = self._journal.due_of(record) if record.due_seconds else 0.0
+            await self._wait_before_retry(step, due, is_postponed=saved.is_postponed is True)
 
     async def _await_ownership_and_capacity(self, step: OpenCall) -> None:
         """Returns when this attempt certainly owns the job, and the cluster can save a result."""
@@ -298,20 +299,20 @@ class StepRunner:
         and the function may be suspended. Clean-up after a cancellation is not held back."""
         while (pause := self._journal.room_pause_seconds) and not self._context._cancelled:
             since = self._store.time()
-            await self._function.waits.until(call, since + pause)
+            await self._function.waits.until(call, since + pause, is_imposed=True)
             async with self._capacity_check_lock:  # One request serves all parallel steps.
                 if self._capacity_checked_at <= since:
                     await self._function.poll()
                     self._capacity_checked_at = self._store.time()
 
     async def _wait_before_retry(
-        self, step: OpenCall, until: float, *, must_suspend: bool = False, must_stay: bool = False
+        self, step: OpenCall, until: float, *, is_postponed: bool, must_suspend: bool = False
     ) -> None:
         if self._function.is_finishing:
             await self._function.refuse()
         self._function.undos.postpone_if_timed_out(step.key, until - self._store.time())
         await self._function.waits.until(
-            step, until, must_suspend=must_suspend, must_stay=must_stay
+            step, until, must_suspend=must_suspend, is_imposed=not is_postponed
         )
         if self._journal.needs_tokens:
             await OwedToken().take(self._function, step)

@@ -133,8 +133,9 @@ async def test_approvals_that_come_together_keep_the_rate(site: Site, wait: str)
     await site.client.task_names.change("send", rate="2/s")
     if wait == "event":
         await site.client.events.send("approved")
-    for job in jobs if wait == "message" else ():
-        await job.send(True)
+    elif wait == "message":
+        for job in jobs:
+            await job.send(True)
     for question in await site.client.questions.list():
         await site.client.questions.answer(question.id, True)
     await finish(jobs)

@@ -18,6 +18,7 @@ from cluster.actors.dispatch.queues.lanes import Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.limit_waitlists import LimitOrders, Party
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.durable.lock_holders import retained_subject
 from cluster.machine.jobs.keys.limit_key_table import KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.limits.table import Limit, LimitSubject
@@ -81,11 +82,9 @@ class BlockedLines:
         if limits is None:
             return COUNT_MAX
         is_entered = head[0] % 1 > 0
-        if line.is_resuming:
-            is_entered = True
-            room, subject, opens_ms = limits.for_resuming(
-                line.key, passes_breakers=line.passes_breakers
-            )
+        if line.exemptions is not None:
+            is_entered = line.exemptions.from_rates
+            room, subject, opens_ms = limits.for_exempt(line.key, line.exemptions)
         else:
             room, subject, opens_ms = limits.for_lane(line.key, is_entered=is_entered)
         if subject is not None:
@@ -122,10 +121,8 @@ class BlockedLines:
             return COUNT_MAX
         if type(line) is BudgetLine and (spent := limits.holding_budget(line.key, head[2])):
             return self._block(line, (BUDGET, *spent))
-        if line.is_resuming:
-            room, subject, opens_ms = limits.for_resuming(
-                line.key, line.row.asks, passes_breakers=line.passes_breakers
-            )
+        if line.exemptions is not None:
+            room, subject, opens_ms = limits.for_exempt(line.key, line.exemptions, line.row.asks)
         else:
             room, subject, opens_ms = limits.for_row(line.key, line.row)
         if subject is None:
@@ -133,7 +130,8 @@ class BlockedLines:
         for usage in limits.places(line.key, line.row):
             usage.is_awaited = True
         self._wait_for(subject, line, head, limits)
-        is_exempt = line.is_resuming and subject.kind == "key"
+        is_resuming = line.exemptions is not None and line.exemptions.from_rates
+        is_exempt = is_resuming and subject.kind == "key"
         return self._block(line, (RESUMING, *subject) if is_exempt else subject, opens_ms)
 
     def _wait_for(self, subject: LimitSubject, line: Line, head: HeadKey, limits: Headroom) -> None:
@@ -311,6 +309,7 @@ class BlockedLines:
             subject in gates
             or subject in self._kept
             or subject._replace(kind="breaker") in gates
+            or retained_subject(subject) in gates
             or (RESUMING, *subject) in gates
             for subject, _ in asks
         )

@@ -23,6 +23,7 @@ from cluster.actors.dispatch.queues.lane_context import LaneContext
 from cluster.actors.dispatch.queues.lanes import READY, Lane, Line, due_key_of
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import is_still_in_lane, jobs_before
+from cluster.machine.jobs.assignment_limit_checks import Exemptions
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
 from cluster.machine.tables import Job, JobEntry
@@ -32,8 +33,8 @@ STALE_MIN = 1_024
 SHORT_LINE_MAX = 8  # entries
 MOVED_AT_ONCE = 250  # Jobs that one call moves from the FIFO to the lines of their keys.
 
-# Tells the lines of a lane apart: their keys, which are paired with the class of a special line.
-LineIdentity = KeyRow | tuple[type, KeyRow | None] | None
+# Tells the lines of a lane apart: their keys, which are paired with the kind of a special line.
+LineIdentity = KeyRow | tuple[type | Exemptions, KeyRow | None] | None
 
 
 def key_value(row: KeyRow | None, name: str) -> str:
@@ -148,29 +149,37 @@ class ResumingLine(KeyLine):
     them, so the jobs that wait for a rate must not hold them up."""
 
     __slots__ = ()
-    is_resuming = True
+    exemptions = Exemptions(from_rates=True)
 
     @property
     def identity(self) -> LineIdentity:
         return type(self), self.row
 
 
-class CleanUpLine(ResumingLine):
-    """The functions of a lane that have the same keys, or none, and only run undos or clean-up.
-    They go ahead of new jobs in every order of their queue, and pass open circuit breakers."""
+class ExemptLine(KeyLine):
+    """The functions of a lane that have the same keys, or none, and pass open circuit breakers or
+    retained places. If they resume, they go ahead of new jobs in every order of their queue."""
 
-    __slots__ = ()
-    passes_breakers = True
+    __slots__ = ("exemptions",)
+    exemptions: Exemptions
 
-    def __init__(self, keyed: KeyedLane, row: KeyRow | None) -> None:
+    def __init__(self, keyed: KeyedLane, row: KeyRow | None, exemptions: Exemptions) -> None:
         super().__init__(keyed, row)
+        self.exemptions = exemptions
         self._jobs = Lane(*keyed.key)
+
+    @property
+    def identity(self) -> LineIdentity:
+        return self.exemptions, self.row
 
     def reorder(self) -> None:
         """The queue's order does not apply."""
 
     def add(self, entry: QueueEntry) -> None:
-        self.unpack().add_resuming(entry)
+        if self.exemptions.from_rates:
+            self.unpack().add_resuming(entry)
+        else:
+            self.unpack().add(entry)
         self.keyed.context.changed.append(self)
 
 
@@ -235,8 +244,8 @@ class KeyedLane:
         else:
             self.fifo.add_all(priority, entries)
 
-    def add_clean_up(self, row: KeyRow | None, entry: QueueEntry) -> None:
-        line = CleanUpLine(self, row)
+    def add_exempt(self, row: KeyRow | None, exemptions: Exemptions, entry: QueueEntry) -> None:
+        line = ExemptLine(self, row, exemptions)
         self._lines.setdefault(line.identity, line).add(entry)
 
     def add_resuming(self, row: KeyRow | None, entry: QueueEntry) -> None:
@@ -360,13 +369,7 @@ class KeyedLane:
             jobs = line.take(head[0], bound, count)
             if limits is not None:
                 asks = line.row.asks if line.row is not None else ()
-                limits.reserve(
-                    self.key,
-                    jobs,
-                    asks,
-                    is_entered=line.is_resuming,
-                    passes_breakers=line.passes_breakers,
-                )
+                limits.reserve(self.key, jobs, asks, exemptions=line.exemptions)
             if not line:
                 del self._lines[line.identity]
         elif limits is None:

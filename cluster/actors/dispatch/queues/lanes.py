@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.assignment_limit_checks import Exemptions
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
@@ -66,8 +67,7 @@ class Line(Ranked):
     """Ready jobs that fit the same workers, and start one after the other."""
 
     __slots__ = ("claim", "gate", "key", "keyed", "share_value", "wants")
-    is_resuming = False  # See `ResumingLine`.
-    passes_breakers = False  # See `CleanUpLine`.
+    exemptions: Exemptions | None = None  # See `ResumingLine` and `ExemptLine`.
 
     def __init__(self, key: tuple[str, str], keyed: KeyedLane | None) -> None:
         self.stamp = 0

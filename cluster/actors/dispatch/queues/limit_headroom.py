@@ -16,11 +16,12 @@ from cluster.actors.dispatch.queues.token_waits import TokenWaits
 from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.assignment_limit_checks import (
+    Exemptions,
     LimitCheck,
+    exemptions_of,
     job_limit_checks,
     key_limit_checks,
     limit_checks,
-    without_breakers,
 )
 from cluster.machine.jobs.keys.limit_key_table import (
     JobKey,
@@ -31,7 +32,6 @@ from cluster.machine.jobs.keys.limit_key_table import (
 )
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of
 from cluster.machine.limits.budgets import budget_checks, holding_budgets
-from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.declared_limits import NO_LIMITS
 from cluster.machine.limits.table import MS_NS, LimitSubject, without_scope
 from cluster.machine.state import State
@@ -41,11 +41,6 @@ LaneKey = tuple[str, str]
 # How many jobs can start. If none can, also the limit and when it reopens (0: when a job ends).
 Room = tuple[int, LimitSubject | None, int]
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.
-
-
-def _for_resuming(checks: list[LimitCheck], passes_breakers: bool) -> list[LimitCheck]:
-    checks = without_breakers(checks) if passes_breakers else checks
-    return [check.without_rate_cost() for check in checks]
 
 
 class Headroom:
@@ -90,9 +85,14 @@ class Headroom:
         """Return whether any limit applies to the lane's queue or task."""
         return bool(limit_checks(self._state().tables, lane))
 
-    def subjects(self, lane: LaneKey, asks: SubjectCosts) -> list[LimitSubject]:
+    def subjects(
+        self, lane: LaneKey, asks: SubjectCosts, exemptions: Exemptions | None = None
+    ) -> list[LimitSubject]:
         """Return the subjects of the limits on the lane's jobs with these keys."""
-        return [each.subject for each in job_limit_checks(self._state().tables, lane, asks)]
+        checks = job_limit_checks(self._state().tables, lane, asks)
+        if exemptions is not None:
+            checks = exemptions.apply(checks)
+        return [each.subject for each in checks]
 
     def checks(self, lane: LaneKey, head: HeadKey) -> list[LimitCheck]:
         """Return the limits on the job `head` of this lane."""
@@ -100,23 +100,20 @@ class Headroom:
         checks = self._lane_demands(lane, head[0] % 1 > 0) if self.restricts(lane) else []
         if (row := tables.job_keys.jobs.get(head[2])) is not None:
             checks += key_limit_checks(tables, self.with_scoped(lane, row.asks))
-        job = tables.jobs.row(head[2]) if checks and head[2] in tables.functions.by_job else None
-        if job and tables.functions.is_resuming(job.id, job.attempt, self._state().level):
-            checks = [each.without_rate_cost() for each in checks]
-        if tables.breakers.open and passes_breakers(self._state(), head[2]):
-            return without_breakers(checks)
+        if checks and head[2] in tables.functions.by_job:
+            return exemptions_of(self._state(), head[2]).apply(checks)
         return checks
 
-    def for_resuming(
-        self, lane: LaneKey, asks: SubjectCosts | None = None, *, passes_breakers: bool
+    def for_exempt(
+        self, lane: LaneKey, exemptions: Exemptions, asks: SubjectCosts | None = None
     ) -> Room:
-        """Return the room for a `ResumingLine` under the limits of its lane, or of its keys."""
+        """Return the room for a line with exemptions under the limits of its lane or its keys."""
         tables = self._state().tables
         if asks is None:
             checks = limit_checks(tables, lane)
         else:
             checks = key_limit_checks(tables, self.with_scoped(lane, asks))
-        return self._for_all(_for_resuming(checks, passes_breakers))
+        return self._for_all(exemptions.apply(checks))
 
     def room_for_new(self, lane: LaneKey) -> int:
         """Return how many new jobs of this lane the limits let start now. Always 0 if the queue
@@ -345,15 +342,15 @@ class Headroom:
         asks: SubjectCosts = (),
         *,
         is_entered: bool = False,
-        passes_breakers: bool = False,
+        exemptions: Exemptions | None = None,
     ) -> None:
         """Reserve capacity for jobs that were taken and will be assigned."""
         tables = self._state().tables
         job_demands = self._lane_demands(lane, is_entered)
         if asks:
             job_demands += key_limit_checks(tables, self.with_scoped(lane, asks))
-        if is_entered:
-            job_demands = _for_resuming(job_demands, passes_breakers)
+        if exemptions is not None:
+            job_demands = exemptions.apply(job_demands)
         if job_demands:
             self._reserve(ids_of(jobs), job_demands)
 

@@ -40,7 +40,12 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import resumes_under_rate
+from cluster.machine.jobs.assignment_limit_checks import (
+    NO_EXEMPTIONS,
+    Exemptions,
+    exemptions_of,
+    resumes_under_rate,
+)
 from cluster.machine.jobs.keys.limit_key_table import JobKey, JobKeys, KeyRow, subject_costs
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
@@ -49,7 +54,6 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     surely_none_in,
     to_queue_entry,
 )
-from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
@@ -185,7 +189,7 @@ class ReadyQueues:
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
-        self._passes_breakers: Callable[[int], bool] = lambda job_id: False
+        self._exemptions_of: Callable[[int], Exemptions] = lambda job_id: NO_EXEMPTIONS
         self._resumes_under_rate: Callable[[int], bool] = lambda job_id: False
         self.token_waits = TokenWaits()
         self.context = LaneContext()
@@ -206,7 +210,7 @@ class ReadyQueues:
     def watch(self, state: State, headroom: Headroom) -> None:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
-        self._passes_breakers = partial(passes_breakers, state)
+        self._exemptions_of = partial(exemptions_of, state)
         self._resumes_under_rate = partial(resumes_under_rate, state)
         headroom.token_waits = self.token_waits
         self.context.headroom = headroom
@@ -318,7 +322,7 @@ class ReadyQueues:
             self._lanes, self._lanes_max = new._lanes, new._lanes_max
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
             self._placed, self._functions = new._placed, new._functions
-            self._passes_breakers = new._passes_breakers
+            self._exemptions_of = new._exemptions_of
             self._resumes_under_rate = new._resumes_under_rate
             self._arrivals.clear()
             self._held.clear()
@@ -339,7 +343,7 @@ class ReadyQueues:
     def _fill(self, state: State) -> None:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
-        self._passes_breakers = partial(passes_breakers, state)
+        self._exemptions_of = partial(exemptions_of, state)
         self._resumes_under_rate = partial(resumes_under_rate, state)
         self.context.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
@@ -432,7 +436,7 @@ class ReadyQueues:
         rate."""
         if not entry.attempt:
             return False
-        if self._add_if_cleaning_up(entry):
+        if self._add_if_exempt(entry):
             return True
         lane = entry.spec_row.lane
         row = self._keys.jobs.get(entry.id)
@@ -444,12 +448,14 @@ class ReadyQueues:
         self._keyed_lane(lane, self._keys.wants(entry.id)).add_resuming(row, to_queue_entry(entry))
         return True
 
-    def _add_if_cleaning_up(self, entry: NewlyReadyEntry) -> bool:
-        if entry.state != READY or not self._passes_breakers(entry.id):
+    def _add_if_exempt(self, entry: NewlyReadyEntry) -> bool:
+        """Give a function its own line if it passes something that blocks the other lines."""
+        exemptions = self._exemptions_of(entry.id)
+        if entry.state != READY or not (exemptions.from_breakers or exemptions.from_retained):
             return False
         row = self._keys.jobs.get(entry.id)
         lane = self._keyed_lane(entry.spec_row.lane, None if row is None else row.wants)
-        lane.add_clean_up(row, to_queue_entry(entry))
+        lane.add_exempt(row, exemptions, to_queue_entry(entry))
         return True
 
     def _add_if_urgent(self, entry: NewlyReadyEntry) -> bool:
@@ -496,10 +502,12 @@ class ReadyQueues:
         """Insert retries that were set aside at their old positions."""
         others: list[JobEntry] = []
         for job in jobs:
+            if self._add_if_exempt(job):
+                continue
             key = job.spec_row.lane
             is_resuming = self._functions.is_suspended(job.id, job.attempt)
             is_plain = job.id not in self._keys.jobs and self.context.order(key[0]) == NO_ORDER
-            if is_resuming and is_plain and not self._passes_breakers(job.id):
+            if is_resuming and is_plain:
                 self._lane(key).insert(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST, [job])
             elif not self._add_if_resuming(job):
                 others.append(job)
@@ -725,7 +733,7 @@ class ReadyQueues:
         self.accounts.settle([job.id for job in jobs], 0)
         levels: dict[tuple[tuple[str, str], int], list[Job]] = {}
         for job in jobs:
-            if job.attempt and self._add_if_cleaning_up(job):
+            if job.attempt and self._add_if_exempt(job):
                 continue
             is_resuming = job.attempt and job.state == READY and self._resumes_under_rate(job.id)
             if is_resuming and self._add_if_resuming(job):

@@ -34,6 +34,7 @@ from cluster.machine.jobs.ending.retry_limit import (
     tasks_without_retries,
 )
 from cluster.machine.jobs.keys.limit_key_table import pin_release
+from cluster.machine.jobs.lock_retention import retain_locks
 from cluster.machine.jobs.per_job_cost_totals import WASTED_OUTCOMES, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
@@ -336,10 +337,21 @@ def may_be_lost_again(job: Job) -> bool:
 
 
 def _requeue(
-    state: State, job: Job, run_at_ms: int, effects: Effects, *, keeps_place: bool = False
+    state: State,
+    job: Job,
+    run_at_ms: int,
+    effects: Effects,
+    *,
+    keeps_place: bool = False,
+    retains_locks: bool = True,
 ) -> None:
     """Requeue the job, either as ready or to be retried at `run_at_ms`. With `keeps_place`, a ready
-    job keeps its old due time, by which its queue is ordered."""
+    job keeps its old due time, by which its queue is ordered. For `retains_locks`, see
+    `lock_retention`."""
+    if not retains_locks:
+        state.tables.lock_holders.drop(job.id)
+    elif job.id in state.tables.functions.by_job:
+        retain_locks(state, job)
     old_due_ms, job = job.run_at_ms, _requeued_row(state, job, run_at_ms)
     if run_at_ms <= state.now_ms:
         if keeps_place and state.level >= LEVEL_14:
@@ -353,12 +365,16 @@ def _requeue(
     job.timer = state.timers.add_due(run_at_ms, job.id)
 
 
-def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
+def suspend_attempt(
+    state: State, job: Job, run_at_ms: int, effects: Effects, *, retains_locks: bool
+) -> None:
     """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
     earlier deadline is handled by its own timer."""
     if state.tables.workers.rates:
         charge_failed_attempt(state, job)
-    _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
+    _end_without_failure(
+        state, job, run_at_ms, effects, latest_ms=state.now_ms, retains_locks=retains_locks
+    )
 
 
 def make_due_now(state: State, job: Job, effects: Effects) -> None:
@@ -387,7 +403,8 @@ def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Resu
         )
         if job is not None:
             record_attempt(state, job, "postponed", "", postponement.reason, postponement.log)
-            _end_without_failure(state, job, max(postponement.run_at_ms, state.now_ms), effects)
+            run_at_ms = max(postponement.run_at_ms, state.now_ms)
+            _end_without_failure(state, job, run_at_ms, effects, retains_locks=False)
     return Settled(refused) if refused else NONE_REFUSED
 
 
@@ -515,6 +532,7 @@ def _end_without_failure(
     *,
     latest_ms: int = 0,
     keeps_place: bool = False,
+    retains_locks: bool = True,
 ) -> None:
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
@@ -530,4 +548,4 @@ def _end_without_failure(
             )
             return
         run_at_ms = state.now_ms
-    _requeue(state, job, run_at_ms, effects, keeps_place=keeps_place)
+    _requeue(state, job, run_at_ms, effects, keeps_place=keeps_place, retains_locks=retains_locks)

@@ -63,7 +63,7 @@ def reclaimable_job(state: State, former_id: int, job_id: int, attempt: int) -> 
         return None
     if job.worker_id != former_id:  # It was edited, held or replayed. See `forget_last_worker`.
         return None
-    turn = state.tables.lock_queues.get(job_id)
+    turn = _locks_to_take(state, job_id)
     is_blocked = job.run_at_ms == lifecycle.BLOCKED_DUE_MS
     if turn is None:  # A job that has lost a worker before has a backoff.
         return (
@@ -72,6 +72,12 @@ def reclaimable_job(state: State, former_id: int, job_id: int, attempt: int) -> 
     if _is_ready_since(job, lost.ended_ms):
         return job
     return job if turn.place and is_blocked and _stayed_free(state, turn, lost.ended_ms) else None
+
+
+def _locks_to_take(state: State, job_id: int) -> Turn | None:
+    """Return the locks that a pending job needs, unless it has retained them."""
+    tables = state.tables
+    return None if job_id in tables.lock_holders.by_job else tables.lock_queues.get(job_id)
 
 
 def _is_ready_since(job: Job, since_ms: int) -> bool:
@@ -97,7 +103,7 @@ def _reclaim(state: State, job: Job, worker: WorkerRow, effects: Effects) -> boo
     serves_queue = queue in worker.spec.queues or "*" in worker.spec.queues
     if not serves_queue or name not in worker.spec.tasks:
         return False
-    turn = state.tables.lock_queues.get(job.id)
+    turn = _locks_to_take(state, job.id)
     if turn is not None and not lock_handover.locks_are_free(state, turn):
         return False
     if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
