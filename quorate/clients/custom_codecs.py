@@ -34,6 +34,7 @@ T = typing.TypeVar("T")
 STARS = b'"**********"'
 _CONSTRAINT_MODULES = ("annotated_types", "pydantic._internal._fields")  # of their base classes
 _PATH = re.compile(r" - at `(\$[^`]*)`$")
+_encode = msgspec.json.Encoder().encode
 
 
 def _plain_datetime(value: datetime) -> datetime:
@@ -96,8 +97,8 @@ def dump_model(model: Any, *, round_trip: bool = False) -> tuple[Any, bytes]:
     """Returns the fields of a pydantic model in JSON's own types, and as JSON."""
     dump = model.model_dump
     fields = dump(mode="json", round_trip=True) if round_trip else dump(mode="json")
-    text = msgspec.json.encode(fields)
-    if STARS in text:
+    text = _encode(fields)
+    if text.find(STARS) >= 0:  # It is much faster than `in`.
         _warn_of_masked_secret(type(model).__name__)
     return fields, text
 
@@ -256,7 +257,7 @@ def pydantic_reader(
 def from_plain(kind: type, value: Any) -> Any:
     """Converts parsed JSON to `kind`. Returns other values unchanged, for msgspec to reject."""
     if decode := _custom_decoder(kind):
-        return decode(msgspec.json.encode(value))
+        return decode(_encode(value))
     if isinstance(value, str) and (issubclass(kind, PurePath) or is_string_like(kind)):
         return kind(value)
     return value

@@ -80,6 +80,28 @@ class PayloadBinding(msgspec.Struct, frozen=True):
     read_one: payloads.Decoder | None = None
 
 
+class ArgumentReader:
+    """A decoder that keeps its last result, so that a sender compares and validates its arguments
+    with one decoding."""
+
+    def __init__(self, decode: ArgumentDecoder, is_named: bool) -> None:
+        self._decode = decode
+        self._is_named = is_named
+        self._raw: bytes | None = None
+        self._arguments: dict[str, Any] = {}
+
+    def __call__(self, raw: bytes) -> dict[str, Any]:
+        if raw is not self._raw:
+            self._arguments = self._decode(raw)
+            self._raw = raw
+        return self._arguments
+
+    def as_payload(self, raw: bytes) -> Any:
+        """Returns the arguments in the form in which they were sent: by name, or a single one."""
+        arguments = self(raw)
+        return arguments if self._is_named else next(iter(arguments.values()), None)
+
+
 def build_binding(takes: Parameters, hints: Hints, owner: str) -> PayloadBinding:
     """Builds the decoders for these parameters. An `EndedJob` is always passed as a field."""
     if not takes:

@@ -15,7 +15,7 @@ from ...clients.custom_codecs import is_pydantic_model
 from ...clients.payloads import encode_payload
 from ...clients.values import markers
 from ...clients.values import type_structure as types
-from ...clients.values.comparison import SCALARS, is_identical, step_to
+from ...clients.values.comparison import SCALARS, step_to
 from ...errors import PayloadInvalid
 from .dropped_fields import container_type, field_type, fields_by_key, is_migrated
 
@@ -43,7 +43,7 @@ def refuse_undeclared(
 def _undeclared(sent: Any, received: Any, kind: Any, path: str) -> Iterator[str]:
     if kind is Any or type(sent) in SCALARS or _is_own_model(sent, received):
         return
-    if markers.has_input_rule(kind) or is_identical(sent, received):
+    if markers.has_input_rule(kind):
         return
     if types.is_root_model(type(received)):
         received, kind = received.root, types.item_type(type(received), "root")
@@ -54,10 +54,11 @@ def _undeclared(sent: Any, received: Any, kind: Any, path: str) -> Iterator[str]
     fields = _fields_of(sent)
     kept = fields_by_key(fields, received)
     for key, value in fields.items():
-        if key in kept:
+        if key not in kept:
+            if _is_dropped(fields, key, kind, received):
+                yield path + step_to(key)
+        elif type(value) not in SCALARS:
             yield from _undeclared(value, kept[key], field_type(kind, key), path + step_to(key))
-        elif _is_dropped(fields, key, kind, received):
-            yield path + step_to(key)
 
 
 def _is_own_model(sent: Any, received: Any) -> bool:
@@ -69,6 +70,8 @@ def _is_own_model(sent: Any, received: Any) -> bool:
 
 def _fields_of(value: Any) -> dict[Any, Any]:
     """Returns the parts of a mapping or record by their keys in JSON."""
+    if type(value) is dict:
+        return value
     if isinstance(value, Mapping):
         return dict(value.items())
     cls: Any = type(value)

@@ -2,10 +2,10 @@
 the sender is told.
 
 The sender encodes the value, decodes the JSON as the receiver will, and compares the two
-(codec.py, comparison.py). It compares a column at a time, such as one field of all records, and
-visits single parts only to explain a difference. If the two differ, it adds markers for the member
-of a union and for unset pydantic fields (markers.py), and compares again. A remaining difference is
-an error, and so is a change of type that conversions.py does not list.
+(codec.py, comparison.py). It compares a column at a time, such as one field of all records. If the
+two differ, it adds markers for the member of a union and for unset pydantic fields (markers.py),
+and compares again. A remaining difference is an error, and so is a change of type that
+conversions.py does not list.
 The sender of a message does not know the annotation, so its receiver checks too (messages.py).
 
 Invariants:

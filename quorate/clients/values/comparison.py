@@ -1,4 +1,4 @@
-"""Finds the first difference between a value and the copy that its receiver will get.
+"""Finds a difference between a value and the copy that its receiver will get.
 
 `==` is not enough: it ignores the class of an enum, time zones, and fields with `compare=False`.
 Descriptions name types and places but no values, which may be confidential.
@@ -7,23 +7,25 @@ Descriptions name types and places but no values, which may be confidential.
 from __future__ import annotations
 
 import gc
-from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
-from itertools import chain, compress, repeat
-from operator import attrgetter, is_
+from functools import partial
+from itertools import chain, islice
+from operator import attrgetter, ne, sub
 from pathlib import PurePath
 from types import NoneType
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from msgspec import UNSET, Raw, to_builtins
+from msgspec import UNSET, Raw, UnsetType, to_builtins
 
 from ..custom_codecs import is_numpy_scalar, is_pydantic_model, to_plain
 from ..secret_reference import Secret
 from .type_structure import (
+    common_item_type,
     fields_of,
     is_record,
     item_type,
@@ -39,8 +41,12 @@ _CONTAINERS = frozenset((list, dict))
 _JSON_TYPES = SCALARS | _CONTAINERS
 _BULK_LEVELS_MAX = 8
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
+_SETS = (set, frozenset)
 _private_attributes = attrgetter("__pydantic_private__")
+_extra_fields = attrgetter("__pydantic_extra__")
 _set_fields = attrgetter("__pydantic_fields_set__")
+
+Column = list[Any]
 
 
 class Difference(NamedTuple):
@@ -90,90 +96,6 @@ def _are_plain_in_bulk(items: Collection[Any]) -> bool:
     return False
 
 
-def is_identical(sent: Any, got: Any) -> bool:
-    """Returns whether the values are equal in every part, and no part was converted. If not, only a
-    `Comparison` can tell a loss from a conversion."""
-    try:
-        return type(sent) is type(got) and _are_identical([sent], [got])
-    except Exception:  # Users' `__eq__` methods and attributes may raise anything.
-        return False
-
-
-def _are_identical(sent: list[Any], got: list[Any]) -> bool:
-    """Compares two columns, such as one field of many records, with loops that run in C."""
-    classes = [*map(type, sent)]
-    if classes != [*map(type, got)]:
-        return False
-    distinct = {*classes}
-    if distinct <= SCALARS:
-        return sent == got
-    if len(distinct) == 1:
-        return _are_identical_instances(classes[0], sent, got)
-    is_scalar = [*map(SCALARS.__contains__, classes)]
-    if [*compress(sent, is_scalar)] != [*compress(got, is_scalar)]:
-        return False
-    for cls in distinct - SCALARS:
-        chosen = [*map(is_, classes, repeat(cls))]
-        if not _are_identical_instances(cls, [*compress(sent, chosen)], [*compress(got, chosen)]):
-            return False
-    return True
-
-
-def _are_identical_instances(cls: Any, sent: list[Any], got: list[Any]) -> bool:
-    if cls in (list, tuple, dict):
-        return _are_identical_containers(cls, sent, got)
-    if cls in (set, frozenset):
-        items = {*map(type, chain(*sent, *got))}  # With two classes, 1 may stand for 1.0.
-        return len(items) < 2 and items <= SCALARS and sent == got
-    if issubclass(cls, (Mapping, *_COLLECTIONS)):
-        return False
-    if is_record(cls):
-        return _are_identical_records(cls, sent, got)
-    return not any(map(_of_scalars, sent, got))
-
-
-def _are_identical_containers(cls: type, sent: list[Any], got: list[Any]) -> bool:
-    if cls is not tuple:
-        if _has_repeats(got):
-            return False
-        if is_plain(sent):
-            return sent == got and is_plain(got)
-    if [*map(len, sent)] != [*map(len, got)]:
-        return False
-    if not _are_identical([*chain(*sent)], [*chain(*got)]):
-        return False
-    return cls is not dict or _are_identical(_values_of(sent), _values_of(got))
-
-
-def _are_identical_records(cls: Any, sent: list[Any], got: list[Any]) -> bool:
-    if _has_repeats(got):
-        return False
-    names = [*fields_of(cls)]
-    if is_pydantic_model(cls):
-        if [*map(_set_fields, sent)] != [*map(_set_fields, got)]:
-            return False
-        if not is_plain([*map(_private_attributes, sent)]):  # It may be a lock or a connection.
-            return False
-        names += ("__pydantic_extra__", "__pydantic_private__")
-    if len(sent) < len(names):  # One long column costs less than many short ones.
-        return _are_identical(_attributes(sent, names), _attributes(got, names))
-    getters = map(attrgetter, names)
-    return all(_are_identical([*map(get, sent)], [*map(get, got)]) for get in getters)
-
-
-def _has_repeats(values: list[Any]) -> bool:
-    """A repeated object may be the parent of its holders, so that the columns grow without end."""
-    return len({*map(id, values)}) < len(values)
-
-
-def _values_of(dicts: list[Any]) -> list[Any]:
-    return [*chain(*map(dict.values, dicts))]
-
-
-def _attributes(records: list[Any], names: list[str]) -> list[Any]:
-    return [getattr(record, name) for record in records for name in names]
-
-
 def _is_data(value: Any) -> bool:
     """Returns False for a lock, a connection or another object that could never be sent."""
     try:
@@ -183,91 +105,195 @@ def _is_data(value: Any) -> bool:
     return True
 
 
-class Comparison:
-    """Compares values. With `checks_unset`, it matters which fields of a model are set.
-    Without `checks_untyped`, a part whose annotation is `Any` may arrive as anything."""
+class _Found(NamedTuple):
+    """A difference, and the position in its column."""
 
-    def __init__(self, *, checks_unset: bool, checks_untyped: bool = True) -> None:
-        self._checks_unset = checks_unset
-        self._checks_untyped = checks_untyped
+    row: int
+    difference: Difference
+
+    def at(self, row: int, key: Any) -> _Found:
+        """Returns the same difference, as seen from the container that has the value at `key`."""
+        return _Found(row, self.difference._replace(path=step_to(key) + self.difference.path))
+
+
+class Comparison:
+    """Compares a column at a time, such as one field of all records, so that the loops run in C.
+
+    A *column* is a list of values with one annotation. `sent[n]` has arrived as `got[n]`.
+
+    Attributes:
+        checks_unset: It matters which fields of a pydantic model are set.
+        checks_untyped: If False, a part whose annotation is `Any` may arrive as anything.
+        has_conversion: A part may have arrived as another type. If False after a comparison that
+            found no difference, the values are the same in every part.
+    """
+
+    def __init__(self, *, checks_unset: bool = True, checks_untyped: bool = True) -> None:
+        self.checks_unset = checks_unset
+        self.checks_untyped = checks_untyped
+        self.has_conversion = False
 
     def difference(
         self, sent: Any, got: Any, kind: Any, checks_plain: bool = False
     ) -> Difference | None:
-        """Returns the first difference. A conversion that the annotation asks for, such as from a
-        dict to a dataclass, is none. Plain values are compared only with `checks_plain`."""
-        if is_plain(sent) and (
-            not checks_plain or type(sent) is Raw or (sent == got and is_plain(got))
-        ):
+        """Returns a difference. A conversion that the annotation asks for, such as from a dict to
+        a dataclass, is none. Plain values are compared only with `checks_plain`."""
+        found = self._of_column([sent], [got], kind, checks_plain)
+        return found and found.difference
+
+    def _of_column(self, sent: Column, got: Column, kind: Any, checks_plain: bool) -> _Found | None:
+        cls: Any = type(sent[0]) if sent else NoneType
+        is_all_plain = (cls in _JSON_TYPES or cls in (Raw, Secret)) and is_plain(sent)
+        if is_all_plain and is_plain(got) and sent == got:
             return None
-        if not self._checks_untyped and Any in members_of(kind):
+        is_untyped = not self.checks_untyped and Any in members_of(kind)
+        if is_untyped or (is_all_plain and not checks_plain):
+            self.has_conversion = True
             return None
-        member = member_for(kind, got)
-        if type(sent) is not type(got) and not _is_conversion(sent, got, kind, member):
-            name = type(sent).__name__
-            problem = f"is sent as {name} but arrives as {type(got).__name__}"
-            is_enum_value = isinstance(sent, Enum) and type(got) is type(sent.value)
-            if is_enum_value and _names(kind, type(sent)) and not _names(kind, type(got)):
-                return Difference(problem, _ENUM_VALUE_FIX)
-            is_named = len(members_of(kind)) > 1 and _names(kind, type(sent))
-            return Difference(problem, _OVERLAP_FIX) if is_named else _needs_type(sent, problem)
-        if is_record(type(sent)):
+        if len(sent) > 1 and (groups := _groups_of(sent, got, checks_plain)):
+            return self._of_groups(groups, sent, got, lambda _: kind, checks_plain)
+        if cls is Raw:
+            self.has_conversion = True
+            return None
+        member = member_for(kind, got[0])
+        if cls is not type(got[0]):
+            self.has_conversion = True
+            if not _is_conversion(sent[0], got[0], kind, member):
+                return _Found(0, _other_type(sent[0], got[0], kind))
+        if is_record(cls):
             return self._of_records(sent, got, member)
-        if isinstance(sent, Mapping):
-            return self._of_mappings(sent, got, member, checks_plain)
-        if isinstance(sent, _COLLECTIONS) and isinstance(got, _COLLECTIONS):
+        if issubclass(cls, _COLLECTIONS) and isinstance(got[0], _COLLECTIONS):
             return self._of_collections(sent, got, member, checks_plain)
-        return _of_scalars(sent, got)
+        if issubclass(cls, Mapping):
+            return self._of_mappings(sent, got, member, checks_plain)
+        return _first(map(_of_scalars, sent, got))
 
-    def _first(
-        self, parts: Iterable[tuple[Any, Any, Any]], container: Any, checks_plain: bool
-    ) -> Difference | None:
-        for key, sent, got in parts:
-            if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
-                continue
-            if found := self.difference(sent, got, item_type(container, key), checks_plain):
-                return found._replace(path=step_to(key) + found.path)
+    def _of_groups(
+        self,
+        groups: Iterable[Any],
+        sent: Column,
+        got: Column,
+        kind_of: Callable[[Any], Any],
+        checks_plain: bool,
+    ) -> _Found | None:
+        """Divides the values into one column for each group. `groups` has an entry for each."""
+        rows_by_group = defaultdict(list)
+        for row, (group, before, after) in enumerate(zip(groups, sent, got, strict=True)):
+            if not (type(before) in SCALARS and type(after) in SCALARS and before == after):
+                rows_by_group[group].append(row)
+        for group, rows in rows_by_group.items():
+            columns = [sent[row] for row in rows], [got[row] for row in rows]
+            if found := self._of_column(*columns, kind_of(group), checks_plain):
+                return found._replace(row=rows[found.row])
         return None
 
-    def _of_records(self, sent: Any, got: Any, member: Any) -> Difference | None:
-        cls: Any = type(sent)
-        if not self._checks_untyped and getattr(sent, "__pydantic_private__", None):
-            # Private attributes have no annotation here, and no JSON either.
-            return Comparison(checks_unset=self._checks_unset)._of_records(sent, got, member)
-        if not is_record(type(got)):  # The annotation asks for a dict.
-            fields = {each.key: getattr(sent, each.name, UNSET) for each in fields_of(cls).values()}
-            shared = [key for key in fields if isinstance(got, dict) and key in got]
-            return self._first(((key, fields[key], got[key]) for key in shared), member, False)
-        parts = [(n, getattr(sent, n, UNSET), getattr(got, n, UNSET)) for n in fields_of(cls)]
-        if is_model := is_pydantic_model(cls):
-            extra, private = got.model_extra or {}, sent.__pydantic_private__ or {}
-            parts += [(n, v, extra.get(n, UNSET)) for n, v in (sent.model_extra or {}).items()]
-            parts += [(n, v, getattr(got, n, UNSET)) for n, v in private.items() if _is_data(v)]
-        if lost := [name for name, before, after in parts if after is UNSET is not before]:
-            return _CHANGED._replace(path=f".{lost[0]}")
-        if found := self._first(parts, member if is_record(member) else cls, True):
+    def _of_items(
+        self,
+        keys: Iterable[Iterable[Any]],
+        sent: Iterable[Iterable[Any]],
+        got: Iterable[Iterable[Any]],
+        container: Any,
+        checks_plain: bool,
+    ) -> _Found | None:
+        """Compares the items of containers. The first three arguments have an entry for each
+        container, which lists its keys or its items."""
+        columns = [*chain.from_iterable(sent)], [*chain.from_iterable(got)]
+        if (kind := common_item_type(container)) is not None:
+            found = self._of_column(*columns, kind, checks_plain)
+        else:
+            keys = [*keys]
+            kind_of = partial(item_type, container)
+            found = self._of_groups(chain.from_iterable(keys), *columns, kind_of, checks_plain)
+        if found is None:
+            return None
+        places = ((row, key) for row, own_keys in enumerate(keys) for key in own_keys)
+        return found.at(*next(islice(places, found.row, None)))
+
+    def _of_records(self, sent: Column, got: Column, member: Any) -> _Found | None:
+        cls: Any = type(sent[0])
+        is_model = is_pydantic_model(cls)
+        has_private = is_model and any(map(_private_attributes, sent))
+        if has_private and not self.checks_untyped:  # They have no annotation here, and no JSON.
+            self.has_conversion = True
+            return Comparison(checks_unset=self.checks_unset)._of_records(sent, got, member)
+        if type(got[0]) is not cls and not is_record(type(got[0])):
+            return self._of_records_as_dicts(sent, got, member)
+        if is_model and self.checks_unset and (found := _newly_set(sent, got)):
             return found
-        if is_model and self._checks_unset and got.model_fields_set - sent.model_fields_set:
-            return Difference(
-                "is unset but arrives as set, which changes model_dump(exclude_unset=True)",
-                "Set the field explicitly",
-                f".{min(got.model_fields_set - sent.model_fields_set)}",
-            )
+        record = member if member is cls or is_record(member) else cls
+        names = fields_of(cls)
+        sent_fields = [getattr(each, name, UNSET) for each in sent for name in names]
+        got_fields = [getattr(each, name, UNSET) for each in got for name in names]
+        width = len(names)
+        for position, name in enumerate(names):
+            before = sent_fields[position::width]
+            after = got_fields[position::width]
+            if SCALARS.issuperset(map(type, before + after)) and before == after:
+                continue
+            if found := self._of_field(name, before, after, record):
+                return found
+        if has_private or (is_model and any(map(_extra_fields, sent))):
+            return self._of_undeclared(sent, got, record)
         return None
+
+    def _of_field(self, name: str, sent: Column, got: Column, record: Any) -> _Found | None:
+        if UnsetType in map(type, got):
+            pairs = zip(sent, got, strict=True)
+            if found := _first(_CHANGED if new is UNSET is not old else None for old, new in pairs):
+                return found.at(found.row, name)
+        found = self._of_column(sent, got, item_type(record, name), True)
+        return found and found.at(found.row, name)
+
+    def _of_undeclared(self, sent: Column, got: Column, record: Any) -> _Found | None:
+        """Compares the extra fields and private attributes of pydantic models."""
+        for row, (before, after) in enumerate(zip(sent, got, strict=True)):
+            extra = after.model_extra or {}
+            private = before.__pydantic_private__ or {}
+            parts = [(n, v, extra.get(n, UNSET)) for n, v in (before.model_extra or {}).items()]
+            parts += [(n, v, getattr(after, n, UNSET)) for n, v in private.items() if _is_data(v)]
+            for name, old, new in parts:
+                if found := self._of_field(name, [old], [new], record):
+                    return found._replace(row=row)
+        return None
+
+    def _of_records_as_dicts(self, sent: Column, got: Column, member: Any) -> _Found | None:
+        if not isinstance(got[0], dict):
+            return None
+        declared = fields_of(type(sent[0])).values()
+        shared = [
+            {each.key: getattr(record, each.name, UNSET) for each in declared if each.key in fields}
+            for record, fields in zip(sent, got, strict=True)
+        ]
+        return self._of_mappings(shared, got, member, False)
 
     def _of_mappings(
-        self, sent: Mapping[Any, Any], got: Any, member: Any, checks_plain: bool
-    ) -> Difference | None:
-        if not isinstance(got, Mapping):  # The annotation asks for a record.
+        self, sent: Column, got: Column, member: Any, checks_plain: bool
+    ) -> _Found | None:
+        if not isinstance(got[0], Mapping):  # The annotation asks for a record.
             return None
-        if all(type(key) is str and key in got for key in sent):
-            return self._first(((key, sent[key], got[key]) for key in sent), member, checks_plain)
+        self.has_conversion |= type(sent[0]) is not dict
+        sent_values: list[Iterable[Any]] = []
+        got_values: list[Iterable[Any]] = []
+        for row, (before, after) in enumerate(zip(sent, got, strict=True)):
+            if _STR.issuperset(map(type, before)) and all(map(after.__contains__, before)):
+                sent_values.append(map(before.__getitem__, before))
+                got_values.append(map(after.__getitem__, before))
+            elif difference := self._of_keys(before, after, key_type(member)):
+                return _Found(row, difference)
+            else:
+                sent_values.append(before.values())
+                got_values.append(after.values())
+        return self._of_items(sent, sent_values, got_values, member, checks_plain)
+
+    def _of_keys(
+        self, sent: Mapping[Any, Any], got: Mapping[Any, Any], kind: Any
+    ) -> Difference | None:
         if len(sent) != len(got):
             return Difference("arrives with other keys", "Make the annotation cover all keys")
         for before, after in zip(sent, got, strict=True):
-            keys = key_type(member)
+            self.has_conversion |= type(before) is not type(after) or before != after
             if type(before) not in (Secret, type(after)) and (
-                (keys is Any and self._checks_untyped) or _names(keys, type(before))
+                (kind is Any and self.checks_untyped) or _names(kind, type(before))
             ):
                 name = type(before).__name__
                 return Difference(
@@ -275,25 +301,75 @@ class Comparison:
                     f"Annotate it as dict[{name}, ...], or use str keys",
                     plain_fix="Use str keys",
                 )
-        return self._first(
-            zip(sent, sent.values(), got.values(), strict=True), member, checks_plain
-        )
+        return None
 
     def _of_collections(
-        self, sent: Any, got: Any, member: Any, checks_plain: bool
-    ) -> Difference | None:
-        if isinstance(got, (set, frozenset)):
-            if not isinstance(sent, (set, frozenset)):
+        self, sent: Column, got: Column, member: Any, checks_plain: bool
+    ) -> _Found | None:
+        if isinstance(got[0], _SETS):
+            if not isinstance(sent[0], _SETS):
                 return None
-            if sent != got:
-                return Difference("arrives with other items", "Annotate the type of the items")
-            equal = {item: item for item in got}
-            got = [equal[item] for item in sent]
-        if len(sent) != len(got):
-            return _CHANGED
-        return self._first(zip(range(len(sent)), sent, got, strict=True), member, checks_plain)
+            if found := _first_unequal(sent, got, _OTHER_ITEMS):
+                return found
+            got = [*map(_in_order_of, sent, got)]
+        lengths = [*map(len, sent)]
+        if found := _first_unequal(lengths, [*map(len, got)], _CHANGED):
+            return found
+        return self._of_items(map(range, lengths), sent, got, member, checks_plain)
 
 
+def _groups_of(sent: Column, got: Column, checks_plain: bool) -> Iterable[Any] | None:
+    """Returns a group for each value, or None if all values can be compared in the same way."""
+    if len({*map(type, sent)}) > 1 or len({*map(type, got)}) > 1:
+        return zip(map(type, sent), map(type, got), strict=True)
+    if not checks_plain and type(sent[0]) in _CONTAINERS and any(map(is_plain, sent)):
+        return map(is_plain, sent)
+    cls: Any = type(got[0])
+    is_mutable = cls in (list, deque) or is_record(cls) or issubclass(cls, Mapping)
+    if is_mutable and len({*map(id, got)}) < len(got):
+        # A repeated object may be the parent of its holders, and the columns would grow for ever.
+        return range(len(got))
+    return None
+
+
+def _first(differences: Iterable[Difference | None]) -> _Found | None:
+    for row, difference in enumerate(differences):
+        if difference:
+            return _Found(row, difference)
+    return None
+
+
+def _first_unequal(sent: Column, got: Column, difference: Difference) -> _Found | None:
+    return None if sent == got else _Found([*map(ne, sent, got)].index(True), difference)
+
+
+def _in_order_of(sent: Iterable[Any], got: Iterable[Any]) -> list[Any]:
+    """Returns the items of the set `got`, in the order of the equal items of `sent`."""
+    equal = {item: item for item in got}
+    return [equal[item] for item in sent]
+
+
+def _newly_set(sent: Column, got: Column) -> _Found | None:
+    for row, names in enumerate(map(sub, map(_set_fields, got), map(_set_fields, sent))):
+        if names:
+            return _Found(row, _SET._replace(path=f".{min(names)}"))
+    return None
+
+
+def _other_type(sent: Any, got: Any, kind: Any) -> Difference:
+    problem = f"is sent as {type(sent).__name__} but arrives as {type(got).__name__}"
+    is_enum_value = isinstance(sent, Enum) and type(got) is type(sent.value)
+    if is_enum_value and _names(kind, type(sent)) and not _names(kind, type(got)):
+        return Difference(problem, _ENUM_VALUE_FIX)
+    is_named = len(members_of(kind)) > 1 and _names(kind, type(sent))
+    return Difference(problem, _OVERLAP_FIX) if is_named else _needs_type(sent, problem)
+
+
+_OTHER_ITEMS = Difference("arrives with other items", "Annotate the type of the items")
+_SET = Difference(
+    "is unset but arrives as set, which changes model_dump(exclude_unset=True)",
+    "Set the field explicitly",
+)
 _CHANGED = Difference(
     "arrives with another value",
     "Validators and __post_init__ run again at the receiver, on the JSON, so make them idempotent "

@@ -309,12 +309,13 @@ def item_type(container: Any, key: Any) -> Any:
 
 
 @cached
-def common_item_type(array: Any) -> Any:
-    """Returns the annotation of all items, or None if a tuple has one for each position."""
-    is_positional = origin_of(array) is tuple and ... not in typing.get_args(array)
-    if is_positional:
+def common_item_type(container: Any) -> Any:
+    """Returns the annotation of all items, or None if each position or key has its own."""
+    origin = origin_of(container)
+    is_positional = origin is tuple and ... not in typing.get_args(container)
+    if is_positional or hasattr(origin, "_fields") or is_typed_dict(origin) or is_record(origin):
         return None
-    kind = item_type(array, 0)
+    kind = item_type(container, 0)
     return NoneType if kind is None else kind
 
 

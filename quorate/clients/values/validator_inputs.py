@@ -19,7 +19,6 @@ from . import markers
 from . import type_structure as types
 from .comparison import Comparison, Difference, is_plain, step_to
 
-_COMPARISON = Comparison(checks_unset=False)
 _SCHEMAS_THAT_SEE_INPUT = ("function-before", "function-wrap", "function-plain")
 _MISREAD = Difference(
     "would reach a validator as JSON, which changes the validator's result",
@@ -127,7 +126,8 @@ class InputMarker:
 
 
 def _gives(expected: Any, read: Callable[[], Any]) -> bool:
+    comparison = Comparison(checks_unset=False)
     try:
-        return _COMPARISON.difference(expected, read(), Any, checks_plain=True) is None
+        return comparison.difference(expected, read(), Any, checks_plain=True) is None
     except Exception:  # A user's validator may raise anything.
         return False

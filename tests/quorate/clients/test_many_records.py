@@ -88,6 +88,41 @@ def test_one_private_attribute_or_extra_field_among_many_is_refused() -> None:
             send(list[Row], [*(Row() for _ in range(9)), odd])
 
 
+def test_a_refusal_names_the_place_among_values_of_several_types() -> None:
+    @dataclass
+    class Row:
+        notes: dict[str, Any]
+
+    rows = [Row({"a": 1}), None, Row({}), Row({"a": [1], "b": [None, Decimal(1)]})]
+    with pytest.raises(PayloadInvalid, match=r"at `\$\[3\]\.notes\.b\[1\]` is sent as Decimal"):
+        send(list[Row | None], rows)
+
+
+def test_the_sender_decodes_its_arguments_once() -> None:
+    built = []
+
+    @dataclass
+    class Row:
+        number: int
+
+        def __post_init__(self) -> None:
+            built.append(self.number)
+
+    app = Scheduler(name="shop")
+
+    @app.task()
+    def alone(row: Row) -> None: ...
+
+    @app.task()
+    def by_name(row: Row, other: Row) -> None: ...
+
+    rows = Row(1), Row(2), Row(3)
+    built.clear()
+    alone.job(rows[0])
+    by_name.job(rows[1], rows[2])
+    assert built == [1, 2, 3]
+
+
 @dataclass(eq=False)
 class Leaf:
     _tree: Any = None
