@@ -13,7 +13,7 @@ from bench.breadth.subjects.jobs import expect_doubles
 from bench.breadth.workload import Interface, Run, Setup, expect, workload
 
 BLOCKING = (Interface.BLOCKING,)
-COUNTS = {1: 150, 1000: 2}
+COUNTS = {1: 100, 1000: 2}
 
 
 async def _wait_for_relay(sdk: Sdk) -> None:

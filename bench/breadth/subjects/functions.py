@@ -58,9 +58,9 @@ def _declare(
         expect(sums, [sum(range(run.size))] * run.count)
 
 
-_declare("steps", "step", many_steps, {2: 50, 300: 1}, [Setup.THREE_NODES, Setup.CELLS])
-_declare("blocking-steps", "step", blocking_steps, {2: 50, 300: 1})
-_declare("undo", "step", steps_with_undo, {2: 50, 300: 1})
+_declare("steps", "step", many_steps, {2: 30, 200: 1}, [Setup.THREE_NODES, Setup.CELLS])
+_declare("blocking-steps", "step", blocking_steps, {2: 30, 200: 1})
+_declare("undo", "step", steps_with_undo, {2: 30, 200: 1})
 _declare("call", "call", calls, {2: 20, 60: 1}, [Setup.THREE_NODES])
 _declare("parallel-calls", "call", parallel_calls, {2: 20, 200: 1})
 _declare("sleep", "sleep", sleeps, {2: 20, 50: 1})

@@ -21,7 +21,7 @@ from quorate import Batch, Context, Retry
 CLUSTERS = (Setup.THREE_NODES, Setup.CELLS)
 
 
-@workload("jobs.single", "job", {100: 200, 100_000: 50}, SDK_AND_KIT, also_on=CLUSTERS)
+@workload("jobs.single", "job", {100: 150, 100_000: 40}, SDK_AND_KIT, also_on=CLUSTERS)
 async def single(run: Run, sdk: Sdk) -> None:
     text = "x" * run.size
     with run.timed(run.count):
@@ -29,7 +29,7 @@ async def single(run: Run, sdk: Sdk) -> None:
     expect(lengths, [run.size] * run.count)
 
 
-@workload("jobs.single", "job", {100: 150, 100_000: 50}, [Interface.HTTP], also_on=CLUSTERS)
+@workload("jobs.single", "job", {100: 80, 100_000: 40}, [Interface.HTTP], also_on=CLUSTERS)
 async def single_over_http(run: Run, http: Http) -> None:
     body = {"name": "length", "payload": "x" * run.size}
     lengths = []
@@ -80,7 +80,7 @@ async def batch_over_http(run: Run, http: Http) -> None:
     await expect_doubles(http.sdk, len(jobs), tag=run.token)
 
 
-@workload("jobs.options", "job", {1: 120, 20: 100}, SDK_AND_KIT)
+@workload("jobs.options", "job", {1: 80, 20: 60}, SDK_AND_KIT)
 async def options(run: Run, sdk: Sdk) -> None:
     """The size is the number of metadata entries."""
     metadata = {f"field{number}": run.token for number in range(run.size)}
@@ -93,7 +93,7 @@ async def options(run: Run, sdk: Sdk) -> None:
     expect(results, doubles(run.count))
 
 
-@workload("jobs.debounce", "submission", {100: 300}, SDK)
+@workload("jobs.debounce", "submission", {100: 150}, SDK)
 async def debounce(run: Run, sdk: Sdk) -> None:
     shared = {"key": run.token, "on_conflict": "after", "delay": "1h"}
     with run.timed(run.count):
@@ -165,7 +165,7 @@ async def cached_length(text: str) -> int:
     return len(text)
 
 
-@workload("jobs.cache", "hit", {100: 150, 100_000: 50})
+@workload("jobs.cache", "hit", {100: 80, 100_000: 40})
 async def cache(run: Run, sdk: Sdk) -> None:
     text = run.token.ljust(run.size)
     first = await cached_length.submit(text)

@@ -12,7 +12,7 @@ from bench.breadth.subjects.jobs import expect_doubles
 from bench.breadth.workload import Run, Setup, expect, workload
 from quorate import Context, Task
 
-COUNTS = {1: 200, 500: 3}
+COUNTS = {1: 80, 500: 3}
 CUSTOMERS = 100
 NEVER_REACHED = 1_000_000
 IS_DECLARED = os.environ.get("BREADTH_SETUP") == Setup.DECLARED_LIMIT
@@ -95,12 +95,12 @@ async def budget(run: Run, sdk: Sdk) -> None:
     expect((await sdk.client.limits.get("plan", run.token)).spent, 3 * run.count * run.size)
 
 
-@workload("locks.job", "job", {1: 150, 500: 1})
+@workload("locks.job", "job", {1: 80, 500: 1})
 async def job_lock(run: Run, sdk: Sdk) -> None:
     await _time_jobs(run, sdk, double, lambda number: {"locks": [f"db:{number % CUSTOMERS}"]})
 
 
-@workload("locks.block", "lock", {1: 150}, also_on=[Setup.THREE_NODES])
+@workload("locks.block", "lock", {1: 80}, also_on=[Setup.THREE_NODES])
 async def lock_block(run: Run, sdk: Sdk) -> None:
     fences = []
     with run.timed(run.count):

@@ -6,6 +6,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from msgspec import Raw
+from msgspec.json import encode
+
 from bench.breadth import children
 from bench.breadth.interfaces import Cli
 from bench.breadth.workload import Interface, Run, workload
@@ -18,7 +21,9 @@ def _worker(run: Run, processes: int) -> list[str]:
 
 
 def _submit(run: Run, cli: Cli, name: str, arguments: Sequence[Any]) -> Callable[[], list[Any]]:
-    requests = [JobRequest(name, argument, queue=run.token) for argument in arguments]
+    requests = [
+        JobRequest(name=name, payload=Raw(encode(each)), queue=run.token) for each in arguments
+    ]
     jobs = cli.sdk.client.submit_many(requests)
     return lambda: [job.result() for job in jobs]
 

@@ -15,7 +15,7 @@ from bench.breadth.workload import SDK, Interface, Run, Setup, expect, workload
 from quorate import Context
 
 SIGNING_KEY = b"a key for the benchmark's webhooks"
-BODY_COUNTS = {100: 150, 50_000: 50}
+BODY_COUNTS = {100: 80, 50_000: 40}
 
 
 @app.task()
@@ -44,7 +44,7 @@ async def wait_for_event(name: str, ctx: Context) -> int:
     return (await ctx.event(name, timeout="1h")).payload
 
 
-@workload("events.wait", "function", {1: 50, 200: 1}, SDK)
+@workload("events.wait", "function", {1: 25, 200: 1}, SDK)
 async def wait(run: Run, sdk: Sdk) -> None:
     """The size is the number of functions that wait for the same event."""
     results = []
@@ -81,7 +81,7 @@ async def webhook(run: Run, http: Http) -> None:
     await _expect_outputs(http.sdk, run.token, [run.size] * run.count)
 
 
-@workload("schedules.put", "schedule", {1: 100}, SDK)
+@workload("schedules.put", "schedule", {1: 40}, SDK)
 async def put(run: Run, sdk: Sdk) -> None:
     """Creates, triggers and deletes a schedule."""
     schedules = sdk.client.schedules

@@ -61,7 +61,7 @@ def _declare(kind: str, task: Task[int], make: Callable[..., Any], **more: str) 
             (job,) = await app.submit_many(requests[-1:])
             expect(await job.result(), sum(range(run.size)))
 
-    @workload(f"values.job-{kind}", "job", {1: 150, 2800: 15})
+    @workload(f"values.job-{kind}", "job", {1: 80, 2800: 10})
     async def job(run: Run, sdk: Sdk) -> None:
         lines = _lines(make, run.size, **more)
         with run.timed(run.count):
@@ -80,7 +80,7 @@ async def make_models(count: int) -> list[LineModel]:
     return _lines(LineModel, count)
 
 
-@workload("values.result-model", "job", {1: 150, 2800: 5})
+@workload("values.result-model", "job", {1: 80, 500: 10})
 async def result(run: Run, sdk: Sdk) -> None:
     with run.timed(run.count):
         results = [await sdk.result(make_models, run.size) for _ in range(run.count)]
