@@ -4,8 +4,9 @@ unless its own code waits."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from random import Random
 from typing import Any
 
 import pytest
@@ -48,7 +49,7 @@ class Account:
     def __init__(
         self,
         guard: str,
-        errors: list[Exception | float],
+        errors: Sequence[Exception | float | None],
         app: Scheduler | None = None,
         **options: Any,
     ) -> None:
@@ -56,7 +57,7 @@ class Account:
         self.balance = 0
         self.events: list[str] = []
         self._guard = guard
-        self._errors = errors
+        self._errors = [*errors]
         if guard == "declared key":
             self.app.limit("account", concurrency=1)
         self.deposit = self.app.task("deposit", **GUARDS[guard], **options)(self.function())
@@ -269,6 +270,21 @@ async def test_a_broken_worker_kills_no_function(guard: str, seed: int) -> None:
     assert balances == [5] * 10
 
 
+@pytest.mark.parametrize("seed", first(1, range(20)))
+@pytest.mark.parametrize("guard", ["lock", "declared task", "declared key"])
+async def test_no_mix_of_faults_loses_an_update(guard: str, seed: int) -> None:
+    choices: list[Exception | float | None] = [None, None, None, Refused(20), Refused(), 30.0]
+    rng = Random(seed)
+    errors = rng.choices(choices, k=60)
+    options = {"max_retries": 100, "timeout": "15s", "breaker": 2, "probe_seconds": 5}
+    account = Account(guard, errors, rate="1/3s", **options)
+    faults = {"kill_worker": "100s", "kill_leader": "200s"}
+    async with simulated(account.app, seed=seed, workers=2, faults=faults) as world:
+        await account.deposit.submit_many(range(20))
+        await world.settle("1d")
+    assert account.balance == 20
+
+
 # -- what releases --------------------------------------------------------------------------------
 
 
@@ -436,3 +452,22 @@ async def test_each_attempt_gets_a_larger_fencing_token() -> None:
             fences.append(lock.holders[0].fence)
             await world.run(100)
     assert fences[0] < fences[1]
+
+
+async def test_a_deadlock_through_a_retained_place_is_detected() -> None:
+    account = Account("declared task", [Refused(retry_after=10)])
+    database = {"database": "main"}
+
+    @account.app.task(keys=database, max_retries=0)
+    async def report() -> None:
+        await asyncio.sleep(20)  # The holder is now ready, and waits for the database.
+        await (await account.deposit.submit(1)).result()
+
+    async with simulated(account.app, nodes=1, workers=1) as world:
+        await account.app.client.limits.set("database", concurrency=2)
+        await account.deposit.submit(0, keys=database)
+        await world.run(5)
+        await report.submit()
+        await report.submit()
+        await world.settle("5m")
+    assert "Deadlock" in {job.error_type for job in world.jobs}
