@@ -199,6 +199,13 @@ def passes_breakers(state: State, job_id: int) -> bool:
     return has_breaker(tables, job) and function.only_cleans_up()
 
 
+def waits_to_probe(state: State, job_id: int) -> bool:
+    """Return whether an open breaker lets the job start only as a probe."""
+    tables = state.tables
+    job = tables.jobs.row(job_id) if tables.breakers.open else None
+    return job is not None and has_open_breaker(tables, job) and not passes_breakers(state, job_id)
+
+
 def fail_by_outage(state: State, job: Job) -> bool:
     """Count an outage failure against a running job's breakers. Returns whether one of them is
     open, in which case the job is held back."""

@@ -126,3 +126,29 @@ async def test_each_real_outage_opens_the_breaker(workers: int) -> None:
             is_down = False
             await world.run(90)
     assert [job.status for job in world.jobs] == ["completed"] * 3
+
+
+@pytest.mark.parametrize("kind", ["job", "function", "function with a lock"])
+async def test_jobs_for_a_dead_endpoint_take_turns_with_the_others_as_probes(kind: str) -> None:
+    app = Scheduler(name="shop")
+
+    async def request(is_dead: bool) -> None:
+        await asyncio.sleep(0.1)
+        if is_dead:
+            raise ConnectionError
+
+    @app.task(breaker=2, probe_seconds=10)
+    async def ask(ctx: Context, is_dead: bool) -> None:
+        if kind == "job":
+            await request(is_dead)
+        else:
+            await ctx.run("prepare", int)
+            await ctx.run("request", request, is_dead)
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        for number in range(6):
+            await ask.submit(True, locks=[str(number)] if kind.endswith("lock") else None)
+        await world.run(30)
+        await ask.submit_many([False] * 6)
+        await world.run(100)
+        assert [job.status for job in world.jobs] == ["completed"] * 6

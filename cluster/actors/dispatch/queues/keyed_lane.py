@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import attrgetter
+from typing import cast
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
     NO_ORDER,
@@ -158,7 +159,7 @@ class ResumingLine(KeyLine):
 
 class ExemptLine(KeyLine):
     """The functions of a lane that have the same keys, or none, and pass open circuit breakers or
-    retained places. If they resume, they go ahead of new jobs in every order of their queue."""
+    retained places. `add_first` puts one ahead of new jobs in every order of their queue."""
 
     __slots__ = ("exemptions",)
     exemptions: Exemptions
@@ -176,10 +177,11 @@ class ExemptLine(KeyLine):
         """The queue's order does not apply."""
 
     def add(self, entry: QueueEntry) -> None:
-        if self.exemptions.from_rates:
-            self.unpack().add_resuming(entry)
-        else:
-            self.unpack().add(entry)
+        self.unpack().add(entry)
+        self.keyed.context.changed.append(self)
+
+    def add_first(self, entry: QueueEntry) -> None:
+        self.unpack().add_resuming(entry)
         self.keyed.context.changed.append(self)
 
 
@@ -244,9 +246,10 @@ class KeyedLane:
         else:
             self.fifo.add_all(priority, entries)
 
-    def add_exempt(self, row: KeyRow | None, exemptions: Exemptions, entry: QueueEntry) -> None:
-        line = ExemptLine(self, row, exemptions)
-        self._lines.setdefault(line.identity, line).add(entry)
+    def exempt_line(self, row: KeyRow | None, exemptions: Exemptions) -> ExemptLine:
+        """Return the line for such functions. Add a job to it at once."""
+        new = ExemptLine(self, row, exemptions)
+        return cast(ExemptLine, self._lines.setdefault(new.identity, new))
 
     def add_resuming(self, row: KeyRow | None, entry: QueueEntry) -> None:
         line = ResumingLine(self, row)

@@ -54,6 +54,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     surely_none_in,
     to_queue_entry,
 )
+from cluster.machine.limits.circuit_breakers import waits_to_probe
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
@@ -190,6 +191,7 @@ class ReadyQueues:
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
         self._exemptions_of: Callable[[int], Exemptions] = lambda job_id: NO_EXEMPTIONS
+        self._waits_to_probe: Callable[[int], bool] = lambda job_id: False
         self._resumes_under_rate: Callable[[int], bool] = lambda job_id: False
         self.token_waits = TokenWaits()
         self.context = LaneContext()
@@ -211,6 +213,7 @@ class ReadyQueues:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._exemptions_of = partial(exemptions_of, state)
+        self._waits_to_probe = partial(waits_to_probe, state)
         self._resumes_under_rate = partial(resumes_under_rate, state)
         headroom.token_waits = self.token_waits
         self.context.headroom = headroom
@@ -323,6 +326,7 @@ class ReadyQueues:
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
             self._placed, self._functions = new._placed, new._functions
             self._exemptions_of = new._exemptions_of
+            self._waits_to_probe = new._waits_to_probe
             self._resumes_under_rate = new._resumes_under_rate
             self._arrivals.clear()
             self._held.clear()
@@ -344,6 +348,7 @@ class ReadyQueues:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._exemptions_of = partial(exemptions_of, state)
+        self._waits_to_probe = partial(waits_to_probe, state)
         self._resumes_under_rate = partial(resumes_under_rate, state)
         self.context.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
@@ -440,13 +445,22 @@ class ReadyQueues:
             return True
         lane = entry.spec_row.lane
         row = self._keys.jobs.get(entry.id)
-        is_plain = row is None and self._functions.is_suspended(entry.id, entry.attempt)
-        if is_plain and self._lane(lane).add_resuming(to_queue_entry(entry)):
+        if (
+            row is None
+            and self._goes_first(entry)
+            and self._lane(lane).add_resuming(to_queue_entry(entry))
+        ):
             return True
         if entry.state != READY or not self._resumes_under_rate(entry.id):
             return False
         self._keyed_lane(lane, self._keys.wants(entry.id)).add_resuming(row, to_queue_entry(entry))
         return True
+
+    def _goes_first(self, entry: NewlyReadyEntry) -> bool:
+        """Return whether a function resumes ahead of new jobs. Under an open breaker it does not,
+        or the functions that keep failing would be the only probes."""
+        is_suspended = self._functions.is_suspended(entry.id, entry.attempt)
+        return is_suspended and not self._waits_to_probe(entry.id)
 
     def _add_if_exempt(self, entry: NewlyReadyEntry) -> bool:
         """Give a function its own line if it passes something that blocks the other lines."""
@@ -455,7 +469,11 @@ class ReadyQueues:
             return False
         row = self._keys.jobs.get(entry.id)
         lane = self._keyed_lane(entry.spec_row.lane, None if row is None else row.wants)
-        lane.add_exempt(row, exemptions, to_queue_entry(entry))
+        line = lane.exempt_line(row, exemptions)
+        if exemptions.from_breakers or self._goes_first(entry):
+            line.add_first(to_queue_entry(entry))
+        else:
+            line.add(to_queue_entry(entry))
         return True
 
     def _add_if_urgent(self, entry: NewlyReadyEntry) -> bool:
@@ -505,9 +523,8 @@ class ReadyQueues:
             if self._add_if_exempt(job):
                 continue
             key = job.spec_row.lane
-            is_resuming = self._functions.is_suspended(job.id, job.attempt)
             is_plain = job.id not in self._keys.jobs and self.context.order(key[0]) == NO_ORDER
-            if is_resuming and is_plain:
+            if is_plain and self._goes_first(job):
                 self._lane(key).insert(job.spec_row.spec.priority - RESUME_PRIORITY_BOOST, [job])
             elif not self._add_if_resuming(job):
                 others.append(job)
