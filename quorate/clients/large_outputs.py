@@ -337,6 +337,8 @@ class LargeOutputStore:
             except StoreTimeoutError:
                 raise
             except Exception:
+                # Each store's library has its own errors for a stale connection. Any other error
+                # recurs on the new connection, and is raised there.
                 is_broken = True
         # Connecting and the first call take half a second of CPU, so only one thread does them.
         with self._turn_to_connect():
