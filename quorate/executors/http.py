@@ -19,7 +19,6 @@ import msgspec
 from ..application.attempts.outages import ClassifiedError
 from ..application.context import GetContext
 from ..clients.payloads import PayloadWithSecrets
-from ..clients.texts import escape_surrogates
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import NonRetryable
 from ..wire import decoders
@@ -190,7 +189,7 @@ class Http(Executor):
         context.log(f"{request.method} {mask_urls(request.url)} -> {response.status}")
         if not request.expects(response.status):
             _raise_for_status(request, response)
-        output = {"status": response.status, **_body_fields(response)}
+        output = {"status": response.status, **_body_fields(request, response)}
         if response.redirects:
             output["redirects"] = [
                 {"status": status, "location": _shown_location(location)}
@@ -258,7 +257,10 @@ def _idempotency_key(job_id: str, payload: bytes) -> str:
 
 
 def _raise_for_status(request: HttpPayload, response: Answer) -> None:
-    status, excerpt = response.status, _decode_body(response)[:200]
+    status = response.status
+    excerpt = ""
+    with suppress(ValueError):  # The status decides, even if the body is not text.
+        excerpt = response.text()[:200]
     text = mask_urls(f"{request.method} {request.url} answered {status}: {excerpt}".rstrip(": "))
     if 300 <= status < 400 and request.follow_redirects is False:
         location = _shown_location(response.headers.get("Location", "nowhere"))
@@ -271,8 +273,8 @@ def _raise_for_status(request: HttpPayload, response: Answer) -> None:
     raise HttpFailed(text, retry_after_seconds(response.headers.get("Retry-After")))
 
 
-def _body_fields(response: Answer) -> dict[str, Any]:
-    text = _decode_body(response)
+def _body_fields(request: HttpPayload, response: Answer) -> dict[str, Any]:
+    text = _decode_body(request, response)
     value = _parse_body(text, response.content_type)
     if not response.is_cut and len(msgspec.json.encode(value)) <= BODY_BYTES_MAX:
         return {"body": value}
@@ -282,15 +284,13 @@ def _body_fields(response: Answer) -> dict[str, Any]:
     return {"body": text, "truncated": True}
 
 
-def _decode_body(response: Answer) -> str:
-    """Decodes the body with the response's charset, or with UTF-8 if that is unusable."""
-    charset = response.charset.lower()
-    if charset != "punycode":  # a Python codec that can take seconds
-        with suppress(LookupError, UnicodeError):
-            return escape_surrogates(
-                response.body.decode(charset, "replace").removeprefix("\ufeff")
-            )
-    return response.body.decode(errors="replace")
+def _decode_body(request: HttpPayload, response: Answer) -> str:
+    try:
+        return response.text()
+    except ValueError as error:
+        # A retry would repeat a request that has succeeded.
+        text = f"{request.method} {request.url} answered {response.status}, but {error}"
+        raise HttpRefused(mask_urls(text)) from None
 
 
 def _parse_body(text: str, content_type: str) -> Any:

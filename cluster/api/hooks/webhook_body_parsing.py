@@ -5,13 +5,11 @@ The user cannot change what a sender sends, so JSON is repaired where its meanin
 
 from __future__ import annotations
 
-import encodings
 import json
 import math
 import re
 import zlib
 from contextlib import suppress
-from encodings.aliases import aliases
 from typing import Any
 from urllib.parse import parse_qs
 
@@ -19,7 +17,7 @@ import msgspec
 
 from cluster.api.errors import ProblemError
 from quorate.wire.parsing.nesting_depth import is_too_deep
-from quorate.wire.parsing.text_encodings import decode_text
+from quorate.wire.parsing.text_encodings import decode_text, is_charset
 
 FORM = "application/x-www-form-urlencoded"
 COMPRESSED = ("gzip", "x-gzip", "deflate")
@@ -32,9 +30,6 @@ ENCODING_REMEDY = (
 )
 
 _CHARSET = re.compile(r";\s*charset\s*=\s*\"?([\w-]+)", re.IGNORECASE)
-_CHARSETS = {
-    codec for codec in (*aliases.values(), "cp874", "koi8_u") if not codec.endswith("_codec")
-} - {"rot_13", "utf_7"}
 _SURROGATE = re.compile("[\ud800-\udfff]")
 # The error handler `surrogateescape` turns each byte that is not UTF-8 into one of these.
 _ESCAPED_TO_LATIN_1 = {0xDC00 + byte: byte for byte in range(0x80, 0x100)}
@@ -116,14 +111,6 @@ def _is_json(text: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def is_charset(name: str) -> bool:
-    """Returns whether a sender may use this encoding. Python also has codecs that are not
-    charsets, some of which take seconds or yield half characters."""
-    normalized = encodings.normalize_encoding(name.lower())
-    codec = aliases.get(normalized, normalized)
-    return codec in _CHARSETS
 
 
 def _declared_charset(content_type: str) -> str:

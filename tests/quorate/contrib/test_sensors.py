@@ -171,7 +171,14 @@ async def url() -> AsyncIterator[str]:
     async def answer(request: web.Request) -> web.Response:
         return web.json_response(False, status=int(request.match_info["status"]))
 
+    async def encoded(request: web.Request) -> web.Response:
+        body = '"Müller"'.encode(request.match_info["encoding"])
+        return web.Response(
+            body=body, content_type="application/json", charset=request.query.get("charset")
+        )
+
     application = web.Application()
+    application.router.add_get("/encoded/{encoding}", encoded)
     application.router.add_get("/{status}", answer)
     async with TestServer(application) as server:
         yield str(server.make_url("/"))
@@ -186,6 +193,16 @@ async def test_an_http_sensor_waits_for_success(url: str) -> None:
     assert "does not meet" in await check(sensors.http(f"{url}200", until=bool))
     with pytest.raises(QuorateError, match="status 403"):
         await check(sensors.http(f"{url}403"))
+
+
+@pytest.mark.real
+async def test_an_http_sensor_decodes_a_body_exactly_or_fails(url: str) -> None:
+    for path in ("utf-8-sig", "utf-16", "latin-1?charset=iso-8859-1"):
+        assert await check(sensors.http(f"{url}encoded/{path}")) == "Müller"
+    with pytest.raises(NonRetryable, match="the text is not UTF-8"):
+        await check(sensors.http(f"{url}encoded/latin-1"))
+    with pytest.raises(NonRetryable, match="the charset 'none-such' is not known"):
+        await check(sensors.http(f"{url}encoded/utf-8?charset=none-such"))
 
 
 def test_bad_times_fail_the_job_at_once(app: Scheduler) -> None:

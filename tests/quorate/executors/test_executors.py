@@ -388,10 +388,7 @@ async def test_http_keeps_the_beginning_of_a_long_answer(
         ("application/json; charset=utf-8", "utf-8-sig", {"to": "Müller"}),
         ("application/json; charset=utf-16", "utf-16", {"to": "Müller"}),
         ("text/plain; charset=utf-8", "utf-8-sig", '{"to": "Müller"}'),
-        ("text/plain; charset=none-such", "utf-8", '{"to": "Müller"}'),
-        ("text/plain; charset=punycode", "utf-8", '{"to": "Müller"}'),
-        ("text/plain; charset=hex", "utf-8", '{"to": "Müller"}'),
-        ("text/plain", "latin-1", '{"to": "M\ufffdller"}'),
+        ("application/json", "utf-16", {"to": "Müller"}),
     ],
 )
 async def test_http_reads_an_answer_in_the_encoding_that_it_names(
@@ -399,6 +396,27 @@ async def test_http_reads_an_answer_in_the_encoding_that_it_names(
 ) -> None:
     asked = {"url": f"{site}/said", "headers": {"Accept": kind, "X-Encoding": encoding}}
     assert (await started(tools, "http", asked))["body"] == read
+
+
+@pytest.mark.matrix(1)
+@pytest.mark.parametrize(
+    ("kind", "encoding", "cause"),
+    [
+        ("text/plain", "latin-1", "the text is not UTF-8"),
+        ("application/json; charset=ascii", "utf-8", "the text is not ASCII"),
+        ("text/plain; charset=none-such", "utf-8", "the charset 'none-such' is not known"),
+        ("text/plain; charset=punycode", "utf-8", "the charset 'punycode' is not known"),
+        ("text/plain; charset=hex", "utf-8", "the charset 'hex' is not known"),
+    ],
+)
+async def test_http_fails_for_good_at_an_answer_that_it_cannot_decode(
+    tools: Tools, site: str, kind: str, encoding: str, cause: str
+) -> None:
+    asked = {"url": f"{site}/said", "headers": {"Accept": kind, "X-Encoding": encoding}}
+    with pytest.raises(HttpRefused, match=f"answered 200, but {cause}"):
+        await started(tools, "http", asked)
+    with pytest.raises(HttpFailed, match=r"answered 200$"):
+        await started(tools, "http", {**asked, "expect_status": 201})
 
 
 @pytest.mark.matrix(1)
