@@ -26,6 +26,7 @@ from cluster.api.jobs.declared_task_defaults import (
     declared_argument_keys,
     find_declaration,
     has_declarations,
+    reads_ended_job,
     tenant_and_queue,
 )
 from cluster.api.jobs.dropped_fields import dropped_fields
@@ -79,7 +80,7 @@ def _request_warnings(services: Services, request: Any, *, is_follow_up: bool) -
         return [warning]
     warnings = []
     for key, paths in absent_keys(services, request).items():
-        if is_follow_up and _reads_ended_job(paths):
+        if is_follow_up and reads_ended_job(paths):
             warnings += _unreadable_key(services, task, key, with_tenant(queue))
         else:
             warnings.append(_missing_key(task, key, paths))
@@ -130,11 +131,7 @@ def _definition_warnings(services: Services, job: Definition) -> list[str]:
 def _is_known_later(job: Definition, paths: Paths) -> bool:
     if isinstance(job, StepPlan):
         return bool(paths and job.inputs)
-    return isinstance(job, Callback) and _reads_ended_job(paths)
-
-
-def _reads_ended_job(paths: Paths) -> bool:
-    return any("job" in path[:1] for path in paths)
+    return isinstance(job, Callback) and reads_ended_job(paths)
 
 
 def _unreadable_key(services: Services, task: str, key: str, stored_queue: str) -> list[str]:

@@ -117,3 +117,36 @@ async def test_keys_from_arguments_in_a_tenant(api: Api, is_encrypted: bool) -> 
     item = (await api("GET", "/v1/jobs", **red)).json["items"][0]
     assert "warnings" not in flow.json
     assert item["keys"] == {"to": "b"}
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_a_follow_up_is_refused_if_its_key_is_in_an_encrypted_output(
+    api: Api, is_encrypted: bool
+) -> None:
+    admin = {"Authorization": f"Bearer {(await api('POST', '/v1/access/init', {})).json['key']}"}
+    key = await api("POST", "/v1/keys", {"name": "red", "role": "admin", "tenant": "red"}, **admin)
+    red = {"Authorization": f"Bearer {key.json['key']}"}
+    if is_encrypted:
+        assert (await api("PUT", "/v1/tenants/red/encryption", {}, **admin)).json["enabled"]
+    tasks = {
+        "mail": {"key_paths": {"to": [["job", "output"]]}},
+        "order": {"on_success": {"name": "mail"}},
+    }
+    await api("POST", "/v1/tasks", {"tasks": tasks, "queues": ["default"]}, **red)
+    job = {"name": "a", "on_success": {"name": "mail"}}
+    requests: list[tuple[str, object]] = [
+        ("/v1/jobs", job),
+        ("/v1/jobs", {"name": "order"}),
+        ("/v1/jobs", {"name": "a", "on_failure": job}),
+        ("/v1/schedules", {**job, "every_seconds": 60}),
+        ("/v1/workflows", {"name": "w", "steps": [{**job, "id": "a"}]}),
+    ]
+    for route, body in requests:
+        answer = await api("POST", route, body, **red)
+        assert (answer.status == 422) == is_encrypted, body
+        assert ("limit key to" in answer.json.get("detail", "")) == is_encrypted
+    await api("POST", "/v1/jobs/batch", {"jobs": [job, {"name": "b"}, job]}, **red)
+    names = [each["name"] for each in (await api("GET", "/v1/jobs", **red)).json["items"]]
+    assert (names == ["b"]) == is_encrypted
+    fixed = {"name": "a", "on_success": {"name": "mail", "keys": {"to": "b"}}}
+    assert (await api("POST", "/v1/jobs", fixed, **red)).status == 201
