@@ -27,6 +27,7 @@ from ..wire.parsing import stored_secret_references as references
 from ..wire.parsing.nesting_depth import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds
 from ..wire.parsing.substitute_secrets_in_urls import fill_secrets_in_url
+from ..wire.parsing.text_encodings import decode_response
 from ..wire.webhook_signing import decode_webhook_secret, signature_headers
 from .base import Executor, Tools, read_payload
 
@@ -260,7 +261,7 @@ def _raise_for_status(request: HttpPayload, response: Answer) -> None:
     status = response.status
     excerpt = ""
     with suppress(ValueError):  # The status decides, even if the body is not text.
-        excerpt = response.text()[:200]
+        excerpt = _text_of(response)[:200]
     text = mask_urls(f"{request.method} {request.url} answered {status}: {excerpt}".rstrip(": "))
     if 300 <= status < 400 and request.follow_redirects is False:
         location = _shown_location(response.headers.get("Location", "nowhere"))
@@ -284,9 +285,13 @@ def _body_fields(request: HttpPayload, response: Answer) -> dict[str, Any]:
     return {"body": text, "truncated": True}
 
 
+def _text_of(response: Answer) -> str:
+    return decode_response(response.body, response.charset, is_cut=response.is_cut)
+
+
 def _decode_body(request: HttpPayload, response: Answer) -> str:
     try:
-        return response.text()
+        return _text_of(response)
     except ValueError as error:
         # A retry would repeat a request that has succeeded.
         text = f"{request.method} {request.url} answered {response.status}, but {error}"

@@ -24,11 +24,9 @@ from aiohttp.abc import AbstractResolver
 from aiohttp.http_exceptions import ContentEncodingError
 from yarl import URL
 
-from ..parsing.text_encodings import decode_text, is_charset
 from .allowed_ip_rules import AddressRules, parse_ip_literal, verbatim_url
 
 CONNECT_SECONDS = 30.0
-CHARSET_REMEDY = "let the server declare the right charset, or send the request from your own code"
 BODY_BYTES_MAX = 1 << 20
 
 # The addresses that were blocked for the current connection. None if it goes to a proxy.
@@ -63,14 +61,6 @@ class Answer(NamedTuple):
     is_cut: bool
     charset: str  # As the response declares it.
     redirects: tuple[tuple[int, str], ...] = ()  # The status and `Location` of each one followed.
-
-    def text(self) -> str:
-        """Returns the body as text. Raises ValueError if it is not text in its charset."""
-        if not self.body:
-            return ""
-        if not is_charset(self.charset):
-            raise ValueError(f"the charset {self.charset!a:.40} is not known: {CHARSET_REMEDY}")
-        return decode_text(self.body, self.charset, CHARSET_REMEDY, is_cut=self.is_cut)
 
 
 class Outgoing:

@@ -55,6 +55,14 @@ def decode_text(
         raise ValueError(f"the encoding {codec!r:.40} is not known: {remedy}") from None
 
 
+def decode_response(body: bytes, charset: str, *, is_cut: bool = False) -> str:
+    """Returns the text of an HTTP response. Raises ValueError if it is not text in its charset."""
+    remedy = "let the server declare the right charset, or send the request from your own code"
+    if body and not is_charset(charset):
+        raise ValueError(f"the charset {charset!a:.40} is not known: {remedy}")
+    return decode_text(body, charset, remedy, is_cut=is_cut) if body else ""
+
+
 def read_text(path: Path) -> str:
     """Returns the text of a file that has no option for its encoding. Raises OSError or
     ValueError."""
