@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ..errors import TaskDefinitionError
 from ..wire import decoders
+from ..wire.fork_safety import late_import
 from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
 from ..wire.parsing.cron.errors import TimingError
-from ..wire.parsing.cron.zones import load_zone
 
 if TYPE_CHECKING:
     from .app import Scheduler
@@ -27,6 +26,9 @@ def declared_limit(title: str, **fields: Any) -> DeclaredLimit:
     try:
         limit = decoders.convert(fields, DeclaredLimit)
         if limit.timezone:
+            with late_import():
+                from ..wire.parsing.cron.zones import load_zone
+
             load_zone(limit.timezone)
     except (msgspec.ValidationError, TimingError) as error:
         raise TaskDefinitionError(f"{title}: the limit is invalid: {error}") from None
@@ -78,6 +80,9 @@ def unused_key_limits(app: Scheduler) -> dict[str, str]:
 
 def misspelt_key_limits(app: Scheduler) -> list[str]:
     """Returns the notes of `unused_key_limits` whose key closely matches a key in the code."""
+    with late_import():
+        from difflib import get_close_matches
+
     return [
         note
         for key, note in unused_key_limits(app).items()

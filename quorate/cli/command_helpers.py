@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .options import Subparsers, UsageError, add_subcommand, with_client
+from .options import Subparsers, UsageError, add_subcommand, with_blocking_client, with_client
 from .output import complain, print_done, print_item, print_rows, wants_json
 
 if TYPE_CHECKING:
@@ -27,16 +27,18 @@ ClientHandler = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Pri
 
 
 def add_client_command(
-    commands: Subparsers, name: str, work: ClientHandler, help: str
+    commands: Subparsers, name: str, work: ClientHandler, help: str, *, uses_asyncio: bool = True
 ) -> argparse.ArgumentParser:
     """Adds a subcommand that runs `work` with a client and prints the result.
 
     A command that reads standard input must use `add_subcommand` instead, and read before it starts
     any async work. Inside `work`, Ctrl-C would cancel the coroutine without interrupting the read.
+    Without `uses_asyncio`, the command starts sooner: see `with_blocking_client`.
     """
 
     def run(args: argparse.Namespace) -> None:
-        show = with_client(args, lambda client: work(client, args))
+        call = with_client if uses_asyncio else with_blocking_client
+        show = call(args, lambda client: work(client, args))
         show(args)
 
     parser = add_subcommand(commands, name, run, help)

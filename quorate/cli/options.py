@@ -303,6 +303,21 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
     return asyncio.run(main())
 
 
+def with_blocking_client(
+    args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]
+) -> T:
+    """Like `with_client`, but without an event loop, which saves the import of aiohttp. `work`
+    must not use asyncio."""
+    from ..clients.sync import BlockingRunner
+
+    client = client_from(args)
+    runner = BlockingRunner(client)
+    try:
+        return runner.call(work(client))
+    finally:
+        runner.stop()
+
+
 def queue_names(text: str | None, flag: str = "--queues") -> list[str] | None:
     """Splits a comma-separated list of queues, or returns None if the flag is absent. An empty name
     is an error: it may come from an unset shell variable, and must not mean all queues."""

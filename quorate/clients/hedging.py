@@ -27,12 +27,12 @@ from ..errors import ClientClosed, QuorateError, Unavailable
 from .connection.blocking_sockets import SocketPool
 from .connection.failed_try import FailedTry
 from .connection.http1 import Response, Timeout, origin_of
-from .connection.per_loop_connections import LoopConnections
 from .connection.silence import AbandonedError
 from .connection.sync_async_bridge import is_blocking, now, sleep
 from .full_cluster import NO_ROOM_CODES
 
 if TYPE_CHECKING:
+    from .connection.per_loop_connections import LoopConnections
     from .transport import Transport
 
 SILENCE_SECONDS = 1.0

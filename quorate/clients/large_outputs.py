@@ -30,8 +30,7 @@ import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile, make_synced_folder, share_with_group
-from ..wire.large_value_store import Versioning
-from ..wire.outgoing.timed_file_system import (
+from ..wire.file_stores.timed_file_system import (
     LISTING_BYTES,
     StoreTimeoutError,
     close_file_system,
@@ -41,6 +40,7 @@ from ..wire.outgoing.timed_file_system import (
     open_file_system,
     sized,
 )
+from ..wire.large_value_store import Versioning
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from . import large_value_encryption
 from .connection.sync_async_bridge import call_blocking

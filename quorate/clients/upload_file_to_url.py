@@ -9,20 +9,21 @@ import asyncio
 import re
 import shutil
 from pathlib import Path
-from typing import BinaryIO
-
-import aiohttp
+from typing import TYPE_CHECKING, BinaryIO
 
 from ..errors import QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile
-from ..wire.outgoing.fsspec_transfer import put_whole_file
-from ..wire.outgoing.timed_file_system import (
+from ..wire.file_stores.fsspec_transfer import put_whole_file
+from ..wire.file_stores.timed_file_system import (
     StoreTimeoutError,
     connected,
     deadline_seconds,
     file_system_class,
 )
 from ..wire.parsing.url_credential_masking import USERINFO_PATTERN
+
+if TYPE_CHECKING:
+    import aiohttp
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
 ADDRESS = re.compile(rf"(?<=://)(?:{USERINFO_PATTERN})?([^\s?#'\"]*)[^\s'\"]*")
@@ -90,7 +91,9 @@ async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
 
 async def _send(session: aiohttp.ClientSession, file: BinaryIO, url: str) -> None:
     """Uploads a file with a Content-Length, because object stores refuse chunked bodies."""
-    timeout = aiohttp.ClientTimeout(sock_read=ANSWER_SECONDS)
+    from aiohttp import ClientTimeout
+
+    timeout = ClientTimeout(sock_read=ANSWER_SECONDS)
     # The middlewares would add the cluster's API key and certificates.
     async with session.put(
         url, data=file, timeout=timeout, skip_auto_headers=["Content-Type"], middlewares=()

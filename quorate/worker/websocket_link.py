@@ -18,13 +18,13 @@ import msgspec
 
 from ..clients.connection.addresses import NodeAddresses, NodeReport, TwoClustersError
 from ..clients.connection.credentials import is_auth_failure
-from ..clients.connection.host_rotation import HostRotation, RotatingConnector
+from ..clients.connection.host_rotation import HostRotation
 from ..clients.connection.member_discovery import (
     LEADER_HEADER,
     chosen_report,
-    read_cluster_body,
-    session_get,
 )
+from ..clients.connection.per_loop_connections import read_cluster_body, session_get
+from ..clients.connection.rotating_connector import RotatingConnector
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import WorkerRefused
 from ..wire import decoders, frames, parent_jobs

@@ -97,6 +97,38 @@ def test_a_worker_starts_without_psutil() -> None:
     assert "psutil" not in loaded_by(program)
 
 
+APPLICATION = """
+from quorate import Scheduler
+
+@Scheduler(name="shop").task()
+def add(a: int, b: int) -> int: ...
+
+add.job(1, 2)
+"""
+LIST_JOBS = """
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from threading import Thread
+from quorate.cli import main
+
+class Node(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b'{"items": []}')
+
+server = HTTPServer(("127.0.0.1", 0), Node)
+Thread(target=server.serve_forever, daemon=True).start()
+assert main(["jobs", "list", "--nodes", f"127.0.0.1:{server.server_port}"]) == 0
+"""
+
+
+@pytest.mark.parametrize("program", [APPLICATION, LIST_JOBS], ids=["application", "jobs list"])
+def test_a_program_without_an_event_loop_does_not_load_aiohttp(program: str) -> None:
+    loaded = loaded_by(program)
+    assert "quorate.clients.transport" in loaded
+    assert "aiohttp" not in loaded
+
+
 def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
     folder = str(Path(watchdog.__file__).parent)
     loaded = loaded_by(f"sys.path.append({folder!r})\nimport watchdog_process", "-I", "-S")

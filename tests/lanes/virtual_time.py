@@ -37,6 +37,8 @@ from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
 from cluster.node import Node
 from cluster.vitals import Vitals
 from quorate.application.durable import calls_from_sync_functions
+from quorate.cli import command_helpers
+from quorate.cli.options import with_client
 from quorate.clients import sync
 from quorate.executors import base as executors
 from quorate.testing import memory_node
@@ -206,6 +208,8 @@ class VirtualTime:
         stack.callback(set_clock_and_randomness, set_clock_and_randomness(source))
         patch_threading(stack, turns)
         patch_attribute(stack, asyncio, "run", self._run)
+        # The simulated network has no blocking sockets.
+        patch_attribute(stack, command_helpers, "with_blocking_client", with_client)
         for module in (executors, minimal_thread_pool):
             patch_attribute(stack, module, "ThreadPool", self._new_pool)
         patch_attribute(

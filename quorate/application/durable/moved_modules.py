@@ -79,6 +79,8 @@ _MOVES = {
     "wire.answer_schema": "wire.question_answer_validation",
     "wire.keys": "wire.api_keys",
     "wire.many_jobs": "wire.bulk_operations",
+    "wire.outgoing.known_hosts": "wire.file_stores.known_hosts",
+    "wire.outgoing.timed_file_system": "wire.file_stores.timed_file_system",
     "wire.overload": "wire.load_shedding",
     "wire.parsing.moments_of_day": "wire.parsing.timestamp_or_time_of_day",
     "wire.parsing.timing.errors": "wire.parsing.cron.errors",

@@ -24,7 +24,7 @@ from yarl import URL
 
 from ...errors import ClosedMeanwhile
 from ...wire.fork_safety import import_module
-from .credentials import Credentials, require_same_host
+from .credentials import Credentials, problem_with_redirect
 from .gevent_threads import gevent_monkey
 from .host_rotation import UNAVAILABLE, HostRotation
 from .http1 import (
@@ -156,7 +156,7 @@ class SocketPool:
         listener: SilenceListener | None = None,
     ) -> Response:
         """Sends a request and follows redirects. Raises NotConnectedError if nothing was sent,
-        ClosedMeanwhile, and otherwise an `aiohttp.ClientError`."""
+        ClosedMeanwhile, and otherwise AnswerLostError."""
         key = self._credentials.key()
         for _ in range(REDIRECTS_MAX):
             origin = origin_of(node)
@@ -166,8 +166,8 @@ class SocketPool:
                 return response
             current_url = URL(node + target, encoded=True)
             redirect_url = _redirect_url(current_url, response.headers["Location"])
-            if key is not None:
-                require_same_host(current_url, redirect_url)
+            if key is not None and (problem := problem_with_redirect(current_url, redirect_url)):
+                raise AnswerLostError(problem)
             require_same_method(method, response.status, str(redirect_url))
             if redirect_url.origin() == current_url.origin():
                 redirect_url = redirect_url.with_user(current_url.user).with_password(

@@ -13,14 +13,17 @@ import re
 import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-import aiohttp
 from yarl import URL
 
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ...wire.parsing.text_encodings import read_text
 from .credential_paths import path_in_variable
 from .tls import TlsFiles
+
+if TYPE_CHECKING:
+    import aiohttp
 
 KEY_HEADER = "X-Quorate-Key"
 POLL_SECONDS = 1.0  # The minimum time between two checks of the key file.
@@ -124,12 +127,12 @@ class Credentials:
             request.headers["Authorization"] = f"Bearer {key}"
         response = await handler(request)
         if response.status in (301, 302, 303, 307, 308):
-            try:
-                redirect_url = request.url.join(URL(response.headers.get("Location", "")))
-                require_same_host(request.url, redirect_url)
-            except aiohttp.ClientError:
+            redirect_url = request.url.join(URL(response.headers.get("Location", "")))
+            if problem := problem_with_redirect(request.url, redirect_url):
+                from aiohttp import ClientPayloadError
+
                 response.close()
-                raise
+                raise ClientPayloadError(problem)
         return response
 
 
@@ -138,14 +141,16 @@ def is_auth_failure(status: int, headers: Mapping[str, str] | None) -> bool:
     return status in (401, 403) and "Bearer" in (headers or {}).get("WWW-Authenticate", "")
 
 
-def require_same_host(here: URL, there: URL) -> None:
-    """Rejects a redirect to another host, such as a sign-in page, which must not see the key."""
-    if there.host != here.host:
-        raise aiohttp.ClientPayloadError(
-            f"{here.host} redirects this request to {there.host}. The redirect was not followed, "
-            "because it would send the API key to another host: configure the addresses of the "
-            "nodes themselves"
-        )
+def problem_with_redirect(here: URL, there: URL) -> str:
+    """Refuses a redirect to another host, such as a sign-in page, which must not see the key.
+    Returns "" for the same host."""
+    if there.host == here.host:
+        return ""
+    return (
+        f"{here.host} redirects this request to {there.host}. The redirect was not followed, "
+        "because it would send the API key to another host: configure the addresses of the "
+        "nodes themselves"
+    )
 
 
 def _read_key_file(file: Path) -> str:

@@ -16,9 +16,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
-import aiohttp
 import msgspec
-from aiohttp.http import SERVER_SOFTWARE
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -29,6 +27,7 @@ HEAD_BYTES_MAX = 64 << 10
 HEAD_END = b"\r\n\r\n"
 IDLE_SECONDS = 15.0  # A firewall or a load balancer may forget a connection that is idle longer.
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
+USER_AGENT = "quorate"
 
 _decode_json = msgspec.json.Decoder().decode
 _fields_in = re.compile(r"\r\n([^:\r]+):[ \t]*([^\r]*)").findall
@@ -38,15 +37,12 @@ _is_number = re.compile(r"[0-9.]+").fullmatch
 _is_chunk_size = re.compile(rb"[0-9A-Fa-f]{1,15}").fullmatch
 
 
-class AnswerLostError(aiohttp.ClientError):
+class AnswerLostError(Exception):
     """The connection broke after the request may have been received."""
 
 
-class NotConnectedError(aiohttp.ClientError):
+class NotConnectedError(Exception):
     """No connection could be opened, so nothing was sent."""
-
-
-NOT_SENT = (NotConnectedError, aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 
 class Timeout(msgspec.Struct, frozen=True):
@@ -99,7 +95,7 @@ class Origin:
         # Some firewalls refuse a request without Accept and User-Agent.
         self._fields = (
             f" HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n"
-            f"Accept: */*\r\nUser-Agent: {SERVER_SOFTWARE}\r\n"
+            f"Accept: */*\r\nUser-Agent: {USER_AGENT}\r\n"
         )
         self._key_header_prefix = "Authorization: Bearer "
         if url.raw_user is not None or url.raw_password is not None:

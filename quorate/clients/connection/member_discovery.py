@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context as Variables
 from typing import Any
 
-import aiohttp
 import msgspec
 
 from ...errors import ClientClosed
@@ -26,7 +25,7 @@ from ...wire.cluster import MembersAnswer
 from .addresses import NodeAddresses, NodeReport, TwoClustersError
 from .blocking_sockets import SocketPool
 from .credentials import Credentials
-from .http1 import NOT_SENT, Response, Timeout, target_of
+from .http1 import AnswerLostError, NotConnectedError, Response, Timeout, target_of
 
 FIRST_SECONDS = 1.0  # The initial delay. Short scripts need no discovery.
 HOLD_FIRST_SECONDS = 2.0  # The first long poll after a change is short.
@@ -39,7 +38,14 @@ VIEW_BYTES_MAX = 1 << 20
 LEADER_HEADER = "X-Quorate-Leader"
 
 Get = Callable[[str, str, Timeout], Awaitable[Response]]  # Takes a node, and a path with its query.
-_FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError, TwoClustersError)
+_FAILURES = (
+    NotConnectedError,
+    AnswerLostError,
+    TimeoutError,
+    OSError,
+    ValueError,
+    TwoClustersError,
+)
 MEMBERS_PATH = "/v1/cluster/members"
 COMPARE_TIMEOUT = Timeout(2.0, 1.0)
 
@@ -94,15 +100,6 @@ async def compare_clusters(
     return bool(reports)
 
 
-def session_get(session: aiohttp.ClientSession) -> Get:
-    async def get(node: str, target: str, timeout: Timeout) -> Response:
-        client_timeout = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
-        async with session.get(node + target, timeout=client_timeout) as response:
-            return Response(response.status, response.headers, await read_cluster_body(response))
-
-    return get
-
-
 def socket_get(sockets: SocketPool) -> Get:
     async def get(node: str, target: str, timeout: Timeout) -> Response:
         return sockets.ask("GET", node, target, None, {}, timeout)
@@ -110,26 +107,12 @@ def socket_get(sockets: SocketPool) -> Get:
     return get
 
 
-async def read_cluster_body(answer: aiohttp.ClientResponse) -> bytes:
-    """Reads the body of a response about the cluster. Raises ValueError if it is too long."""
-    view = bytearray()
-    async for chunk in answer.content.iter_chunked(1 << 16):
-        view += chunk
-        if len(view) > VIEW_BYTES_MAX:
-            raise ValueError(
-                f"the node's description of the cluster is more than {VIEW_BYTES_MAX} bytes long"
-            )
-    return bytes(view)
-
-
 class DiscoveryTask:
     """Runs member discovery in a task, until it is closed or its owner or loop goes away."""
 
-    def __init__(
-        self, owner: object, session: aiohttp.ClientSession, addresses: NodeAddresses
-    ) -> None:
+    def __init__(self, owner: object, get: Get, addresses: NodeAddresses) -> None:
         loop = asyncio.get_running_loop()
-        discovery = _DiscoveryLoop(addresses, session_get(session), asyncio.sleep, in_parallel=True)
+        discovery = _DiscoveryLoop(addresses, get, asyncio.sleep, in_parallel=True)
         self._task = loop.create_task(discovery.run(), name="quorate-members", context=Variables())
         weak_task = weakref.ref(self._task)  # Its loop may refer to the owner.
 
@@ -241,7 +224,7 @@ class _DiscoveryLoop:
         timeout = Timeout(self._long_poll_seconds + 10.0, CONNECT_SECONDS)
         try:
             response = await self._get(node, target_of(MEMBERS_PATH, params), timeout)
-        except NOT_SENT:
+        except NotConnectedError:
             addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
         if response.status >= 400:

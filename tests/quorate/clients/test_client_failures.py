@@ -29,6 +29,7 @@ from quorate import (
 from quorate.clients import transport
 from quorate.clients.connection import sync_async_bridge
 from quorate.clients.connection.host_rotation import HostRotation
+from quorate.clients.connection.per_loop_connections import LoopConnections
 from quorate.clients.resources import locks
 from quorate.testing import local_node
 from tests.quorate.clients.client_runs import BOTH, call
@@ -140,7 +141,7 @@ async def test_frozen_nodes_cost_a_web_request_a_limited_time(
         raise TimeoutError
 
     monkeypatch.setattr(transport, "default_seconds", lambda: 2.0)
-    monkeypatch.setattr(transport.LoopConnections, "ask", time_out)
+    monkeypatch.setattr(LoopConnections, "ask", time_out)
     monkeypatch.setattr(sync_async_bridge, "now", lambda: sum(waits))
     async with Client([f"127.0.0.1:{n + 1}" for n in range(nodes)], follow_members=False) as client:
         with pytest.raises(Unavailable):

@@ -12,7 +12,7 @@ import pytest
 from observed_nodes import ObservedCluster, simulation
 from yarl import URL
 
-from quorate.clients.connection.host_rotation import RotatingConnector
+from quorate.clients.connection.rotating_connector import RotatingConnector
 from quorate.testing.simulation.process_task_tracking import PROCESS
 
 ADDRESS = "127.0.1.99", 8000
