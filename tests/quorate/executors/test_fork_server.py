@@ -165,6 +165,15 @@ async def test_only_the_server_ignores_the_signals_of_a_service_manager(pool: Po
     assert (second["sigterm"], second["blocked"]) == ("SIG_DFL", [])
 
 
+async def test_a_process_runs_jobs_after_gevent_has_patched_it(pool: Pool, tmp_path: Path) -> None:
+    patch = "from gevent import monkey\nmonkey.patch_all()\n"
+    (tmp_path / "forked_tasks.py").write_text(patch + MODULE)
+    async with asyncio.timeout(30):
+        first = await pool.run("describe")
+        second = await pool.run("describe")
+    assert first["pid"] == second["pid"]
+
+
 async def test_the_exit_code_of_a_process_reaches_its_job(pool: Pool) -> None:
     with pytest.raises(ProcessCrashed, match="its process ended with exit code 7"):
         await pool.run("exit_with_7")
