@@ -22,12 +22,12 @@ Submit = Callable[[str, Sequence[Any]], Callable[[], list[Any]]]
 
 
 @contextmanager
-def _worker(run: Run, arguments: Sequence[str]) -> Iterator[None]:
+def _worker(run: Run, arguments: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
     env = os.environ | {"BREADTH_POOL": run.token}
     argv = [sys.executable, *arguments]
     with subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=sys.stderr, env=env) as worker:
         try:
-            yield
+            yield worker
         finally:
             worker.terminate()
 
@@ -40,8 +40,9 @@ def time_pool_start(run: Run, worker_arguments: Sequence[str], submit: Submit) -
         fcntl.flock(lock, fcntl.LOCK_EX)
         results = submit("meet", [folder] * run.size)
         with run.timed(1):
-            stack.enter_context(_worker(run, worker_arguments))
+            worker = stack.enter_context(_worker(run, worker_arguments))
             while len(os.listdir(folder)) < run.size:  # noqa: PTH208  (Path is slower)
+                expect(worker.poll(), None)
                 time.sleep(POLL_S)
         fcntl.flock(lock, fcntl.LOCK_UN)
         expect(len(set(results())), run.size)

@@ -86,7 +86,7 @@ def _obey(order: dict[str, Any], runner: asyncio.Runner) -> None:
     if row.needs and not has_feature(row.needs):
         _answer(event="lacking")
         return
-    perform(row, Run(row.size, order["count"], _timed), runner)
+    perform(row, Run(order["size"], order["count"], _timed), runner)
     _answer(event="checked")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import secrets
 import signal
@@ -156,13 +157,13 @@ class Site:
 
     async def _measure(self, driver: Driver, row: Row) -> float | None:
         names = {"module": row.function.__module__, "row": row.name}
-        warm_count = max(1, int(row.count * WARM_SHARE))
-        if (await _order(driver, "run", count=warm_count, **names))["event"] == "lacking":
+        warm_up = {"size": row.smallest_size, "count": math.ceil(row.count * WARM_SHARE)}
+        if (await _order(driver, "run", **warm_up, **names))["event"] == "lacking":
             return None
         await _order(driver, "continue")
         await _order(driver, "continue")
 
-        units = (await _order(driver, "run", count=row.count, **names))["units"]
+        units = (await _order(driver, "run", size=row.size, count=row.count, **names))["units"]
         before = await self._reading(driver)
         await _order(driver, "continue")
         after = await self._reading(driver)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import reprlib
 import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -38,6 +39,7 @@ class Setup(StrEnum):
 SDK = (Interface.ASYNC, Interface.BLOCKING)
 SDK_AND_KIT = (*SDK, Interface.KIT)
 ASYNC_AND_KIT = (Interface.ASYNC, Interface.KIT)  # for features that only a task calls
+KIT_SHARE = 0.4  # of a workload's operations; one process varies less than several
 _OWN_SETUPS = {Interface.KIT: Setup.NO_SERVER, Interface.CELERY: Setup.CELERY}
 
 
@@ -64,6 +66,7 @@ class Row:
     setup: Setup
     unit: str
     count: int
+    smallest_size: int  # for the warm-up
     function: Function
     needs: str  # a public name, such as `Context.streaming`, that an earlier release may lack
 
@@ -94,7 +97,8 @@ def workload(
     def declare(function: Function) -> Function:
         for size, count in counts.items():
             for interface, place in places:
-                row = Row(feature, size, interface, place, unit, count, function, needs)
+                runs = math.ceil(count * KIT_SHARE) if interface is Interface.KIT else count
+                row = Row(feature, size, interface, place, unit, runs, min(counts), function, needs)
                 assert row.name not in ROWS, f"{row.name} is declared twice"
                 ROWS[row.name] = row
         return function

@@ -8,5 +8,13 @@ from quorate import Scheduler
 # Each worker has an application and a queue of its own, so that no job goes to a dead worker.
 NAME = os.environ["BREADTH_POOL"]
 app = Scheduler(name=NAME)
-app.task(name="meet", queue=NAME)(pool_tasks.meet)
-app.task(name="process_id", queue=NAME)(pool_tasks.process_id)
+
+
+@app.task(queue=NAME)
+def meet(folder: str) -> int:
+    return pool_tasks.meet(folder)
+
+
+@app.task(queue=NAME)
+def process_id(number: int) -> list[int]:
+    return pool_tasks.process_id(number)

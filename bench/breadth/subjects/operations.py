@@ -8,7 +8,7 @@ from bench.breadth.subjects.jobs import expect_doubles
 from bench.breadth.workload import SDK, Interface, Run, Setup, expect, workload
 from quorate import Context, NonRetryable
 
-LIST_COUNTS = {10: 60, 1000: 4}
+LIST_COUNTS = {10: 60, 500: 8}
 
 
 async def _finish_jobs(run: Run, sdk: Sdk) -> None:
@@ -32,7 +32,7 @@ async def list_over_http(run: Run, http: Http) -> None:
     expect([len(page["items"]) for page in pages], [run.size] * run.count)
 
 
-@workload("operations.list", "list", {10: 2, 1000: 2}, [Interface.CLI])
+@workload("operations.list", "list", {10: 2, 500: 2}, [Interface.CLI])
 async def list_from_cli(run: Run, cli: Cli) -> None:
     await _finish_jobs(run, cli.sdk)
     words = ["jobs", "list", "--tag", run.token, "--limit", str(run.size)]

@@ -62,7 +62,7 @@ async def group(run: Run, sdk: Sdk) -> None:
     expect(results, [run.size * (run.size - 1)] * run.count)
 
 
-@workload("workflows.fan-out", "item", {5: 20, 1000: 1}, SDK_AND_KIT, also_on=[Setup.THREE_NODES])
+@workload("workflows.fan-out", "item", {5: 20, 500: 1}, SDK_AND_KIT, also_on=[Setup.THREE_NODES])
 async def fan_out(run: Run, sdk: Sdk) -> None:
     with run.timed(run.count * run.size):
         results = [await sdk.result(flow, run.size) for _ in range(run.count)]
