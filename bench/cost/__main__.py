@@ -1,8 +1,9 @@
 """Prints the instructions, system calls and Python calls of one job in each role.
 
 A scenario is named after the jobs in each log entry. With `options`, a job has a unique key, a
-limit key, metadata and a log line. With `key`, requests carry an API key. The figures of `idle` are
-for one second, and include the periodic work that the other scenarios leave out.
+limit key, metadata and a log line. With `key`, requests carry an API key. With `quotas`, that key
+belongs to a tenant with the quotas and queue limits of `bench.peers`. The figures of `idle` are for
+one second, and include the periodic work that the other scenarios leave out.
 
 With `curl`, `fetch` or `httpx`, the callers send that program's `POST /v1/jobs` instead of using
 the SDK. With `batch`, they send batches of one job. With `followers`, they spread over both

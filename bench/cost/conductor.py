@@ -45,6 +45,7 @@ class Scenario(NamedTuple):
     has_key: bool = False
     caller: str = ""  # one of `raw_requests.HEADS`, or "" for the SDK
     uses_followers: bool = False
+    has_quotas: bool = False
 
 
 # Access control cannot be switched off again, so the scenarios with API keys come last.
@@ -65,6 +66,11 @@ SCENARIOS |= {
     for jobs, way in ((4, ""), (32, ""), (256, ""), (256, "-followers"))
     for caller in HEADS
     for options in ("", "-options")
+}
+# The set-up of `bench.peers`. Its limits stay, so these scenarios come after all others.
+SCENARIOS |= {
+    "4-quotas": Scenario(4, has_key=True, has_quotas=True),
+    "4-options-quotas": Scenario(4, has_options=True, has_key=True, has_quotas=True),
 }
 
 
@@ -115,6 +121,7 @@ class Conductor:
         self._now_ns = 0
         self._submitted = 0
         self._has_key = False
+        self._has_quotas = False
         self._holds_slow_timers = False
         self._reading_costs: Costs = {name: {} for name in measured}
         self._step_costs: Costs = {name: {} for name in measured}
@@ -152,6 +159,9 @@ class Conductor:
         if scenario.has_key and not self._has_key:
             self._has_key = True
             self._connect(*self._run_command(["worker"], "require_keys"))
+        if scenario.has_quotas and not self._has_quotas:
+            self._has_quotas = True
+            self._connect(*self._run_command(["worker"], "add_tenant"))
         if not scenario.jobs:
             self._idle_until(self._now_ns + IDLE_S * 10**9)
             with self._metered(IDLE_S) as costs:
@@ -207,7 +217,7 @@ class Conductor:
         self._ask("client", "receive")
 
     def _round_without_sdk(self, scenario: Scenario) -> None:
-        jobs, has_options, _, caller, uses_followers = scenario
+        jobs, has_options, _, caller, uses_followers, _ = scenario
         self._submitted += jobs
         self._ask("client", "post", (jobs, has_options, caller, uses_followers))
         followers = NODES[1:] if uses_followers else ()

@@ -8,7 +8,7 @@ from pathlib import Path
 from bench.cost.conductor import measure, total
 
 FILE = Path(__file__).with_name("recorded_calls.json")
-SCENARIOS = ("4", "4-options-key")
+SCENARIOS = ("4", "4-options-key", "4-options-quotas")
 
 
 def count_calls() -> dict[str, float]:

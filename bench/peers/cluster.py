@@ -145,13 +145,18 @@ async def _set_up() -> None:
         if os.environ.get("PEERS_NO_LIMITS"):
             await client.access.set_quotas(TENANT, Quotas(submissions_per_minute=JOBS_MAX))
             return
-        quotas = Quotas(jobs=JOBS_MAX, running=JOBS_MAX, submissions_per_minute=JOBS_MAX)
-        await client.access.set_quotas(TENANT, quotas)
-        await client.queues.change(
-            f"{TENANT}.default", concurrency=JOBS_MAX, rate=f"{JOBS_MAX}/s", burst=JOBS_MAX
-        )
+        await limit_tenant(client)
         if os.environ.get("PEERS_OPTIONS"):
             await client.limits.set(f"{TENANT}.customer", concurrency=JOBS_PER_CUSTOMER)
+
+
+async def limit_tenant(client: Client) -> None:
+    """Give the tenant quotas, and give its queue a concurrency limit and a rate limit."""
+    quotas = Quotas(jobs=JOBS_MAX, running=JOBS_MAX, submissions_per_minute=JOBS_MAX)
+    await client.access.set_quotas(TENANT, quotas)
+    await client.queues.change(
+        f"{TENANT}.default", concurrency=JOBS_MAX, rate=f"{JOBS_MAX}/s", burst=JOBS_MAX
+    )
 
 
 async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from bench.cost.lockstep import LoopRole
 from bench.cost.roles.application import make_app
+from bench.peers.cluster import TENANT, limit_tenant
+from quorate import Client
 from quorate.executors import base as executors
 from quorate.utils.minimal_thread_pool import ThreadPool
 from quorate.worker import Worker
@@ -49,6 +51,8 @@ class WorkerRole(LoopRole):
         super().__init__(control)
         self._running = AsyncExitStack()
         self._pool: SteppedPool | None = None
+        self._operator = Client(control.options["url"], follow_members=False)
+        self._limit_key = "customer"
         if control.is_lockstep:
             executors.ThreadPool = self._new_pool  # type: ignore[attr-defined,assignment]
             # The watchdog's process reads the real clock, and would send heartbeats.
@@ -69,16 +73,26 @@ class WorkerRole(LoopRole):
         gc.freeze()
 
     async def limit_customers(self, is_limited: bool) -> None:
-        request = self._app.client.transport.json
-        await request("PUT", "/v1/limits/customer", {"concurrency": 4})
+        request = self._operator.transport.json
+        await request("PUT", f"/v1/limits/{self._limit_key}", {"concurrency": 4})
         if not is_limited:
-            await request("DELETE", "/v1/limits/customer")
+            await request("DELETE", f"/v1/limits/{self._limit_key}")
 
     async def require_keys(self, _: None) -> str:
         """Stop the worker, switch access control on, and return the first key."""
         await self._running.aclose()
-        key: str = (await self._app.client.transport.json("POST", "/v1/access/init", {}))["key"]
+        key = (await self._operator.access.init()).key
+        await self._operator.close()
+        self._operator = Client(self.control.options["url"], key=key, follow_members=False)
         return key
+
+    async def add_tenant(self, _: None) -> str:
+        """Stop the worker, create a tenant with limits, and return a key of that tenant."""
+        await self._running.aclose()
+        made = await self._operator.access.create(TENANT, "admin", tenant=TENANT)
+        await limit_tenant(self._operator)
+        self._limit_key = f"{TENANT}.customer"
+        return made.key
 
 
 def serve(control: Control) -> None:
