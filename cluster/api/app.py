@@ -45,7 +45,7 @@ from cluster.api.http.cross_site_protection import OriginChecker
 from cluster.api.http.fast_routes import FAST_ROUTES, FastRoutes
 from cluster.api.http.forwarding import ForwardingMiddleware, session_context
 from cluster.api.http.lazy_routes import LazyRoutes
-from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER, ROUTED_PATHS
+from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import ResponseCache
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChangeWatcher
@@ -90,10 +90,9 @@ def build_app(services: Services) -> web.Application:
     app.on_cleanup.append(edge.refusals.close)
     app.cleanup_ctx.append(session_context)
     app.cleanup_ctx.append(reporting_context)
-    app[FAST_ROUTES] = FastRoutes(app)
     routes = LazyRoutes(services)
     app.router.register_resource(routes)
-    app[FAST_ROUTES].handlers = {path: routes.handler_of(path) for path in ROUTED_PATHS}
+    app[FAST_ROUTES] = FastRoutes(app, routes)
     counts_stream.install_counts_stream(app, services)
     return app
 

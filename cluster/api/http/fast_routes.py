@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar
 
 from aiohttp import web
@@ -27,8 +27,10 @@ from cluster.api.endpoint_framework import (
 )
 from cluster.api.http.consistency import run_with_leader_proof
 from cluster.api.http.fast_connection import ReplyCallback
+from cluster.api.http.lazy_routes import LazyRoutes
 from cluster.api.http.minimal_http import (
     MESSAGES_PATH,
+    ROUTED_PATHS,
     SubmissionHead,
     common_headers,
     empty_response,
@@ -64,11 +66,16 @@ class _Call(ApiRequest[Any, Query]):
 class FastRoutes:
     """The running requests to `minimal_http.ROUTED_PATHS`. All of them are safe to repeat."""
 
-    def __init__(self, app: web.Application) -> None:
+    def __init__(self, app: web.Application, routes: LazyRoutes) -> None:
         self.services, self.handler_state = app[SERVICES], app[HANDLER_STATE]
-        self.handlers: dict[str, EndpointHandler] = {}  # by path
+        self._routes = routes
         self.answered_total = 0
         self._calls: dict[ReplyCallback, _Call] = {}
+
+    @cached_property
+    def handlers(self) -> dict[str, EndpointHandler]:
+        """The handlers by path. Their routes are registered on first use."""
+        return {path: self._routes.handler_of(path) for path in ROUTED_PATHS}
 
     def try_start(
         self, head: SubmissionHead, body: bytes, reply: ReplyCallback, render_error: ErrorRenderer
