@@ -18,7 +18,7 @@ import json
 import sqlite3
 import struct
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import accumulate
 from zlib import crc32
@@ -197,29 +197,38 @@ def matches(db: sqlite3.Connection, query: HistoryQuery, min_band: int, max_band
         (min_band, max_band, *wanted.created, *wanted.finished),
     ).fetchone()
     found: Matches = dict.fromkeys(json.loads(bands))
-    for term in _terms_of(query, wanted):
+    for terms in _term_groups(query, wanted):
         if not found:
             break
         blocks = {band // BANDS_PER_BLOCK for band in found}
         narrowed: dict[int, set[int]] = defaultdict(set)
-        for job_id in _posted(db, term, blocks):
+        for job_id in _posted(db, terms, blocks):
             ids = found.get(job_id >> BAND_BITS, ())
             if ids is None or job_id in ids:
                 narrowed[job_id >> BAND_BITS].add(job_id)
-        common = {job_id >> BAND_BITS for job_id in _posted(db, "*" + term, blocks)}
+        common_terms = ["*" + term for term in terms]
+        common = {job_id >> BAND_BITS for job_id in _posted(db, common_terms, blocks)}
         found = {**narrowed, **{band: found[band] for band in common & {*found}}}
     return found
 
 
-def _terms_of(query: HistoryQuery, wanted: KeysAndDates) -> list[str]:
-    terms = ["u" + wanted.unique_key] if wanted.unique_key else []
-    terms += ["m" + term for term in query.notes.terms] if query.notes else []
-    terms += [f"k{name}\n{value}" for name, value in wanted.limit_keys]
+def _term_groups(query: HistoryQuery, wanted: KeysAndDates) -> list[list[str]]:
+    """Return groups of terms. A matching job has at least one term of each group."""
+    groups = [["u" + wanted.unique_key]] if wanted.unique_key else []
+    if query.notes:
+        groups += [["m" + term for term in group] for group in query.notes.term_groups]
+    groups += [[f"k{name}\n{value}"] for name, value in wanted.limit_keys]
     labels = zip("stnq", (query.status, query.tag, query.name, query.queue), strict=True)
-    return terms and terms + [kind + value for kind, value in labels if value is not None]
+    return groups and groups + [[kind + value] for kind, value in labels if value is not None]
 
 
-def _posted(db: sqlite3.Connection, term: str, blocks: Iterable[int]) -> Iterator[int]:
+def _posted(db: sqlite3.Connection, terms: Iterable[str], blocks: Collection[int]) -> Iterator[int]:
+    """Yield the jobs that may have any of the terms."""
+    for term in terms:
+        yield from _posted_under(db, term, blocks)
+
+
+def _posted_under(db: sqlite3.Connection, term: str, blocks: Iterable[int]) -> Iterator[int]:
     row, wanted = divmod(_hash(term), 1 << 16)
     (rows,) = db.execute(
         "SELECT json_group_array(json_array(id, hex(postings))) FROM job_term"

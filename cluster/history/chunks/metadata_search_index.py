@@ -36,8 +36,10 @@ def write(db: sqlite3.Connection, chunk_id: int, notes: Iterable[bytes]) -> None
 
 def condition(search: Search) -> tuple[str, list[bytes]]:
     """Returns a SQL condition, with its arguments, for chunks that may have matching notes."""
-    terms = [_hashes([term]) for term in search.terms]
-    match_sql = " AND ".join(["1", *["instr(noted.said, ?) > 0"] * len(terms)])
+    groups = search.term_groups
+    terms = [_hashes([term]) for group in groups for term in group]
+    any_of = (" OR ".join(["instr(noted.said, ?) > 0"] * len(group)) for group in groups)
+    match_sql = " AND ".join(["1", *(f"({each})" for each in any_of)])
     return (
         "EXISTS (SELECT 1 FROM noted WHERE noted.id = chunk.id"
         f" AND (noted.said IS NULL OR ({match_sql})))"

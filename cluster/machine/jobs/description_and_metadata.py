@@ -131,11 +131,13 @@ class Search(Struct, frozen=True, gc=False):
         return all(word.encode() in text for word in self.words)
 
     @property
-    def terms(self) -> list[str]:
-        """The index terms that every matching note has."""
+    def term_groups(self) -> list[list[str]]:
+        """Groups of index terms. Every matching note has at least one term of each group."""
         pairs = (f"{name}\n{value}" for name, value in self.metadata)
-        parents = self.parents if len(self.parents) == 1 else ()
-        return [*pairs, *self.words, *_parent_terms(parents, self.ancestry)]
+        groups = [[term] for term in (*pairs, *self.words, *_parent_terms((), self.ancestry))]
+        if self.parents:
+            groups.append(_parent_terms(sorted(self.parents), ()))
+        return groups
 
 
 def index_terms(texts: Iterable[bytes]) -> set[str]:
