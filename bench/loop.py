@@ -33,10 +33,10 @@ from bench.extreme_requests import Ask, asks, preparation
 from bench.many_objects import fill
 from bench.paths import odd_queries, path_of
 from bench.placement import Hosts
-from cluster.api.endpoint_framework import BODY_BYTES_MAX
-from cluster.api.http.request_body_decoding import max_items_by_field
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.main import GC_THRESHOLDS
+from cluster.services.base.decoding import max_items_by_field
+from cluster.services.base.parameters import BODY_BYTES_MAX
 from quorate.node import Node, Settings
 from quorate.testing import free_port
 from quorate.wire.frames import SUBPROTOCOL

@@ -74,9 +74,9 @@ async def fill(node: Node, share: float = 1.0) -> None:
     for count, command in CROWDS:
         for start in range(0, int(count * share), AT_ONCE):
             numbers = range(start, min(start + AT_ONCE, int(count * share)))
-            await node.services.proposer.propose_all([command(n) for n in numbers])
+            await node.parts.proposer.propose_all([command(n) for n in numbers])
     for start in range(0, int(QUEUES * share), AT_ONCE):
         numbers = range(start, min(start + AT_ONCE, int(QUEUES * share)))
         jobs = SubmitJobs([JobGroup(JobSpec("placed"), [b"null"] * len(numbers))])
         keys = KeyJobs([KeySet((), _wants(n)) for n in numbers], [*range(1, len(numbers) + 1)])
-        await node.services.submissions.submit_command(jobs, keys)
+        await node.parts.submissions.submit_command(jobs, keys)

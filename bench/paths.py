@@ -7,7 +7,7 @@ from itertools import product
 
 from msgspec.structs import fields
 
-from cluster.api.endpoint_framework import Query
+from cluster.services.base.parameters import Query
 
 JOB = 20_001  # The id of one of the delayed jobs that `extremes.preparation` submits.
 PARAMETERS = {

@@ -53,7 +53,7 @@ class Hosts:
     """Runs the workload. `post` sends a request to the node, which must be the leader."""
 
     def __init__(self, node: Node, post: Post) -> None:
-        self._registry = node.services.registry
+        self._registry = node.parts.registry
         self._post = post
         self._hosts: list[Host] = []
 

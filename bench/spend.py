@@ -36,10 +36,13 @@ GROUPS = (
     ("dispatch", r"cluster/actors/(dispatch/|workers/session|time_slicing)"),
     ("propose", r"cluster/actors/proposals/"),
     ("book results", r"cluster/actors/workers/"),
-    ("worker socket", r"cluster/api/workers/"),
+    ("worker socket", r"cluster/(api|services)/workers/"),
     ("other duties", r"cluster/actors/|cluster/clock\.py"),
-    ("HTTP: decode and group", r"cluster/api/(jobs/|http/request_body_decoding)"),
-    ("HTTP", r"cluster/api/|aiohttp/web"),
+    (
+        "HTTP: decode and group",
+        r"cluster/(api|services)/(jobs/|base/decoding)|/(fast_submission|validated_options_cache|new_job_answer)",
+    ),
+    ("HTTP", r"cluster/(api|services)/|aiohttp/web"),
     (
         "run jobs",
         r"quorate/worker/(runner|running)|quorate/(executors|application/context)"

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.api import build_app
+from cluster.api.app import build_app
 from cluster.clock import ManualClock
 from cluster.consensus import (
     ConsensusConfig,
@@ -208,7 +208,7 @@ class ScriptedNode(SingleNode):
         self.assemble(seed=1)
         self.log = cast(ScriptedLog, self.raft.consensus)
         self.log.incarnation = "ab" * 8
-        self.app = build_app(self.services)
+        self.app = build_app(self.parts)
         for entry in entries:
             self.log.apply(entry)
         self.log.term = self.raft.state.epoch

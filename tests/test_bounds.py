@@ -9,11 +9,12 @@ from __future__ import annotations
 import pytest
 
 from cluster.api.http import forwarding
-from cluster.api.jobs import output_limits
-from cluster.api.jobs.lookup_and_listing import PAGE_BYTES_MAX
-from cluster.api.workers import frame_codec
+from cluster.api.workers import frame_codec as frame_codec_routes
 from cluster.consensus.network import message_format
 from cluster.consensus.replication import replicator
+from cluster.services.base.pagination import PAGE_BYTES_MAX
+from cluster.services.jobs import output_limits
+from cluster.services.workers import reports as frame_codec
 from cluster.settings import Settings
 from quorate.application.attempts import attempt_log_buffer, exception_reports
 from quorate.clients import transport
@@ -31,15 +32,15 @@ RESULT = large_output_store.OUTPUT_BYTES_MAX + TEXT * (
 
 PAIRS = {
     "jobs for a worker": (
-        frame_codec.JOBS_BYTES_MAX + SETTINGS.payload_max_bytes,
+        frame_codec_routes.JOBS_BYTES_MAX + SETTINGS.payload_max_bytes,
         stream.FRAME_BYTES_MAX,
     ),
     "results of a worker": (
         TEXT * report_queue.FRAME_BYTES_MAX + RESULT,
-        frame_codec.READ_BYTES_MAX,
+        frame_codec_routes.READ_BYTES_MAX,
     ),
     "what nodes pass on to the leader": (
-        frame_codec.READ_BYTES_MAX,
+        frame_codec_routes.READ_BYTES_MAX,
         forwarding.FRAME_BYTES_MAX,
     ),
     "what nodes pass on to a worker": (
@@ -48,11 +49,11 @@ PAIRS = {
     ),
     "live log of a worker": (
         TEXT * (report_queue.FRAME_BYTES_MAX + attempt_log_buffer.LOG_BYTES_MAX),
-        frame_codec.READ_BYTES_MAX,
+        frame_codec_routes.READ_BYTES_MAX,
     ),
     "a registration": (
-        frame_codec.HELD_MAX * ATTEMPT + 11_000 * NAME,
-        frame_codec.REGISTER_BYTES_MAX,
+        frame_codec_routes.HELD_MAX * ATTEMPT + 11_000 * NAME,
+        frame_codec_routes.REGISTER_BYTES_MAX,
     ),
     "an output that the cluster looks into": (
         output_limits.CONSUMED_OUTPUT_BYTES_MAX,

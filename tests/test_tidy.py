@@ -309,7 +309,7 @@ FORBIDDEN_IMPORTS = {
     "cluster.insight": "cluster.actors.proposals",
     "cluster.api.server": "quorate.errors",
     "cluster.machine.views": "cluster.machine.jobs.storage.blocks",
-    "cluster.api.errors": "cluster.machine.jobs.storage.bulk_fast_paths",
+    "cluster.services.base.errors": "cluster.machine.jobs.storage.bulk_fast_paths",
     "quorate.wire": "quorate.clients",
     "quorate.clients": "quorate.application",
     "quorate.worker": "quorate.contrib",
@@ -365,7 +365,7 @@ def test_impure_calls_are_found() -> None:
     source = "x = hash('a')\ny = datetime.now(UTC)\nz = 1 / 2\nfor q in {1, 2}: pass"
     assert len(purity_faults("cluster.machine.jobs.create_cancel_expire", source)) == 2
     assert len(purity_faults("cluster.policy.cron", source)) == 1
-    assert purity_faults("cluster.api.jobs.job_routes", source) == []
+    assert purity_faults("cluster.services.jobs.single_jobs", source) == []
     assert len(float_faults("cluster.machine.jobs.create_cancel_expire", source)) == 1
     assert len(set_walk_faults("cluster.machine.jobs.create_cancel_expire", source)) == 1
 

@@ -7,9 +7,9 @@ from pathlib import Path
 from bench.harness import batch_body
 from bench.micro.replay import BATCH, NOW_MS, PAYLOAD
 from bench.micro.timing import Step, Work
-from cluster.api.jobs.many.batch_body import DecodedBatch, decode_batch
-from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs.batch_body import DecodedBatch, decode_batch
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.services.jobs.request_to_job_groups import group_jobs
 from cluster.settings import Settings
 from quorate.wire.bulk_operations import COMPACT_BATCH_PREFIX
 

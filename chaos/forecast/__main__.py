@@ -21,11 +21,11 @@ from chaos.sim.snapshot_storage import SnapshotStorage
 from cluster.actors.alerts import evaluator
 from cluster.actors.time import time_corrector
 from cluster.actors.workers import failure_detector
-from cluster.api.schedules import task_defaults_sync
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
 from cluster.insight.forecast.results_and_slot_search import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.jobs import lifecycle
+from cluster.services.schedules import task_defaults_sync
 from quorate.testing.simulation.cluster import Cluster
 
 DAYS = {"office": Day, "shop": Shop, "studio": Studio, "bank": Bank, "lab": Lab}

@@ -167,7 +167,7 @@ class Day:
     async def submit(self, spec: JobSpec, jobs: int) -> None:
         if jobs:
             group = JobGroup(spec, [b"1"] * jobs)
-            await self.node.services.submissions.submit_command(SubmitJobs([group]))
+            await self.node.parts.submissions.submit_command(SubmitJobs([group]))
 
     async def live(self, until_s: float) -> None:
         while self.loop.time() < until_s:

@@ -170,5 +170,5 @@ def _retrieve_exception(task: asyncio.Task[Any]) -> None:
 
 async def propose(node: SimNode, command: Command) -> Result:
     if isinstance(command, SubmitJobs):
-        return await node.services.submissions.submit_command(command)
+        return await node.parts.submissions.submit_command(command)
     return await node.proposer.propose(command)

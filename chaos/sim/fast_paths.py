@@ -20,9 +20,9 @@ from chaos.sim.checkers import INVARIANTS_EVERY, Checker
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.schedules.launch_fast_path import FastPathLauncher
-from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.fast_result_waits import JobLongPolls
-from cluster.api.jobs.validated_options_cache import ValidatedOptionsCache
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
+from cluster.api.fast_connections.fast_result_waits import JobLongPolls
+from cluster.api.fast_connections.validated_options_cache import ValidatedOptionsCache
 from cluster.api.workers import durable_step_frames
 from cluster.consensus.raft_protocol import RaftCore
 from cluster.history.job_rows_to_records import to_history_record

@@ -103,7 +103,7 @@ class BurstClient(KeyedClient):
 
 
 async def _submit(node: SimNode, command: SubmitJobs, keyed: KeyJobs) -> Result:
-    return await node.services.submissions.submit_command(command, keyed)
+    return await node.parts.submissions.submit_command(command, keyed)
 
 
 class LimitOperator(SimClient):

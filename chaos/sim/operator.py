@@ -156,9 +156,7 @@ async def _say(command: Command, node: SimNode) -> Result:
 
 
 async def _put(entry: Entry, node: SimNode) -> Result:
-    plan, first = await node.services.planner.plan_put(
-        entry.plan, entry.id, node.services.planner.now_ms
-    )
+    plan, first = await node.parts.planner.plan_put(entry.plan, entry.id, node.parts.planner.now_ms)
     return await node.proposer.propose(
         PutSchedule(
             entry.id, SPEC, entry.id.encode(), "", 0, first.fire_ms if first else 0, plan=plan,
@@ -189,8 +187,8 @@ async def _redefine(entry: Entry, overlap: str, node: SimNode) -> Result:
 
 async def _resume(entry: Entry, node: SimNode) -> Result:
     row = _row(entry, node)
-    now_ms = node.services.planner.now_ms
-    decision = await node.services.planner.resume(row.plan, entry.id, row.accounted_ms, now_ms)
+    now_ms = node.parts.planner.now_ms
+    decision = await node.parts.planner.resume(row.plan, entry.id, row.accounted_ms, now_ms)
     following = decision.next
     return await node.proposer.propose(
         ResumeSchedule(
@@ -205,7 +203,7 @@ async def _resume(entry: Entry, node: SimNode) -> Result:
 async def _backfill(
     entry: Entry, until_ms: int, overlap: str, rate: int, asked: list[int], node: SimNode
 ) -> Result:
-    nominals, _ = await node.services.planner.nominals(
+    nominals, _ = await node.parts.planner.nominals(
         entry.plan, entry.id, until_ms - BACKFILL_MS, until_ms, 30
     )
     if not nominals:

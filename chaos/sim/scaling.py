@@ -22,13 +22,13 @@ from chaos.sim.schedules import DAY_MS, few
 from chaos.sim.snapshot_storage import TARGET_S, SimNode, SnapshotStorage
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World
-from cluster.api.workers.scaling import pools_of, render_pool, scale_in
 from cluster.history.hourly_and_daily_totals import JobTotals
 from cluster.history.hourly_and_daily_totals import TotalsKey as TotalKey
 from cluster.insight.scaling.recommendation_service import ScalingService
 from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.services.workers.scaling import pools_of, render_pool, scale_in
 from quorate.cli.cluster.autoscaler import PoolResizer, ResizeCommand, ScalingLimits
 from quorate.errors import NotFound, QuorateError, Unavailable
 from quorate.testing.simulation.cluster import Cluster
@@ -143,7 +143,7 @@ class Site(World):
         node = self.leader()
         if node is None:
             raise Unavailable("nobody leads")
-        return node, node.services.scaling
+        return node, node.parts.scaling
 
     async def get(
         self,
@@ -166,7 +166,7 @@ class Site(World):
         if pool not in found:
             raise NotFound(pool)
         asked_s = self.loop.time()
-        left = await node.process.spawn(scale_in(node.services, found[pool].pool.key, 0, keep))
+        left = await node.process.spawn(scale_in(node.parts, found[pool].pool.key, 0, keep))
         for row in left:
             if not row.running:
                 self.released.setdefault(row.spec.name, asked_s)

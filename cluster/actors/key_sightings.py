@@ -1,6 +1,6 @@
 """What a node has seen of API keys: their latest uses, and the refusals of keys that have ended.
 
-`cluster.api.access.key_use_reporting` passes both on to the leader, which stores the uses. Only
+`cluster.api.auth.key_use_reporting` passes both on to the leader, which stores the uses. Only
 keys in the replicated state get an entry here, so wrong keys take no memory.
 """
 

@@ -17,95 +17,99 @@ from aiohttp.typedefs import Handler
 from cluster.actors.history.cluster_reads import (
     WAS_COMPLETED,
 )
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import Encryption
-from cluster.actors.services_for_api import Services
-from cluster.api.access import secrets_for_jobs
-from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE, AuthMiddleware
-from cluster.api.access.key_use_reporting import reporting_context
-from cluster.api.access.principals import Keyring
-from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
-from cluster.api.access.refusal_log import REFUSAL_STATUSES, RefusalLog
-from cluster.api.access.response_decryption import DecryptionMiddleware
-from cluster.api.cell_coverage import COVERAGE_HEADERS
+from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE, AuthMiddleware
+from cluster.api.auth.key_use_reporting import reporting_context
+from cluster.api.auth.refusal_log import REFUSAL_STATUSES, RefusalLog
+from cluster.api.auth.response_decryption import DecryptionMiddleware
 from cluster.api.dashboard import job_count_event_stream as counts_stream
-from cluster.api.endpoint_framework import (
-    HANDLER_STATE,
-    HISTORY_HEADER,
-    SERVICES,
-    Endpoint,
-    EndpointHandler,
-    HandlerState,
-    route_locations,
-)
-from cluster.api.errors import ProblemError, method_not_allowed, problem_from_exception
+from cluster.api.fast_connections.fast_routes import FAST_ROUTES, FastRoutes
+from cluster.api.http import endpoint_framework as secrets_for_jobs_routes
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, RequestInterrupter
+from cluster.api.http.cell_coverage import COVERAGE_HEADERS
 from cluster.api.http.cluster_identity import require_expected_cluster
 from cluster.api.http.connection_timeouts import HANDLER_ARGS
 from cluster.api.http.cross_site_protection import OriginChecker
-from cluster.api.http.fast_routes import FAST_ROUTES, FastRoutes
+from cluster.api.http.endpoint_framework import (
+    NODE_PARTS,
+    SUBMISSIONS,
+    Endpoint,
+    EndpointHandler,
+    route_locations,
+)
+from cluster.api.http.errors import (
+    HISTORY_HEADER,
+    method_not_allowed,
+    problem_from_handler,
+    problem_response,
+)
 from cluster.api.http.forwarding import ForwardingMiddleware, session_context
 from cluster.api.http.lazy_routes import LazyRoutes
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
-from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import ResponseCache
-from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChangeWatcher
 from cluster.api.workers import stream_websocket
+from cluster.api.workers.member_change_notifications import MEMBER_CHANGES, MemberChangeWatcher
 from cluster.policy.load_shedding import QUERY_DELAY_S, QUERY_DELAY_STAGE
+from cluster.services.access import secrets_for_jobs
+from cluster.services.access.principals import Keyring
+from cluster.services.access.quota_enforcement import SubmissionQuotas
+from cluster.services.base.decoding import explain_read_only_fields
+from cluster.services.base.errors import ProblemError
 
 log = logging.getLogger("quorate.api")
 
 
-def build_app(services: Services) -> web.Application:
+def build_app(node: NodeParts) -> web.Application:
     """Builds the node's HTTP application. The caller runs it with an aiohttp runner."""
-    edge, keyring, submissions = _Edge(services), Keyring.of(services), SubmissionQuotas()
-    interruption = RequestInterrupter(services.raft, keyring)
-    guard = AuthMiddleware(services, keyring, submissions)
+    edge, keyring, submissions = _Edge(node), Keyring.of(node), SubmissionQuotas()
+    interruption = RequestInterrupter(node.raft, keyring)
+    guard = AuthMiddleware(node, keyring, submissions)
     app = web.Application(
-        client_max_size=services.settings.request_max_bytes,
+        client_max_size=node.settings.request_max_bytes,
         middlewares=(
             interruption.middleware,
             edge.problems,
             edge.same_origin,
-            DecryptionMiddleware(services.data_keys).middleware,
+            DecryptionMiddleware(node.data_keys).middleware,
             guard.middleware,
             ResponseCache().middleware,
-            ForwardingMiddleware(services, guard.check_again).middleware,
+            ForwardingMiddleware(node, guard.check_again).middleware,
         ),
         handler_args=HANDLER_ARGS,
     )
-    app[SERVICES] = services
+    app[NODE_PARTS] = node
     app[AUTH_MIDDLEWARE] = guard
     app[INTERRUPTION] = interruption
     app[stream_websocket.CONNECTIONS] = set()
     app[stream_websocket.KEYRING] = keyring
     app[SUBMISSIONS] = submissions
-    app[secrets_for_jobs.ENCRYPTION] = Encryption.of(services.settings)
-    services.registry.granted_secrets = partial(secrets_for_jobs.granted_secret_names, services)
+    app[secrets_for_jobs_routes.ENCRYPTION] = Encryption.of(node.settings)
+    node.registry.granted_secrets = partial(secrets_for_jobs.granted_secret_names, node)
     app.on_response_prepare.append(edge.add_common_headers)
-    app[MEMBER_CHANGES] = MemberChangeWatcher(services.raft)
+    app[MEMBER_CHANGES] = MemberChangeWatcher(node.raft)
     app.on_shutdown.append(app[MEMBER_CHANGES].close)
     app.on_shutdown.append(stream_websocket.close_worker_streams)
-    app[HANDLER_STATE] = HandlerState()
-    app.on_cleanup.append(app[HANDLER_STATE].close)
+    app.on_cleanup.append(lambda _: node.singletons.close())
     app.on_cleanup.append(edge.refusals.close)
     app.cleanup_ctx.append(session_context)
     app.cleanup_ctx.append(reporting_context)
-    routes = LazyRoutes(services)
+    routes = LazyRoutes(node)
     app.router.register_resource(routes)
     app[FAST_ROUTES] = FastRoutes(app, routes)
-    counts_stream.install_counts_stream(app, services)
+    counts_stream.install_counts_stream(app, node)
     return app
 
 
 class _Edge:
     """The outermost middlewares, and the hook that adds the common response headers."""
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
-        self._raft = services.raft
-        self._history = services.history
-        self._overload = services.proposer.overload
-        self._origins = OriginChecker(services.settings)
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
+        self._raft = node.raft
+        self._history = node.history
+        self._overload = node.proposer.overload
+        self._origins = OriginChecker(node.settings)
         self.refusals = RefusalLog()
 
     async def add_common_headers(self, request: web.Request, response: web.StreamResponse) -> None:
@@ -130,14 +134,14 @@ class _Edge:
             if isinstance(endpoint_handler, EndpointHandler) and not endpoint_handler.is_loaded:
                 await endpoint_handler.load()
             _require_uncompressed(request)
-            require_expected_cluster(request, self._services)
+            require_expected_cluster(request, self._node)
             if self._overload.stage >= QUERY_DELAY_STAGE and _reads_history(request):
                 await asyncio.sleep(QUERY_DELAY_S)
             return await handler(request)
         except asyncio.CancelledError:
             raise
         except Exception as error:
-            problem = self._routing_error(request, error) or problem_from_exception(error)
+            problem = self._routing_error(request, error) or problem_from_handler(error)
             if (
                 problem is None
                 and isinstance(error, ConnectionError)
@@ -206,7 +210,7 @@ def _error_response(
     is_browser = "text/html" in request.headers.get("Accept", "")
     if is_browser and endpoint is not None and endpoint.error_page is not None:
         return endpoint.error_page(problem)
-    return problem.response(request)
+    return problem_response(problem, request)
 
 
 def _require_uncompressed(request: web.Request) -> None:

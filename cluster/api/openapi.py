@@ -9,9 +9,10 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from cluster.api.endpoint_framework import HISTORY_HEADER, HISTORY_TEXT, Endpoint, Header, ReadQuery
-from cluster.api.errors import KINDS, PROBLEM_TYPE, Problem
+from cluster.api.http.endpoint_framework import HISTORY_TEXT, Endpoint, Header
+from cluster.api.http.errors import HISTORY_HEADER, KINDS, PROBLEM_TYPE, Problem
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
+from cluster.services.base.parameters import ReadQuery
 from quorate.wire.base import Answer, Items, Page, ReadAsDict
 from quorate.wire.cross_field_rules import GIVEN, NULL, FieldRules
 from quorate.wire.durable import VALUE_TYPES

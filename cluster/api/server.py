@@ -10,9 +10,20 @@ from pathlib import Path
 
 from aiohttp import web
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
-from cluster.api.access.bootstrap_admin_key import (
+from cluster.actors.node_parts import NodeParts
+from cluster.api.access_log.entries import AccessLog
+from cluster.api.access_log.log_file import LogFile
+from cluster.api.app import build_app
+from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE
+from cluster.api.auth.missing_keys import refuse_lone_node, report_missing_keys
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
+from cluster.api.fast_connections.fast_routes import FAST_ROUTES
+from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
+from cluster.api.http.endpoint_framework import SUBMISSIONS
+from cluster.api.http.tls import CHECK_INTERVAL_S, ServerCertificate
+from cluster.api.workers.stream_websocket import CONNECTIONS
+from cluster.machine.access.api_keys import Key
+from cluster.services.access.bootstrap_admin_key import (
     FIRST_KEY_SETTING,
     RECOVERY_KEY_SETTING,
     WORKER_KEY_SETTING,
@@ -21,18 +32,7 @@ from cluster.api.access.bootstrap_admin_key import (
     enable_access_control,
     read_first_key,
 )
-from cluster.api.access.missing_keys import refuse_lone_node, report_missing_keys
-from cluster.api.access.principals import Keyring
-from cluster.api.access.quota_enforcement import SUBMISSIONS
-from cluster.api.access_log.entries import AccessLog
-from cluster.api.access_log.log_file import LogFile
-from cluster.api.app import build_app
-from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
-from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.fast_routes import FAST_ROUTES
-from cluster.api.http.tls import CHECK_INTERVAL_S, ServerCertificate
-from cluster.api.workers.stream_websocket import CONNECTIONS
-from cluster.machine.access.api_keys import Key
+from cluster.services.access.principals import Keyring
 from cluster.settings import Settings, parse_address
 from cluster.startup.preflight import NodeStartError, explain_bind_error
 
@@ -43,10 +43,10 @@ WEB_SERVERS = ("uvicorn", "gunicorn", "hypercorn", "daphne", "granian")
 class ApiServers:
     """Runs one node's API servers. An instance can be started only once."""
 
-    def __init__(self, services: Services, on_fatal: Callable[[str], None]) -> None:
-        self._services = services
+    def __init__(self, node: NodeParts, on_fatal: Callable[[str], None]) -> None:
+        self._node = node
         self._on_fatal = on_fatal
-        self._settings: Settings = services.settings
+        self._settings: Settings = node.settings
         self._runner: web.AppRunner | None = None
         self._acceptor: Acceptor | None = None
         self._access_log: AccessLog | None = None
@@ -58,18 +58,18 @@ class ApiServers:
         """Open the API port. Raises NodeStartError."""
         settings = self._settings
         host, port = parse_address(settings.http, "http")
-        self._tls = self._services.api_certificate = ServerCertificate.of(settings)
+        self._tls = self._node.api_certificate = ServerCertificate.of(settings)
         if self._tls is not None:
-            self._services.metrics.add_gauges(self._tls.gauges)
+            self._node.metrics.add_gauges(self._tls.gauges)
         first_key = _key_in(settings.access_key_file, FIRST_KEY_SETTING)
         recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY_KEY_SETTING)
         worker_key = _key_in(settings.worker_key_file, WORKER_KEY_SETTING)
         _require_own_id(worker_key, first_key, recovery_key)
-        app = build_app(self._services)
+        app = build_app(self._node)
         app[AUTH_MIDDLEWARE].unapplied.first_key = first_key
         app[AUTH_MIDDLEWARE].unapplied.recovery_key = recovery_key
         app[AUTH_MIDDLEWARE].worker_key = worker_key
-        await refuse_lone_node(self._services, app[AUTH_MIDDLEWARE].unapplied)
+        await refuse_lone_node(self._node, app[AUTH_MIDDLEWARE].unapplied)
         if settings.access_log_file is not None:
             self._access_log = self._open_access_log(settings.access_log_file)
             app.on_response_prepare.append(self._access_log.on_response)
@@ -77,7 +77,7 @@ class ApiServers:
         await self._runner.setup()
         assert self._runner.server is not None
         self._acceptor = Acceptor(
-            self._services,
+            self._node,
             self._runner.server,
             app[SUBMISSIONS],
             app[FAST_ROUTES],
@@ -104,25 +104,23 @@ class ApiServers:
                 f"cannot open access_log_file {path}: {error.strerror}; choose a file in a folder "
                 "that exists and that this user may write to"
             ) from error
-        self._services.metrics.add_gauges(
-            lambda: {"quorate_access_log_dropped": file.dropped_total}
-        )
-        return AccessLog(file, Keyring.of(self._services))
+        self._node.metrics.add_gauges(lambda: {"quorate_access_log_dropped": file.dropped_total})
+        return AccessLog(file, Keyring.of(self._node))
 
     async def _set_up_access_keys(
         self, first_key: Key | None, recovery_key: Key | None, worker_key: Key | None
     ) -> None:
         if first_key is not None:
-            await enable_access_control(self._services, first_key)
-        await report_missing_keys(self._services, self._on_fatal)
+            await enable_access_control(self._node, first_key)
+        await report_missing_keys(self._node, self._on_fatal)
         if recovery_key is not None:
-            await add_recovery_key(self._services, recovery_key)
+            await add_recovery_key(self._node, recovery_key)
             assert self._runner is not None
             self._runner.app[
                 AUTH_MIDDLEWARE
             ].unapplied.recovery_key = None  # It can be revoked from now on.
         if worker_key is not None:
-            await add_worker_key(self._services, worker_key)
+            await add_worker_key(self._node, worker_key)
 
     async def stop(self, *, at_once: bool = False) -> None:
         """Finish requests in flight and close the port. The aiohttp server stops last, because the

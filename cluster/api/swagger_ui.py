@@ -13,12 +13,13 @@ from pathlib import Path
 
 from aiohttp import web
 
-from cluster.api.access.role_permissions import OPEN
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
-from cluster.api.errors import ProblemError
-from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.static_files import load_compressed
 from cluster.api.openapi import build_document
+from cluster.services.access.role_permissions import OPEN
+from cluster.services.base.decoding import encode_json
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.parameters import Query
 from cluster.startup.consensus_settings import release
 
 routes = Routes("documentation")
@@ -75,7 +76,7 @@ class OpenApiDocument:
         return self._body, self._etag
 
     def _build(self) -> bytes:
-        from cluster.api.route_table import TABLE
+        from cluster.api.http.route_table import TABLE
 
         return encode_json(build_document(TABLE, release()))
 
@@ -89,7 +90,7 @@ class OpenApiDocument:
     local=True,
 )
 async def get_openapi(call: ApiRequest[None, Query]) -> web.Response:
-    body, etag = await call.singleton(OpenApiDocument).get()
+    body, etag = await call.node.singletons.of(OpenApiDocument).get()
     headers = {"Content-Type": "application/json", "ETag": etag, "Cache-Control": "no-cache"}
     if call.request.headers.get("If-None-Match") == etag:
         return web.Response(status=304, headers=headers)

@@ -13,35 +13,29 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.access.role_permissions import READ, READ_PAYLOADS, SUBMIT
-from cluster.api.cell_coverage import Cells
-from cluster.api.endpoint_framework import (
-    JSON_HEADERS,
-    ApiRequest,
-    Query,
-    ReadQuery,
-    Routes,
-    respond,
-)
-from cluster.api.errors import ProblemError
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import JSON_HEADERS, ApiRequest, Routes, respond
+from cluster.api.http.finished_job_peer_lookup import AppliedButNotLocalError
 from cluster.api.http.idempotency import REPLAYED
-from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.job_rendering import NULL, format_worker_id, time_field
-from cluster.api.jobs.finished_job_peer_lookup import (
-    AppliedButNotLocalError,
-    NotInLocalHistoryError,
-)
-from cluster.api.jobs.lookup_and_listing import find_job, list_jobs_page, parse_job_id
-from cluster.api.jobs.request_to_job_groups import definition_payload, empty_group_for
-from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, request_key, submit, submitted_ids
-from cluster.api.nodes.counts_and_metrics import encode_stats
-from cluster.api.schedules import schedule_routes
-from cluster.api.workers.list_and_drain_routes import render_worker
+from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, request_key
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter, JobView, ScheduleView
+from cluster.services.access.decryption import decrypt_payload
+from cluster.services.access.role_permissions import READ, READ_PAYLOADS, SUBMIT
+from cluster.services.base.decoding import encode_json
+from cluster.services.base.errors import NotInLocalHistoryError, ProblemError
+from cluster.services.base.job_ids import parse_job_id
+from cluster.services.base.parameters import Query, ReadQuery
+from cluster.services.base.times import time_field
+from cluster.services.jobs.lookup_and_listing import find_job, list_jobs_page
+from cluster.services.jobs.rendering import NULL, format_worker_id
+from cluster.services.jobs.request_to_job_groups import definition_payload, empty_group_for
+from cluster.services.jobs.submission import submit, submitted_ids
+from cluster.services.nodes.counts_and_metrics import encode_stats
+from cluster.services.schedules import management as schedule_routes
+from cluster.services.workers.management import render_worker
 from quorate.wire import decoders
 from quorate.wire.base import JsonValue, Time
 from quorate.wire.cross_field_rules import (
@@ -206,8 +200,8 @@ def _payload_or_null(parts: LabPayload) -> Raw:
     return parts.payload if isinstance(parts.payload, Raw) else NULL
 
 
-def _lab_job(services: Services, view: JobView) -> LabJob:
-    parts = _lab_fields(decrypt_payload(services, view.payload), view.spec.name)
+def _lab_job(node: NodeParts, view: JobView) -> LabJob:
+    parts = _lab_fields(decrypt_payload(node, view.payload), view.spec.name)
     is_delayed = view.state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
     due = time_field(view.run_at_ms)
     return LabJob(
@@ -235,8 +229,8 @@ def _lab_job(services: Services, view: JobView) -> LabJob:
     )
 
 
-def _lab_schedule(services: Services, view: ScheduleView) -> LabJob:
-    parts = _lab_fields(decrypt_payload(services, view.payload), view.spec.name)
+def _lab_schedule(node: NodeParts, view: ScheduleView) -> LabJob:
+    parts = _lab_fields(decrypt_payload(node, view.payload), view.spec.name)
     return LabJob(
         id=view.id,
         job_id=view.id,
@@ -290,8 +284,8 @@ def _payload(request: LabJobRequest) -> Raw:
     problems=("queue_full",),
 )
 async def submit_lab_job(call: ApiRequest[LabJobRequest, Query]) -> web.Response:
-    request, services = call.body, call.services
-    key = request_key(call.request, call.raw, services)
+    request, node = call.body, call.node
+    key = request_key(call.request, call.raw, node)
     if request.cron_expression is not None:
         return await _submit_recurring(call, request)
     job = JobRequest(
@@ -302,13 +296,13 @@ async def submit_lab_job(call: ApiRequest[LabJobRequest, Query]) -> web.Response
         max_retries=request.max_retries,
         retry=RETRY,
     )
-    group = empty_group_for(job, services.clock.now_ms(), services.settings)
-    group.payloads.append(definition_payload(job, services.settings))
-    result = await submit(services, [group], key)
+    group = empty_group_for(job, node.clock.now_ms(), node.settings)
+    group.payloads.append(definition_payload(job, node.settings))
+    result = await submit(node, [group], key)
     job_id = submitted_ids(result)[0]
     headers = {"Location": f"/jobs/{job_id}", **(REPLAYED if result.replayed else {})}
     try:
-        lab_job = _lab_job(services, await find_job(services, job_id))
+        lab_job = _lab_job(node, await find_job(node, job_id))
     except NotInLocalHistoryError:
         raise AppliedButNotLocalError(headers["Location"], 201, headers) from None
     if not result.replayed:
@@ -329,15 +323,15 @@ async def _submit_recurring(
         max_retries=request.max_retries,
         retry=RETRY,
     )
-    key = request_key(call.request, call.raw, call.services)
+    key = request_key(call.request, call.raw, call.node)
     try:
-        view, replayed = await schedule_routes.create_idempotently(call.services, schedule, key)
+        view, replayed = await schedule_routes.create_idempotently(call.node, schedule, key)
     except ProblemError as problem:
         if problem.pointer == "/schedule":
             problem.pointer = "/cron_expression"
         raise
     headers = {"Location": f"/jobs/{view.id}", **(REPLAYED if replayed else {})}
-    return respond(_lab_schedule(call.services, view), 201, headers)
+    return respond(_lab_schedule(call.node, view), 201, headers)
 
 
 @routes.add(
@@ -349,10 +343,10 @@ async def _submit_recurring(
     reads_history=True,
 )
 async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> web.StreamResponse:
-    services, job_filter, room = call.services, JobFilter(call.query.status), call.query.limit
-    found, before_id = await list_jobs_page(services, job_filter, 0, room)
+    node, job_filter, room = call.node, JobFilter(call.query.status), call.query.limit
+    found, before_id = await list_jobs_page(node, job_filter, 0, room)
     if not before_id or len(found) == room:
-        return respond([_lab_job(services, view) for view in found])
+        return respond([_lab_job(node, view) for view in found])
     # The list has no cursor, so it is streamed one page at a time.
     response, separator = web.StreamResponse(headers=JSON_HEADERS), b"["
     if call.request.method == "HEAD":  # A body would be parsed as the next response.
@@ -361,14 +355,14 @@ async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> web.StreamResponse:
     try:
         while found:
             for view in found:
-                text = encode_json(_lab_job(services, view))
+                text = encode_json(_lab_job(node, view))
                 # The middleware does not decrypt a stream.
-                await response.write(separator + decrypt_payload(services, text))
+                await response.write(separator + decrypt_payload(node, text))
                 separator = b","
             room -= len(found)
             if not before_id or not room:
                 break
-            found, before_id = await list_jobs_page(services, job_filter, before_id, room)
+            found, before_id = await list_jobs_page(node, job_filter, before_id, room)
     except Exception:  # The status is sent, so only a broken connection can report the error.
         if call.request.transport is not None:
             call.request.transport.abort()
@@ -380,19 +374,19 @@ async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> web.StreamResponse:
 @routes.add("GET", "/jobs/{job_id}", "Show a job or schedule", need=READ_PAYLOADS)
 async def get_lab_job(call: ApiRequest[None, Query]) -> LabJob:
     job_id = call.path("job_id")
-    view = views.schedule(call.services.raft.state, job_id)
+    view = views.schedule(call.node.raft.state, job_id)
     if view is not None:
-        return _lab_schedule(call.services, view)
-    return _lab_job(call.services, await find_job(call.services, parse_job_id(job_id)))
+        return _lab_schedule(call.node, view)
+    return _lab_job(call.node, await find_job(call.node, parse_job_id(job_id)))
 
 
 @routes.add("GET", "/stats", "Count jobs, queues and workers", need=READ, answer=StatsAnswer)
 async def get_lab_stats(call: ApiRequest[None, Query]) -> bytes:
-    return await encode_stats(call.services)
+    return await encode_stats(call.node)
 
 
 @routes.add("GET", "/workers", "List workers", need=READ)
 async def list_lab_workers(call: ApiRequest[None, Query]) -> list[WorkerView]:
-    services: Services = call.services
-    found = views.workers(services.raft.state, 0, LIST_MAX)
-    return [render_worker(services, view) for view in found]
+    node: NodeParts = call.node
+    found = views.workers(node.raft.state, 0, LIST_MAX)
+    return [render_worker(node, view) for view in found]

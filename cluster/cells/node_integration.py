@@ -23,15 +23,12 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.actors.services_for_api import Services
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.principals import PRINCIPAL, Keyring, Principal, request_api_key
-from cluster.api.endpoint_framework import Endpoint, EndpointHandler
-from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_from_exception
 from cluster.api.http.cluster_identity import ExpectedCluster
+from cluster.api.http.endpoint_framework import Endpoint, EndpointHandler
+from cluster.api.http.errors import PROBLEM_TYPE, HeaderProblemError
 from cluster.api.http.minimal_http import INDEX_HEADER
-from cluster.api.jobs.shard_placement import InOtherCellError
-from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.cluster_registry import ClusterRegistry, KnownClusters
 from cluster.cells.directory_replication import (
     ABSENT_SECONDS,
@@ -71,6 +68,10 @@ from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
 from cluster.machine.shards import shard_map
+from cluster.services.access.principals import PRINCIPAL, Keyring, Principal, request_api_key
+from cluster.services.access.proposing import propose
+from cluster.services.base.errors import ProblemError, problem_from_exception
+from cluster.services.jobs.shard_placement import InOtherCellError
 from cluster.utils.node_warning import NodeWarning
 from quorate.wire import decoders
 from quorate.wire.cluster import OWN_CELL_HEADER, WARNINGS_HEADER
@@ -90,7 +91,7 @@ FIRST_CONTACT_SECONDS = 2.0  # How long a cell that starts waits to hear whether
 def _not_ready(detail: str) -> ProblemError:
     """Return a refusal that names no leader, because a worker would return to that address. The
     index header keeps the leader's header out of the response."""
-    return ProblemError("not_ready", detail, headers={INDEX_HEADER: "0"})
+    return HeaderProblemError("not_ready", detail, headers={INDEX_HEADER: "0"})
 
 
 class CellRuntime:
@@ -101,26 +102,26 @@ class CellRuntime:
     """
 
     def __init__(
-        self, services: Services, check_workers: Callable[[], None], on_change: Callable[[], None]
+        self, node: NodeParts, check_workers: Callable[[], None], on_change: Callable[[], None]
     ) -> None:
         self._on_change = on_change
-        self._services = services
-        self._raft = services.raft
+        self._node = node
+        self._raft = node.raft
         self._check_workers = check_workers
-        self._keyring = Keyring.of(services)
-        self.peers = PeerCellClient(services.settings)
-        self.registry = ClusterRegistry(services)
-        self._router = CellRouter(services, self.peers, self.registry)
+        self._keyring = Keyring.of(node)
+        self.peers = PeerCellClient(node.settings)
+        self.registry = ClusterRegistry(node)
+        self._router = CellRouter(node, self.peers, self.registry)
         self.stranded = StrandedWork()
         self._is_told_replaced = False
         self._was_replaced = False  # As of the last `update`.
         self._replaced_pollers: dict[str, tuple[tuple[str, ...], float]] = {}  # URLs, last poll
         # Set once the other cells had a chance to say that this cluster was replaced.
         self._first_contact = asyncio.Event()
-        if services.raft.is_leader and len(tables.cells(services.raft.state)) < 2:
+        if node.raft.is_leader and len(tables.cells(node.raft.state)) < 2:
             self._first_contact.set()
-        self.splitter = SplitCoordinator(services, self.peers)
-        self.shard_change = ShardChangeLock(services)
+        self.splitter = SplitCoordinator(node, self.peers)
+        self.shard_change = ShardChangeLock(node)
         self.publisher: DirectoryPublisher | None = None  # Set on the leader of `home`.
         self._subscriber: DirectorySubscriber | None = None  # Set on the leader of any other cell.
         self._task: asyncio.Task[None] | None = None
@@ -148,9 +149,7 @@ class CellRuntime:
     def is_confirmed(self) -> bool:
         state = self._raft.state
         if tables.identity(state) is None:
-            return not (
-                self._services.settings.restore_awaits_cells and state.first_id_after_restore
-            )
+            return not (self._node.settings.restore_awaits_cells and state.first_id_after_restore)
         return tables.is_confirmed(state)
 
     # -- requests --------------------------------------------------------------------------------
@@ -312,7 +311,7 @@ class CellRuntime:
             return error_response
 
         async def release(_: web.Request) -> web.StreamResponse:
-            await propose(self._services, PlaceTenant(tenant, HOME))
+            await propose(self._node, PlaceTenant(tenant, HOME))
             return response
 
         return await self._publish(release, request)
@@ -339,7 +338,7 @@ class CellRuntime:
         was_replaced, self._was_replaced = self._was_replaced, self.is_replaced
         if self._was_replaced and not was_replaced:
             log.error("%s", self.replaced_problem().detail)
-            self._services.registry.disconnect_all()
+            self._node.registry.disconnect_all()
         self.splitter.update(may_lead=is_leader and self.is_ready)
         if self.publisher is not None:
             self.publisher.wake()
@@ -347,7 +346,7 @@ class CellRuntime:
             self._task.cancel()
             self._task = self.publisher = self._subscriber = None
         if is_leader and self._task is None:
-            arguments = (lambda: self._raft.state), self._propose, self._services.clock
+            arguments = (lambda: self._raft.state), self._propose, self._node.clock
             self._last_error, self._differences = "", {}
             if is_home:
                 self.publisher = DirectoryPublisher(*arguments)
@@ -394,7 +393,7 @@ class CellRuntime:
     async def _round(self) -> float:
         """Do one round of the leader's work. Return the seconds until the next."""
         if self.is_ready:
-            await TimeSlicer(self._services.clock).run(self.stranded.refresh(self._raft.state))
+            await TimeSlicer(self._node.clock).run(self.stranded.refresh(self._raft.state))
         urls = own_urls(self._raft, self.urls_of(self.name))
         if (subscriber := self._subscriber) is not None:
             if await subscriber.poll(urls) and not self.is_confirmed:
@@ -419,7 +418,7 @@ class CellRuntime:
         return CHECK_SECONDS if self.is_ready else RETRY_SECONDS
 
     async def _confirm_if_equal_to(self, cells: list[str]) -> None:
-        own = await TimeSlicer(self._services.clock).run(own_settings(self._services))
+        own = await TimeSlicer(self._node.clock).run(own_settings(self._node))
         found = await asyncio.gather(*(self._difference_from(cell, own) for cell in cells))
         self._differences[self.name] = "; ".join(filter(None, found))
         if not any(found):
@@ -445,7 +444,7 @@ class CellRuntime:
         since its backup.
         """
         state = self._raft.state
-        is_expected = self._services.settings.restore_awaits_cells or splits(state).current
+        is_expected = self._node.settings.restore_awaits_cells or splits(state).current
         return bool(is_expected) and len(tables.cells(state).active()) < 2
 
     async def _send_clusters(self, cell: str) -> CellResponse:
@@ -518,7 +517,7 @@ class CellRuntime:
         return answer
 
     async def _propose(self, command: Command) -> None:
-        await propose(self._services, command)
+        await propose(self._node, command)
         if isinstance(command, CopyDirectory) and (command.keys or command.revoked):
             self._check_workers()
 
@@ -526,8 +525,8 @@ class CellRuntime:
         """Return the tenants that a split has copied to another cell, and for which this cell has
         accepted nothing since. Raises ProblemError if a cell does not answer, unless `is_forced`.
         """
-        state, awaits_cells = self._raft.state, self._services.settings.restore_awaits_cells
-        departed = await TimeSlicer(self._services.clock).run(departed_tenants(state))
+        state, awaits_cells = self._raft.state, self._node.settings.restore_awaits_cells
+        departed = await TimeSlicer(self._node.clock).run(departed_tenants(state))
         served = last_served_incarnation(state, awaits_cells=awaits_cells)
         by_cell, copies = dict[str, set[str]](), set[str]()
         for tenant in departed:
@@ -561,8 +560,8 @@ class CellRuntime:
                 "Deleting this cell's leftover copy of tenants that now live in other cells: %s",
                 ", ".join(departed[:20]),
             )
-            await propose(self._services, DropMoved(tuple(departed)))
-        await propose(self._services, ConfirmDirectory())
+            await propose(self._node, DropMoved(tuple(departed)))
+        await propose(self._node, ConfirmDirectory())
 
     # -- monitoring ------------------------------------------------------------------------------
 
@@ -641,7 +640,7 @@ class CellRuntime:
         )
 
     def _add_metrics(self) -> None:
-        metrics = self._services.metrics
+        metrics = self._node.metrics
         metrics.add_gauge(
             "quorate_cell_ready", "1 if this node's cell serves requests and starts jobs", "name",
             lambda: {self.name: float(self.is_ready)},

@@ -12,16 +12,16 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
-from cluster.actors.services_for_api import Services
-from cluster.api.jobs.shard_placement import Shards
-from cluster.api.shard_limits import declared_with_shards
 from cluster.machine import views
 from cluster.machine.access.secrets import Secrets, tasks_bound_to
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.queue_and_task_controls import ALL_QUEUES, NOTIFICATION_LANE
 from cluster.machine.shards import shard_map
+from cluster.services.jobs.shard_placement import Shards
+from cluster.services.limits.shard_limits import declared_with_shards
 from quorate.wire.shard_rules import SHARDED, sharded_paths
 
 SETTINGS_PATH = "/v1/cells/pauses-and-secrets"
@@ -47,8 +47,8 @@ class PausesAndSecrets(Struct):
     secrets: dict[str, SecretDigest] = {}
 
 
-def own_settings(services: Services) -> Yielding[PausesAndSecrets]:
-    state, found = services.raft.state, PausesAndSecrets()
+def own_settings(node: NodeParts) -> Yielding[PausesAndSecrets]:
+    state, found = node.raft.state, PausesAndSecrets()
     for control in [*state.tables.controls.rows()]:
         if control.paused_ms and not control.owner:
             names = found.paused_tasks if control.kind == "task" else found.paused_queues
@@ -61,20 +61,20 @@ def own_settings(services: Services) -> Yielding[PausesAndSecrets]:
         if limit.paused_ms and (limit.kind, limit.name) == ("key", row.key):
             found.paused_values.add(limit.value)
         yield
-    shards = Shards(services, row)
-    for task, variant in declared_with_shards(services, row.key):
+    shards = Shards(node, row)
+    for task, variant in declared_with_shards(node, row.key):
         if sharded_paths(variant.options, row.key):
             found.sharded_tasks.add(task)
             queues = (q for q in found.paused_queues if shards.placement_of(task, q) == SHARDED)
             found.sharded_queues.update(queues)
         yield
-    found.secrets = yield from _secret_digests(services)
+    found.secrets = yield from _secret_digests(node)
     return found
 
 
-def _secret_digests(services: Services) -> Yielding[dict[str, SecretDigest]]:
+def _secret_digests(node: NodeParts) -> Yielding[dict[str, SecretDigest]]:
     """The digests have a key that only nodes know, so nobody else can test a guess against them."""
-    state, encryption = services.raft.state, Encryption.of(services.settings)
+    state, encryption = node.raft.state, Encryption.of(node.settings)
     activation = views.access_activation(state)
     assert activation is not None, "cells require API keys"
     digests = {}

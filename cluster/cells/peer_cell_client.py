@@ -9,11 +9,11 @@ from typing import NamedTuple
 import aiohttp
 import msgspec
 
-from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LEADER_HEADER
 from cluster.api.http.tls import peer_ssl_context
 from cluster.machine.cell_split_table import splits
 from cluster.raft_state import RaftState
+from cluster.services.base.errors import ProblemError
 from cluster.settings import Settings
 from quorate.wire import decoders
 

@@ -21,14 +21,14 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from multidict import CIMultiDict
 
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.actors.services_for_api import Services
-from cluster.api.access.caller_address import add_caller_address
-from cluster.api.access.principals import Principal
-from cluster.api.cell_coverage import COVERS_ALL_CELLS, ID_PARAMETERS, UNPREFIXED_ROUTES, Cells
-from cluster.api.endpoint_framework import Endpoint, EndpointHandler
-from cluster.api.errors import ProblemError, outcome_unknown
+from cluster.api.http.caller_address import add_caller_address
+from cluster.api.http.cell_coverage import COVERS_ALL_CELLS, ID_PARAMETERS, UNPREFIXED_ROUTES, Cells
 from cluster.api.http.client_disconnect import ClientDisconnectedError
+from cluster.api.http.endpoint_framework import Endpoint, EndpointHandler
+from cluster.api.http.errors import HeaderProblemError
+from cluster.api.http.finished_job_peer_lookup import SAFE_METHODS
 from cluster.api.http.forwarding import (
     FORWARDED_BY,
     FORWARDED_MAX,
@@ -41,8 +41,6 @@ from cluster.api.http.forwarding import (
     relay_websocket,
 )
 from cluster.api.http.minimal_http import BATCH_PATH, INDEX_HEADER
-from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
-from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.cluster_registry import ClusterRegistry
 from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
 from cluster.cells.shard_routing import (
@@ -55,6 +53,9 @@ from cluster.machine import cells as tables
 from cluster.machine.cells import HOME, ID_RANGE_BITS
 from cluster.machine.shards import shard_map
 from cluster.machine.state import State
+from cluster.services.access.principals import Principal
+from cluster.services.base.decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
+from cluster.services.base.errors import ProblemError, outcome_unknown
 from quorate.wire import decoders
 from quorate.wire.cluster import CELL_HEADER
 from quorate.wire.cluster_identity import QUEUE_HEADER
@@ -68,11 +69,9 @@ HOPS_MAX = 2
 class CellRouter:
     """Forwards the requests of one node. `forwarded` counts them by cell."""
 
-    def __init__(
-        self, services: Services, peers: PeerCellClient, registry: ClusterRegistry
-    ) -> None:
+    def __init__(self, node: NodeParts, peers: PeerCellClient, registry: ClusterRegistry) -> None:
         self._registry = registry
-        self._services = services
+        self._node = node
         self._peers = peers
         self._in_flight: Counter[str] = Counter()
         self.forwarded: Counter[str] = Counter()
@@ -81,7 +80,7 @@ class CellRouter:
         self, request: web.Request, endpoint_handler: EndpointHandler, principal: Principal
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
-        state, endpoint = self._services.raft.state, endpoint_handler.endpoint
+        state, endpoint = self._node.raft.state, endpoint_handler.endpoint
         own_cell, hops = tables.own_cell(state), request.headers.getall(ROUTED_TO, [])
         if (
             principal.is_pinned
@@ -91,7 +90,7 @@ class CellRouter:
             raise ProblemError(
                 "unknown_cell", f"No cell is called {principal.cell:.40}. See `quorate cells list`."
             )
-        if await _covers_all_cells(self._services, request, endpoint_handler, principal):
+        if await _covers_all_cells(self._node, request, endpoint_handler, principal):
             if not hops:
                 endpoint_handler.require_body_size(request.content_length or 0)
                 return await self._send_to_all(request, endpoint)
@@ -122,7 +121,7 @@ class CellRouter:
         principal: Principal,
     ) -> web.StreamResponse | None:
         endpoint = endpoint_handler.endpoint
-        own_cell = tables.own_cell(self._services.raft.state)
+        own_cell = tables.own_cell(self._node.raft.state)
         if len(request.headers.getall(ROUTED_TO, [])) >= HOPS_MAX:
             raise ProblemError(
                 "not_ready",
@@ -156,17 +155,17 @@ class CellRouter:
     ) -> tuple[list[str], bool]:
         """Like `targets_of`, and also return whether the shard map has chosen the cell. If this
         cell is the caller's usual one, its handler decides, so that the body is decoded once."""
-        services = self._services
+        node = self._node
         try:
-            cells = await targets_of(services.raft.state, request, handler, principal)
+            cells = await targets_of(node.raft.state, request, handler, principal)
         except ProblemError as problem:
             if problem.code != "spans_cells":
                 raise
-            if shard := await shard_of_request(services, request, handler, spans_cells=True):
+            if shard := await shard_of_request(node, request, handler, spans_cells=True):
                 return [shard], True
             raise
-        if cells != [tables.own_cell(services.raft.state)] and (
-            shard := await shard_of_request(services, request, handler, spans_cells=False)
+        if cells != [tables.own_cell(node.raft.state)] and (
+            shard := await shard_of_request(node, request, handler, spans_cells=False)
         ):
             return [shard], True
         return cells, False
@@ -190,7 +189,7 @@ class CellRouter:
         """Apply a repeatable request in every cell, and return the response of `home`. A cell that
         fails does not hold up the others."""
         await request.read()  # A streamed body could be sent only once.
-        rows = tables.cells(self._services.raft.state).active()
+        rows = tables.cells(self._node.raft.state).active()
         cells = sorted({HOME, *(row.name for row in rows)})
         responses: dict[str, web.StreamResponse] = {}
 
@@ -281,9 +280,9 @@ class CellRouter:
             principal.tenant or principal.is_pinned or principal.role == "worker"
         ):
             # A signed response would name this cell's leader, and the worker would return to it.
-            index_header = {INDEX_HEADER: str(self._services.raft.applied_index)}
+            index_header = {INDEX_HEADER: str(self._node.raft.applied_index)}
             text = f"This worker must connect to the cell {cell}."
-            raise ProblemError("not_leader", text, leader=None, headers=index_header)
+            raise HeaderProblemError("not_leader", text, leader=None, headers=index_header)
         headers = self._headers(request, cell)
         headers[RELAY_HEADER] = "1"
         for url in self._urls(cell):
@@ -296,7 +295,7 @@ class CellRouter:
         raise unreachable_problem(cell, "no node of that cell accepts the worker's connection")
 
     def _urls(self, cell: str) -> list[str]:
-        raft = self._services.raft
+        raft = self._node.raft
         if cell == tables.own_cell(raft.state):
             return [raft.own_url]
         row = tables.cells(raft.state).find(cell)
@@ -306,7 +305,7 @@ class CellRouter:
         headers = end_to_end(request.headers)
         headers.popall(FORWARDED_BY, None)  # Each cell counts the hops to its leader by itself.
         headers.add(ROUTED_TO, cell)
-        add_caller_address(headers, request, self._services.raft.state)
+        add_caller_address(headers, request, self._node.raft.state)
         headers.update(self._registry.expected(cell).header())
         return headers
 
@@ -502,13 +501,13 @@ def sets_pause_or_secret(endpoint: Endpoint) -> bool:
 
 
 async def _covers_all_cells(
-    services: Services, request: web.Request, handler: EndpointHandler, principal: Principal
+    node: NodeParts, request: web.Request, handler: EndpointHandler, principal: Principal
 ) -> bool:
     """Return whether the request pauses or resumes a task or all queues, for every tenant, or
     concerns every shard."""
     if principal.tenant or principal.is_pinned:
         return False
-    cells, shards = handler.endpoint.cells, shard_map(services.raft.state)
+    cells, shards = handler.endpoint.cells, shard_map(node.raft.state)
     if cells is Cells.ALL_FOR_KEY:
         return shards is not None and shards.key == request.match_info["key"]
     if cells is not Cells.ALL_FOR_QUEUE:
@@ -517,8 +516,8 @@ async def _covers_all_cells(
         return True
     if shards is None:
         return False
-    is_sent_here = request.headers.getall(ROUTED_TO, []) == [tables.own_cell(services.raft.state)]
-    return await switches_sharded_queue(services, request, handler, is_sent_here=is_sent_here)
+    is_sent_here = request.headers.getall(ROUTED_TO, []) == [tables.own_cell(node.raft.state)]
+    return await switches_sharded_queue(node, request, handler, is_sent_here=is_sent_here)
 
 
 async def targets_of(

@@ -1,9 +1,9 @@
 """Keeps keyed submissions from slipping between the check of a new shard map and its use.
 
 `home` records the change, and the other cells copy that record with the directory. A cell that has
-the record admits no unique key whose value would move (`cluster.api.jobs.moving_keys`). `home` then
-surveys the cells, stores the map or gives up, and deletes the record. A cell copies the map before
-it deletes its own record, so at no time do two cells admit the same key.
+the record admits no unique key whose value would move (`cluster.services.jobs.moving_keys`). `home`
+then surveys the cells, stores the map or gives up, and deletes the record. A cell copies the map
+before it deletes its own record, so at no time do two cells admit the same key.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from cluster.actors.services_for_api import Services
-from cluster.api.errors import ProblemError
-from cluster.api.jobs.write_route_helpers import propose
+from cluster.actors.node_parts import NodeParts
 from cluster.machine.shards import SetShardChange, ShardChange, ShardChanges, ShardMap
+from cluster.services.access.proposing import propose
+from cluster.services.base.errors import ProblemError
 
 
 class ShardChangeLock:
     """Lets this node run one change at a time."""
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
         self._is_held = False
 
     @asynccontextmanager
@@ -36,7 +36,7 @@ class ShardChangeLock:
         self._is_held = True
         try:
             change = ShardChange(1 + secrets.randbits(52), new)
-            await propose(self._services, SetShardChange(change))
+            await propose(self._node, SetShardChange(change))
             yield change
         finally:
             self._is_held = False
@@ -44,6 +44,6 @@ class ShardChangeLock:
 
     async def release(self) -> None:
         """Deletes a record for which no request works, such as that of a former leader."""
-        raft = self._services.raft
+        raft = self._node.raft
         if raft.is_leader and not self._is_held and raft.state.tables[ShardChanges].current:
-            await propose(self._services, SetShardChange(None))
+            await propose(self._node, SetShardChange(None))

@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import Keyring
-from cluster.api.errors import ProblemError
+from cluster.actors.node_parts import NodeParts
 from cluster.cells.node_integration import CellRuntime
 from cluster.cells.shard_survey import Survey, survey_cell
 from cluster.machine.cells import HOME
 from cluster.machine.shards import ShardMap, shard_map
+from cluster.services.access.principals import Keyring
+from cluster.services.base.errors import ProblemError
 from quorate.wire import decoders
 
 SURVEY_PATH = "/v1/cells/shard-survey"
@@ -23,16 +23,16 @@ SHOWN_MAX = 10
 Surveys = Mapping[str, Survey]  # by cell
 
 
-async def fetch_survey(services: Services, cell: str, new: ShardMap) -> Survey:
-    runtime = services.cells
+async def fetch_survey(node: NodeParts, cell: str, new: ShardMap) -> Survey:
+    runtime = node.cells
     if cell == HOME or not isinstance(runtime, CellRuntime):
-        return await survey_cell(services, new)
+        return await survey_cell(node, new)
     try:
         reply = await runtime.peers.call(
             cell,
             runtime.urls_of(cell),
             ("POST", SURVEY_PATH),
-            key=Keyring.of(services).node_token() or "",
+            key=Keyring.of(node).node_token() or "",
             body=msgspec.msgpack.encode(new),
             headers=runtime.headers_for(cell),
             seconds=SURVEY_SECONDS,
@@ -56,14 +56,14 @@ def lost_cell_advice(cell: str, urls: Sequence[str]) -> str:
     )
 
 
-async def differences_from_home(services: Services, cell: str) -> list[str]:
+async def differences_from_home(node: NodeParts, cell: str) -> list[str]:
     """Returns warnings about what a cell of the current map lacks, for example after it was
     replaced by an empty cluster."""
-    shards = shard_map(services.raft.state)
+    shards = shard_map(node.raft.state)
     if shards is None or cell not in shards.cells:
         return []
     try:
-        surveys = {name: await fetch_survey(services, name, shards) for name in (HOME, cell)}
+        surveys = {name: await fetch_survey(node, name, shards) for name in (HOME, cell)}
     except ProblemError:
         return ["Its limits, pauses and secrets were not compared with home. Repeat the command."]
     compared = replace(shards, cells=(cell,))

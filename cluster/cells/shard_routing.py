@@ -9,19 +9,20 @@ from __future__ import annotations
 from aiohttp import web
 from msgspec import Struct, to_builtins
 
-from cluster.actors.services_for_api import Services
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.principals import PRINCIPAL
-from cluster.api.endpoint_framework import EndpointHandler
-from cluster.api.errors import ProblemError
+from cluster.api.http.endpoint_framework import EndpointHandler
 from cluster.api.http.minimal_http import BATCH_PATH, JOBS_PATH
-from cluster.api.http.request_body_decoding import BodyDecoder
-from cluster.api.jobs.many.batch_body import CompactBatch, check_batch_size, decode_batch
-from cluster.api.jobs.shard_placement import Shards
-from cluster.api.jobs.write_route_helpers import KEY_NUMBER
-from cluster.api.shard_limits import has_sharded_jobs
+from cluster.api.http.submission_keys import KEY_NUMBER
+from cluster.api.jobs.batch_body import check_batch_size, decode_batch
 from cluster.machine import cells as tables
 from cluster.machine.state import State
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.base.decoding import BodyDecoder
+from cluster.services.base.errors import ProblemError
+from cluster.services.jobs.batches import CompactBatch
+from cluster.services.jobs.shard_placement import Shards
+from cluster.services.limits.shard_limits import has_sharded_jobs
 from quorate.wire.jobs import JobRequest
 from quorate.wire.mailboxes import AddressedMessageRequest
 from quorate.wire.queues import QueueChange
@@ -46,30 +47,30 @@ def cell_of_outbox_batch(state: State, request: web.Request) -> str:
 
 
 async def switches_sharded_queue(
-    services: Services, request: web.Request, handler: EndpointHandler, *, is_sent_here: bool
+    node: NodeParts, request: web.Request, handler: EndpointHandler, *, is_sent_here: bool
 ) -> bool:
     """Returns whether a write only pauses or resumes a queue that has sharded jobs. If another cell
     has sent the request here, this cell may not have the application yet."""
     if handler.endpoint.is_partial_update:
         handler.require_body_size(request.content_length or 0)
         raw, content_type = await request.read(), request.headers.get("Content-Type")
-        change = await _QUEUE_CHANGE.read(raw, content_type, services.clock)
+        change = await _QUEUE_CHANGE.read(raw, content_type, node.clock)
         if not is_switch(to_builtins(change)):
             return False
     queue = request.match_info["name"]
     if is_sent_here:
-        return tables.owner_of(services.raft.state, queue) is None
-    return queue == "*" or has_sharded_jobs(services, queue)
+        return tables.owner_of(node.raft.state, queue) is None
+    return queue == "*" or has_sharded_jobs(node, queue)
 
 
 async def shard_of_request(
-    services: Services, request: web.Request, handler: EndpointHandler, *, spans_cells: bool
+    node: NodeParts, request: web.Request, handler: EndpointHandler, *, spans_cells: bool
 ) -> str:
     """Returns the cell of a request's sharded or home jobs, or "" if it has none. If its names and
     ids span cells, only dependencies get a cell, whose handler refuses them one by one. Raises
     ProblemError for a batch whose jobs belong to several cells."""
     path = handler.endpoint.path
-    if path not in (BATCH_PATH, *_DECODERS) or (shards := Shards.of(services)) is None:
+    if path not in (BATCH_PATH, *_DECODERS) or (shards := Shards.of(node)) is None:
         return ""
     if handler.endpoint.method == "GET":
         query = request.query
@@ -80,7 +81,7 @@ async def shard_of_request(
         return ""
     handler.require_body_size(request.content_length or 0)
     try:
-        body = await _decoded(services, request, path)
+        body = await _decoded(node, request, path)
     except ProblemError:
         return ""  # The handler reports the error.
     if isinstance(body, AddressedMessageRequest):
@@ -95,11 +96,11 @@ async def shard_of_request(
     return await shards.cell_of_batch(jobs)
 
 
-async def _decoded(services: Services, request: web.Request, path: str) -> object:
+async def _decoded(node: NodeParts, request: web.Request, path: str) -> object:
     raw = await request.read()
     content_type = request.headers.get("Content-Type")
     if path != BATCH_PATH:
-        return await _DECODERS[path].read(raw, content_type, services.clock)
-    items, pointer = await TimeSlicer(services.clock).run(decode_batch(raw, content_type, len(raw)))
+        return await _DECODERS[path].read(raw, content_type, node.clock)
+    items, pointer = await TimeSlicer(node.clock).run(decode_batch(raw, content_type, len(raw)))
     check_batch_size(len(items), pointer)
     return items.as_requests() if isinstance(items, CompactBatch) else items

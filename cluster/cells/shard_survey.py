@@ -12,18 +12,9 @@ from msgspec import Struct
 
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stored_work import Kind, jobs_by_lane, stored_work
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.applications.shard_declarations import (
-    is_sharded_in_some_version,
-    shard_key_of,
-    sharding_change,
-)
-from cluster.api.applications.stored_manifests import readable_manifest
-from cluster.api.jobs.shard_placement import Shards
-from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.shard_limits import declared_with_shards, sharded_subjects
 from cluster.machine import views
 from cluster.machine.access.secrets import Secrets, tasks_bound_to
 from cluster.machine.base.tenant_row_quotas import prefix_owner
@@ -38,6 +29,12 @@ from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.shards import ShardChanges, ShardMap, shard_map
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
+from cluster.services.access.proposing import propose
+from cluster.services.applications.shard_declarations import shard_key_of, sharding_change
+from cluster.services.jobs.shard_placement import Shards
+from cluster.services.limits.shard_limits import declared_with_shards, sharded_subjects
+from cluster.services.manifests.sharded_tasks import is_sharded_in_some_version
+from cluster.services.manifests.stored_manifests import readable_manifest
 from quorate.wire import shard_rules as rules
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, given_key, is_cache_key
 from quorate.wire.shard_rules import SHARDED
@@ -65,42 +62,42 @@ class Survey(Struct):
     moving_budgets: list[str] = []
 
 
-async def survey_cell(services: Services, new_map: ShardMap) -> Survey:
-    change = services.raft.state.tables[ShardChanges].current
+async def survey_cell(node: NodeParts, new_map: ShardMap) -> Survey:
+    change = node.raft.state.tables[ShardChanges].current
     if change is not None:  # This waits for the submissions that were admitted before the change.
-        await propose(services, SubmitJobs([]))
-    survey = await TimeSlicer(services.clock).run(_survey(services, new_map))
+        await propose(node, SubmitJobs([]))
+    survey = await TimeSlicer(node.clock).run(_survey(node, new_map))
     survey.ticket = 0 if change is None else change.ticket
     return survey
 
 
-def _survey(services: Services, new_map: ShardMap) -> Yielding[Survey]:
-    shards = Shards(services, new_map)
-    state = services.raft.state
+def _survey(node: NodeParts, new_map: ShardMap) -> Yielding[Survey]:
+    shards = Shards(node, new_map)
+    state = node.raft.state
     tasks = {
         task: [[*path] for path in paths]
-        for task, variant in declared_with_shards(services, shards.key)
+        for task, variant in declared_with_shards(node, shards.key)
         if (paths := rules.sharded_paths(variant.options, shards.key))
     }
     forbidden = []
-    for subject, fault in _faults_of_definitions(services, shards):
+    for subject, fault in _faults_of_definitions(node, shards):
         if fault:
             forbidden.append(f"{subject}: {fault}")
         yield
-    forbidden += _workers_without_shards(services, shards)
-    forbidden += _releases_that_disagree(services, shards)
-    limits = (views.limit(state, each) for each in sorted(sharded_subjects(services, shards.key)))
+    forbidden += _workers_without_shards(node, shards)
+    forbidden += _releases_that_disagree(node, shards)
+    limits = (views.limit(state, each) for each in sorted(sharded_subjects(node, shards.key)))
     limited = [f"{each.kind} {each.name}" for each in limits if each.concurrency or each.rate.count]
-    key_limits = yield from _digest_of_key_limits(services, shards.key)
-    work = yield from _stored_work(services, shards, sorted(tasks))
-    needs = [*_pauses(services, shards, tasks), *_secrets(services, tasks)]
-    alerts = [*_alerts(services, shards)]
-    budgets = yield from _moving_budgets(services, shards)
+    key_limits = yield from _digest_of_key_limits(node, shards.key)
+    work = yield from _stored_work(node, shards, sorted(tasks))
+    needs = [*_pauses(node, shards, tasks), *_secrets(node, tasks)]
+    alerts = [*_alerts(node, shards)]
+    budgets = yield from _moving_budgets(node, shards)
     return Survey(tasks, forbidden, limited, key_limits, work, needs, alerts, 0, budgets)
 
 
-def _moving_budgets(services: Services, shards: Shards) -> Yielding[list[str]]:
-    state = services.raft.state
+def _moving_budgets(node: NodeParts, shards: Shards) -> Yielding[list[str]]:
+    state = node.raft.state
     old = shard_map(state)
     values = set[str]()
     for count, row in enumerate([*state.tables.budget_spending.rows()], 1):
@@ -113,8 +110,8 @@ def _moving_budgets(services: Services, shards: Shards) -> Yielding[list[str]]:
     return sorted(values)
 
 
-def _pauses(services: Services, shards: Shards, tasks: Collection[str]) -> Iterator[str]:
-    controls = services.raft.state.tables.controls
+def _pauses(node: NodeParts, shards: Shards, tasks: Collection[str]) -> Iterator[str]:
+    controls = node.raft.state.tables.controls
     for task in sorted(controls.paused_tasks.intersection(tasks)):
         yield f"the pause of the task {task}"
     for queue in sorted(controls.paused_queues):
@@ -122,51 +119,51 @@ def _pauses(services: Services, shards: Shards, tasks: Collection[str]) -> Itera
             yield f"the pause of the queue {queue}"
 
 
-def _secrets(services: Services, tasks: Collection[str]) -> Iterator[str]:
-    state = services.raft.state
+def _secrets(node: NodeParts, tasks: Collection[str]) -> Iterator[str]:
+    state = node.raft.state
     for name in sorted(state.tables[Secrets].by_name):
         bound = tasks_bound_to(state, name)
         if not prefix_owner(name) and any(bound is None or task in bound for task in tasks):
             yield f"the secret {name}"
 
 
-def _alerts(services: Services, shards: Shards) -> Iterator[str]:
+def _alerts(node: NodeParts, shards: Shards) -> Iterator[str]:
     subjects = {("", ""), ("task", "*"), ("queue", "*")}
-    subjects.update((each.kind, each.name) for each in sharded_subjects(services, shards.key))
-    for alert in services.raft.state.tables.alerts.rows():
+    subjects.update((each.kind, each.name) for each in sharded_subjects(node, shards.key))
+    for alert in node.raft.state.tables.alerts.rows():
         if not prefix_owner(alert.name) and (alert.scope, alert.subject) in subjects:
             yield f"the alert {alert.name}"
 
 
-def _faults_of_definitions(services: Services, shards: Shards) -> Iterator[tuple[str, str]]:
-    tables = services.raft.state.tables
+def _faults_of_definitions(node: NodeParts, shards: Shards) -> Iterator[tuple[str, str]]:
+    tables = node.raft.state.tables
 
     def fault_of(definition: object) -> str:
         return rules.definition_fault(definition, shards.key, shards.placement_of)
 
     def decoded(text: bytes) -> object:
-        return rules.decoded_definition(services.data_keys.decrypt(text, ""))
+        return rules.decoded_definition(node.data_keys.decrypt(text, ""))
 
-    for task, variant in declared_with_shards(services, shards.key):
+    for task, variant in declared_with_shards(node, shards.key):
         if rules.sharded_paths(variant.options, shards.key):
             yield f"the task {task}", rules.task_fault(task, variant.options, shards.key)
         else:
             yield f"the task {task}", fault_of(variant.options)
     for schedule in [*tables.schedules.values()]:
         if not schedule.ended:
-            yield f"the schedule {schedule.id}", fault_of([*_scheduled(services, schedule.id)])
+            yield f"the schedule {schedule.id}", fault_of([*_scheduled(node, schedule.id)])
     for kind, rows in (("rule", [*tables[Rules].rows()]), ("webhook", [*tables[Hooks].rows()])):
         for row in rows:
             if not row.tenant:
                 yield f"the {kind} {row.name}", fault_of(decoded(row.job))
-    for template in [*templates(services.raft.state).rows()]:
+    for template in [*templates(node.raft.state).rows()]:
         if (version := template.version(template.active)) is not None:
             yield f"the template {template.name}", fault_of(decoded(version.content))
 
 
-def _scheduled(services: Services, schedule_id: str) -> Iterator[JobSpec]:
+def _scheduled(node: NodeParts, schedule_id: str) -> Iterator[JobSpec]:
     """Yields the jobs that a schedule starts."""
-    tables = services.raft.state.tables
+    tables = node.raft.state.tables
     if (schedule := tables.schedules.get(schedule_id)) is None:
         return
     workflow = tables.schedule_workflows.find(schedule_id)
@@ -186,42 +183,42 @@ def _follow_ups(*callbacks: Callback | None) -> Iterator[JobSpec]:
         yield from _follow_ups(each.on_success, each.on_failure)
 
 
-def _workers_without_shards(services: Services, shards: Shards) -> Iterator[str]:
+def _workers_without_shards(node: NodeParts, shards: Shards) -> Iterator[str]:
     if shards.own_cell == HOME or shards.own_cell not in shards.map.cells:
         return
-    state = services.raft.state
-    owners = {variant.application for _, variant in declared_with_shards(services, shards.key)}
+    state = node.raft.state
+    owners = {variant.application for _, variant in declared_with_shards(node, shards.key)}
     for application in sorted(owners):
         for version in state.tables.versions.of(application):
             is_live = any(active_workers(state, version))
-            if is_live and shard_key_of(readable_manifest(services, version)) != shards.key:
+            if is_live and shard_key_of(readable_manifest(node, version)) != shards.key:
                 yield (
                     f"the workers of {application}, release {version.release_name}: Their code "
                     "lacks shard_by. Stop them."
                 )
 
 
-def _releases_that_disagree(services: Services, shards: Shards) -> Iterator[str]:
+def _releases_that_disagree(node: NodeParts, shards: Shards) -> Iterator[str]:
     if shards.map.cells == (HOME,):
         return
-    state = services.raft.state
+    state = node.raft.state
     for row in state.tables.applications.rows():
         for version in () if prefix_owner(row.name) else state.tables.versions.of(row.name):
             is_canary = row.state_of(version.release_name) == "canary"
             if not (is_canary or any(active_workers(state, version))):
                 continue
-            manifest = readable_manifest(services, version)
+            manifest = readable_manifest(node, version)
             is_sharded = shard_key_of(manifest) == shards.key
-            if is_sharded and (change := sharding_change(services, row, manifest, shards.key)):
+            if is_sharded and (change := sharding_change(node, row, manifest, shards.key)):
                 yield (
                     f"the release {version.release_name} of {row.name}: {change}. Promote that "
                     "release, or retire it and stop its workers."
                 )
 
 
-def _digest_of_key_limits(services: Services, key: str) -> Yielding[bytes]:
+def _digest_of_key_limits(node: NodeParts, key: str) -> Yielding[bytes]:
     digest = 0
-    for count, row in enumerate([*services.raft.state.tables.limits.rows()], 1):
+    for count, row in enumerate([*node.raft.state.tables.limits.rows()], 1):
         if row.kind == "key" and row.name == key:
             settings = msgspec.structs.replace(row, paused_ms=min(row.paused_ms, 1), note="")
             digest ^= int.from_bytes(hashlib.sha256(msgspec.msgpack.encode(settings)).digest())
@@ -231,9 +228,9 @@ def _digest_of_key_limits(services: Services, key: str) -> Yielding[bytes]:
 
 
 def _stored_work(
-    services: Services, shards: Shards, tasks: list[str]
+    node: NodeParts, shards: Shards, tasks: list[str]
 ) -> Yielding[list[StoredWorkView]]:
-    state = services.raft.state
+    state = node.raft.state
 
     def is_sharded(queue: str, task: str) -> bool:
         return shards.placement_of(task, queue) == SHARDED
@@ -241,7 +238,7 @@ def _stored_work(
     jobs = Counter[str]()
     for (queue, task), count in jobs_by_lane(state).items():
         jobs[task] += count * is_sharded(queue, task)
-    for work in stored_work(state, services.ready, Kind.RUN, Kind.STEP, Kind.FOLLOW_UP):
+    for work in stored_work(state, node.ready, Kind.RUN, Kind.STEP, Kind.FOLLOW_UP):
         if work is not None and work.kind is not Kind.RUN and is_sharded(*work.call.lane):
             jobs[work.call.lane[1]] += len(work.job_ids) or 1
         yield
@@ -251,8 +248,8 @@ def _stored_work(
         dead[spec.name] += is_sharded(spec.queue, spec.name)
         if count % ITEMS_PER_STEP == 0:
             yield
-    kept_keys, kept_until = yield from _kept_keys(services, shards, {*tasks})
-    stranded = yield from _stranded_jobs(services, shards)
+    kept_keys, kept_until = yield from _kept_keys(node, shards, {*tasks})
+    stranded = yield from _stranded_jobs(node, shards)
     found = (
         StoredWorkView(
             task, jobs[task], dead[task], kept_keys[task], stranded[task], kept_until.get(task)
@@ -263,20 +260,20 @@ def _stored_work(
 
 
 def _kept_keys(
-    services: Services, shards: Shards, tasks: set[str]
+    node: NodeParts, shards: Shards, tasks: set[str]
 ) -> Yielding[tuple[Counter[str], dict[str, datetime]]]:
     """Counts the unique keys that have outlived their jobs and would move, and finds when each
     task's last one expires."""
     counts, until_ms = Counter[str](), Counter[str]()
-    for part in services.raft.state.tables.uniques.items_in_parts() if tasks else ():
+    for part in node.raft.state.tables.uniques.items_in_parts() if tasks else ():
         for stored, record in part:
             key, _, task = stored.rpartition("\n")
             if not record.expires_ms or task not in tasks or is_cache_key(stored):
                 continue
-            if is_free(services.raft.state, record):
+            if is_free(node.raft.state, record):
                 continue
             queue, is_scoped, in_queue = key.partition(SCOPE_SEPARATOR)
-            if is_scoped and services.data_keys.owner_of(queue) != NO_TENANT:
+            if is_scoped and node.data_keys.owner_of(queue) != NO_TENANT:
                 continue
             if shards.map.cell_of(value_in_unique_key(in_queue or key)) != shards.own_cell:
                 counts[task] += 1
@@ -285,32 +282,32 @@ def _kept_keys(
     return counts, {task: datetime.fromtimestamp(ms / 1000, UTC) for task, ms in until_ms.items()}
 
 
-def _stranded_jobs(services: Services, shards: Shards) -> Yielding[Counter[str]]:
+def _stranded_jobs(node: NodeParts, shards: Shards) -> Yielding[Counter[str]]:
     """Counts the unfinished jobs that their unique key would no longer find. A task that a rollback
     has removed counts too, because its release may return."""
-    state = services.raft.state
+    state = node.raft.state
     lanes = {
         (queue, task)
         for queue, task in jobs_by_lane(state)
         if shards.placement_of(task, queue) == SHARDED
-        or is_sharded_in_some_version(services, task, shards.key)
+        or is_sharded_in_some_version(node, task, shards.key)
     }
     counts = Counter[str]()
-    for work in stored_work(state, services.ready, Kind.JOB, lanes=lanes):
-        if work is not None and work.job is not None and _is_stranded(services, shards, work.job):
+    for work in stored_work(state, node.ready, Kind.JOB, lanes=lanes):
+        if work is not None and work.job is not None and _is_stranded(node, shards, work.job):
             counts[work.call.lane[1]] += 1
         yield
     return counts
 
 
-def _is_stranded(services: Services, shards: Shards, job: Job) -> bool:
+def _is_stranded(node: NodeParts, shards: Shards, job: Job) -> bool:
     stored = "" if job.extra is None else job.extra.unique_key
     if not stored or is_cache_key(stored):
         return False
     spec = job.spec_row.spec
-    if services.data_keys.owner_of(spec.queue) != NO_TENANT:
+    if node.data_keys.owner_of(spec.queue) != NO_TENANT:
         return False
-    placement, value = shards.of_stored(spec, services.raft.state.tables.job_keys.of(job.id))
+    placement, value = shards.of_stored(spec, node.raft.state.tables.job_keys.of(job.id))
     if placement != SHARDED and not value:
         return False
     is_refused = rules.value_fault(spec.name, shards.key, value, given_key(spec.queue, stored))

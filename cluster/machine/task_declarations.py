@@ -1,8 +1,8 @@
 """Declarations: the options that workers have declared for their tasks.
 
 The API fills them into a request before it proposes the jobs, so the log holds each job's final
-options: see `cluster.api.jobs.declared_task_defaults`. The state machine reads only the paths of
-limit keys (`jobs/keys/argument_keys.py`) and the limits (`limits/limit_sources.py`).
+options: see `cluster.services.jobs.declared_task_defaults`. The state machine reads only the paths
+of limit keys (`jobs/keys/argument_keys.py`) and the limits (`limits/limit_sources.py`).
 """
 
 from __future__ import annotations

@@ -12,11 +12,6 @@ from typing import Any, cast
 
 from msgspec import Raw
 
-from cluster.api.job_rendering import time_text
-from cluster.api.jobs.job_options import StoredOptions, request_fields, to_seconds
-from cluster.api.jobs.request_to_job_groups import ON_CONFLICT
-from cluster.api.workflows.failure_rules import effective_rule, plans_with_rule
-from cluster.api.workflows.rebuild_submit_request import rebuild_request
 from cluster.machine.imports.commands import StoredJob, StoredMessage, StoredWorkflow
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import (
@@ -28,6 +23,11 @@ from cluster.machine.state import State
 from cluster.machine.tables import JobExtra
 from cluster.machine.workflows.commands import SubmitDatedWorkflow
 from cluster.recovery.tail import Creation
+from cluster.services.base.times import time_text
+from cluster.services.jobs.job_options import StoredOptions, request_fields, to_seconds
+from cluster.services.jobs.request_to_job_groups import ON_CONFLICT
+from cluster.services.workflows.failure_rules import effective_rule, plans_with_rule
+from cluster.services.workflows.rebuild_submit_request import rebuild_request
 from quorate.wire.parsing.encoded_attributes import (
     NO_PAYLOAD,
     parse_unique_key,

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from cluster.api.job_rendering import time_text
 from cluster.backup import BackupError
 from cluster.consensus.log.data_folder_lock_and_checks import FENCED_FILE, FenceMark
 from cluster.consensus.log.file_system_interface import OS_FILES
@@ -29,6 +28,7 @@ from cluster.insight.replay.recorded_log import open_recorded_log
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.recovery.tail import Tail
+from cluster.services.base.times import time_text
 
 
 class FolderSummary(NamedTuple):

@@ -11,10 +11,10 @@ from typing import Any
 
 from msgspec import Raw
 
-from cluster.api.job_rendering import time_text
 from cluster.machine import cells
 from cluster.machine.imports.commands import LostEvent, Signal
 from cluster.recovery.tail import Tail
+from cluster.services.base.times import time_text
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 
 WOULD_REPEAT = (

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.api.job_rendering import time_text
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
 from cluster.machine.jobs import lifecycle
 from cluster.machine.tables import Job
 from cluster.machine.workflows import views
 from cluster.recovery.tail import Tail
+from cluster.services.base.times import time_text
 
 Entry = dict[str, Any]
 

@@ -11,7 +11,6 @@ from zlib import crc32
 
 from msgspec.structs import asdict, replace
 
-from cluster.api.nodes.lost_work_import import Source
 from cluster.machine import cells, views
 from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.base.cold_values import encode_with_values
@@ -40,6 +39,7 @@ from cluster.machine.tables import Job, JobExtra
 from cluster.machine.workflows.table import RUNNING, Step, Workflow
 from cluster.recovery.lost_signals import importable_signals
 from cluster.recovery.tail import Tail
+from cluster.services.nodes.lost_work_import import Source
 from quorate.wire.parsing.encoded_attributes import have_different_senders
 
 T = TypeVar("T")

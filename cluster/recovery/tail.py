@@ -10,7 +10,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from cluster.api.jobs.write_route_helpers import submitted_ids
 from cluster.machine.access.tenant_records import NO_TENANT
 from cluster.machine.access.views import is_tenant
 from cluster.machine.apply import apply
@@ -57,6 +56,7 @@ from cluster.machine.tables import Job
 from cluster.machine.workflows.commands import SubmitWorkflow
 from cluster.machine.workflows.table import WORKFLOWS, Workflow
 from cluster.recovery.command_kinds import RECOVERED, ROUTINE
+from cluster.services.jobs.submission import submitted_ids
 
 
 class Creation(Struct, gc=False):

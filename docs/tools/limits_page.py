@@ -12,7 +12,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "reference" / "limits.md"
-PACKAGES = {"wire": "quorate.wire", "machine": "cluster.machine", "api": "cluster.api"}
+PACKAGES = {
+    "wire": "quorate.wire",
+    "machine": "cluster.machine",
+    "api": "cluster.api",
+    "services": "cluster.services",
+}
 
 INTRODUCTION = """\
 # Limits
@@ -81,15 +86,15 @@ Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JO
 
 ## Workflows and events
 Steps of a workflow, including nested workflows | | wire.parsing.size_limits.STEPS_MAX
-Dependencies between the steps of a workflow | | api.workflows.validate_and_plan_steps.EDGES_MAX
-Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUNS_MAX
-Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
-Results of one fan-out | bytes | machine.workflows.item_results.STEP_BYTES_MAX
-Jobs of one step at a time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX
-Result that is passed to a later step | bytes | api.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX
-Name of an event | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
-Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
-Event names that are stored at a time | | machine.published_event_table.EVENTS_MAX
+Dependencies between the steps of a workflow | |
+services.workflows.validate_and_plan_steps.EDGES_MAX Runs in one rerun of a range of dates | |
+services.reruns.steps.RUNS_MAX Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
+Results of one fan-out | bytes | machine.workflows.item_results.STEP_BYTES_MAX Jobs of one step at a
+time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX Result that is passed to a later step |
+bytes | services.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX Name of an event | characters |
+wire.parsing.job_fields.LABEL_CHARACTERS_MAX Time to live of an event | seconds |
+wire.events.TTL_SECONDS_MAX Event names that are stored at a time | |
+machine.published_event_table.EVENTS_MAX
 
 ## Schedules and calendars
 Cron expression | characters | wire.parsing.cron.fields.EXPRESSION_CHARACTERS_MAX
@@ -104,7 +109,7 @@ Intervals of all schedules with `keep_runs` | | machine.schedules.ledger.INTERVA
 Intervals in the ledger of any other schedule | | machine.schedules.ledger.DEFAULT_MAX
 Upstream schedules and steps that one run records | | machine.schedules.ledger.INPUTS_MAX
 Highest `max_parallel` of a backfill | | wire.schedules.PARALLEL_MAX
-Runs in one backfill | | api.schedules.trigger_and_backfill.BACKFILL_RUNS_MAX
+Runs in one backfill | | services.schedules.trigger_and_backfill.BACKFILL_RUNS_MAX
 Unfinished backfills of a schedule | | machine.schedules.start_and_stop_backfills.OPEN_MAX
 Days in a calendar | | wire.calendars.DAYS_MAX
 
@@ -129,8 +134,8 @@ Past workers whose version is remembered | | machine.applications.tables.WORKERS
 
 ## Requests and workers
 Body of a batch or of a worker's results | bytes | request_max_bytes
-Body of other requests, in addition to the payload | bytes | api.endpoint_framework.BODY_BYTES_MAX
-Jobs in one batch request | | api.jobs.many.batch_body.BATCH_JOBS_MAX
+Body of other requests, in addition to the payload | bytes | services.base.parameters.BODY_BYTES_MAX
+Jobs in one batch request | | api.jobs.batch_body.BATCH_JOBS_MAX
 Jobs that one bulk operation selects | | wire.bulk_operations.IDS_MAX
 Time that one request can wait for a result | seconds | wire.base.WAIT_SECONDS_MAX
 Time that a worker's poll can wait | seconds | wire.workers.POLL_SECONDS_MAX
@@ -140,9 +145,10 @@ Queues that an API key is restricted to | | wire.api_keys.QUEUES_MAX
 
 ## Quotas of a tenant
 Submissions per API key and minute (`--submissions`) | | wire.tenants.SUBMISSIONS_MAX
-Alerts, and alert channels, each | | api.access.quota_enforcement.SHARED_MAX
-Check-ins, hooks, rules and templates, each | | api.access.quota_enforcement.TRIGGER_RESOURCES_MAX
-All versions of all templates | bytes | api.templates.template_routes.TENANT_BYTES_MAX
+Alerts, and alert channels, each | | services.access.quota_enforcement.SHARED_MAX
+Check-ins, hooks, rules and templates, each | |
+services.access.quota_enforcement.TRIGGER_RESOURCES_MAX All versions of all templates | bytes |
+services.templates.management.TENANT_BYTES_MAX
 
 The other quotas of `quorate access quotas` (`--jobs`, `--running`, `--schedules` and `--bytes`) are
 unlimited by default. An API key without a tenant has no default quota.

@@ -21,7 +21,7 @@ import msgspec
 import msgspec.inspect as types
 from prometheus_client import CollectorRegistry
 
-from cluster.api.errors import KINDS
+from cluster.api.http.errors import KINDS
 from cluster.projections.metrics import GAUGE_HELP
 from cluster.settings.file_env_and_flags import env_var_of, flag_of
 from quorate.cli.command_line import build_parser

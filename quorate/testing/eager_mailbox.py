@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw
 
-from cluster.api.jobs.child_job_submission import rejected_move_answer
-from cluster.api.jobs.worker_mailbox_operations import mailbox_operation
 from cluster.machine.durable.step_journal import MailboxOperation
 from cluster.machine.effects import new_effects
 from cluster.machine.mailboxes import delivery
+from cluster.services.durable.child_job_submission import rejected_move_answer
+from cluster.services.durable.worker_mailbox_operations import mailbox_operation
 
 from ..application.durable.step_store_interface import DurableRequest
 from ..wire.durable import Move, MoveAnswer

@@ -30,10 +30,6 @@ from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.app import build_app
-from cluster.api.errors import ProblemError
-from cluster.api.jobs.lookup_and_listing import find_job
-from cluster.api.jobs.output_limits import OutputChecker
-from cluster.api.jobs.shards_of_stored_jobs import check_move
 from cluster.machine.base.schedule_timing_types import KEY_BUCKET_MS
 from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
@@ -56,6 +52,10 @@ from cluster.machine.workers.job_requirements import (
 )
 from cluster.machine.workflows import views as workflow_views
 from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, wait_timer_key
+from cluster.services.base.errors import ProblemError
+from cluster.services.jobs.lookup_and_listing import find_job
+from cluster.services.jobs.output_limits import OutputChecker
+from cluster.services.jobs.shards_of_stored_jobs import check_move
 from cluster.settings import Settings
 
 from ..clients.connection.http1 import Response
@@ -192,7 +192,7 @@ class MemoryNode(SingleNode):
         self.raft.on_effects(self._on_jobs_finished, "jobs_finished")
         await self.raft.consensus.start()
         await self.raft.joined()
-        self._runner = web.AppRunner(build_app(self.services), access_log=None)
+        self._runner = web.AppRunner(build_app(self.parts), access_log=None)
         await self._runner.setup()
 
     def _on_jobs_finished(self, effects: Effects, index: int) -> None:
@@ -238,7 +238,7 @@ class MemoryNode(SingleNode):
         found = []
         for job_id in job_ids:
             try:
-                found.append(await find_job(self.services, job_id))
+                found.append(await find_job(self.parts, job_id))
             except ProblemError:
                 continue
         return found
@@ -257,7 +257,7 @@ class MemoryNode(SingleNode):
     async def shard_fault(self, job_id: int, move: Move) -> str:
         """Returns why the node would refuse a function's call, wait or restart, or ""."""
         try:
-            return check_move(self.services, job_id, move)
+            return check_move(self.parts, job_id, move)
         except ProblemError as problem:
             return problem.detail
 
@@ -422,7 +422,7 @@ class MemoryNode(SingleNode):
     async def skip_rates(self, job_id: int) -> bool:
         """Resets the rate limiters of a job that is ready. Returns whether any had a debt."""
         starts = self.state.tables.starts
-        view = await find_job(self.services, job_id)
+        view = await find_job(self.parts, job_id)
         checks = limits_of(self.state, view) if view.state == lifecycle.READY else []
         in_debt = [
             check

@@ -9,9 +9,9 @@ import msgspec
 from aiohttp import web
 from api_fakes import ScriptedNode
 
-from cluster.api.access.quota_enforcement import SUBMISSIONS
-from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.fast_routes import FAST_ROUTES
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
+from cluster.api.fast_connections.fast_routes import FAST_ROUTES
+from cluster.api.http.endpoint_framework import SUBMISSIONS
 
 JOB = b'{"name":"t","payload":{"to":"a"}}'
 
@@ -57,7 +57,7 @@ class Served:
         self.node = node
         self.server = runner.server
         self.acceptor = Acceptor(
-            node.services, runner.server, node.app[SUBMISSIONS], node.app[FAST_ROUTES]
+            node.parts, runner.server, node.app[SUBMISSIONS], node.app[FAST_ROUTES]
         )
         self.clients: list[RawClient] = []
 

@@ -1,4 +1,4 @@
-"""Writes `cluster/api/route_locations.txt`, which lets a node import only the handlers it needs.
+"""Writes `cluster/api/http/route_locations.txt`, so that a node imports only the handlers it needs.
 
 Run it after you change a route's path or move its handler to another module:
 
@@ -8,9 +8,9 @@ Run it after you change a route's path or move its handler to another module:
 from pathlib import Path
 
 from cluster import api
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 
-TARGET = Path(api.__file__).with_name("route_locations.txt")
+TARGET = Path(api.__file__).parent / "http" / "route_locations.txt"
 
 
 def text() -> str:

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from api_fakes import Api, until
 
-from cluster.api.broker import broadcasts, common, record_routes
-from cluster.api.endpoint_framework import HANDLER_STATE
 from cluster.api.workers.frame_codec import HEARTBEAT
 from cluster.api.workers.stream_websocket import FrameQueue
 from cluster.machine import broker_records
 from cluster.machine.broker_records import PutRecord, records_of
+from cluster.services.broker import broadcasts, common
+from cluster.services.broker import records as record_routes
 
 RECORDS, BROADCASTS = "/v1/broker/records", "/v1/broker/broadcasts"
 
@@ -129,7 +129,7 @@ async def test_a_broadcast_wakes_the_listeners_of_its_routing_key(
     api: Api, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(common, "CHECK_SECONDS", 20)
-    buffer = api.node.app[HANDLER_STATE].of(broadcasts.BroadcastBuffer)
+    buffer = api.node.parts.singletons.of(broadcasts.BroadcastBuffer)
     reading = asyncio.create_task(read(api, BROADCASTS, topics={"t": prefix}, wait_seconds=20))
     await until(lambda: buffer.polls._by_name)
     ((waiter,),) = buffer.polls._by_name.values()

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from tenants_rig import Tenants
 
-from cluster.api.erasures import routes, selection
 from cluster.machine import invariants
 from cluster.machine.command_results import Rejected
 from cluster.machine.erasures.resource_type import EraseWork
+from cluster.services.erasures import erasing, selection
 from quorate.wire.parsing.encoded_attributes import workflow_tag
 
 ERASE = "/v1/jobs/erase"
@@ -136,7 +136,7 @@ async def test_a_workflow_of_two_people_is_erased_without_the_other_persons_step
 async def test_a_large_erasure_takes_several_commands(
     api: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(routes, "WORK_PER_COMMAND", 250)
+    monkeypatch.setattr(erasing, "WORK_PER_COMMAND", 250)
     await api("POST", "/v1/jobs/batch", [of("alice"), of("bob")] * 600)
     await api("POST", "/v1/jobs/cancel", {"filter": {"name": "t"}})
     with monkeypatch.context() as patch:

@@ -17,7 +17,7 @@ async def test_only_an_operator_of_the_tenant_acknowledges(api: Api, tenants: Te
     alert = {"watch": "slowdown", "limit": 3, "task": "*", "escalation": escalation}
     assert (await tenants("blue", "PUT", "/v1/alerts/slow", alert)).status == 422
     assert (await tenants("red", "PUT", "/v1/alerts/slow", alert)).json["escalation"] == escalation
-    await api.node.services.proposer.propose(MoveIncident("red.slow", "red.t", "firing", 0))
+    await api.node.parts.proposer.propose(MoveIncident("red.slow", "red.t", "firing", 0))
     (incident,) = (await tenants.get("red", "/v1/incidents"))["items"]
     path = f"/v1/incidents/{incident['id']}/acknowledge"
     assert (await tenants("blue", "POST", path, {})).status == 404
@@ -33,7 +33,7 @@ async def test_only_an_operator_of_the_tenant_acknowledges(api: Api, tenants: Te
 
 async def test_an_incident_shows_its_quiet_period_and_keeps_its_reason(api: Api) -> None:
     node = api.node
-    clear_since_ms = node.services.incidents_clear_since_ms
+    clear_since_ms = node.parts.incidents_clear_since_ms
     await api("PUT", "/v1/alerts/full", {"watch": "waiting", "limit": 1, "queue": "*"})
     for queue in ("a", "b"):
         await node.proposer.propose(MoveIncident("full", queue, "firing", 0, f"{queue} is full"))

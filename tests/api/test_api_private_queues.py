@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from api_fakes import Api, stored_log
 
-from cluster.api.schedules.inherited_task_options import sync_task_defaults
 from cluster.machine.task_declarations import declarations
+from cluster.services.schedules.inherited_task_options import sync_task_defaults
 
 
 async def start(api: Api, *queues: str, app: str = "shop", **options: Any) -> None:
@@ -28,7 +28,7 @@ async def retries_in(api: Api, queue: str) -> int:
 
 
 async def test_a_start_with_a_private_queue_records_only_the_queue(api: Api) -> None:
-    raft = api.node.services.raft
+    raft = api.node.parts.raft
     await start(api, "default", "host-1")
     assert await retries_in(api, "host-2") != 7
     index = raft.applied_index
@@ -69,9 +69,9 @@ async def test_a_schedule_gets_the_defaults_once_its_queue_is_served(api: Api) -
     await start(api, "host-1")
     await api("PUT", "/v1/schedules/s", {"name": "t", "queue": "host-2", "every_seconds": 3_600})
     input_hashes: dict[str, int] = {}
-    await sync_task_defaults(api.node.services, input_hashes)
+    await sync_task_defaults(api.node.parts, input_hashes)
     await start(api, "host-2")
-    await sync_task_defaults(api.node.services, input_hashes)
+    await sync_task_defaults(api.node.parts, input_hashes)
     assert (await api.get("/v1/schedules/s"))["max_retries"] == 7
 
 

@@ -13,9 +13,9 @@ from tenants_rig import Tenants
 from cluster.actors.applications.stored_work import JOBS_PER_STEP
 from cluster.actors.applications.stranded_work import stranded_jobs
 from cluster.actors.workers.session import Session
-from cluster.api.problems import survey
 from cluster.machine.commands import RegisterWorker, RemoveWorker
 from cluster.machine.shared_value_types import WorkerSpec
+from cluster.services.problems import survey
 from quorate.cli import main
 
 PATH = "/v1/problems"
@@ -199,7 +199,7 @@ async def test_many_stranded_jobs_are_counted_in_steps(api: Api) -> None:
     announced = await api("POST", "/v1/apps/shop/versions", {"manifest": manifest})
     await start(api, "one", labels={"quorate.version": announced.json["label"]})
     await api("POST", "/v1/jobs/batch", [{"name": "t", "release": "gone"}] * 5 * JOBS_PER_STEP)
-    services = api.node.services
+    services = api.node.parts
     steps = stranded_jobs(services.raft.state, services.ready, services.registry.code_fit, "shop")
     assert len([*steps]) >= 5
     wait(api, 30)
@@ -250,7 +250,7 @@ async def test_an_awaited_worker_is_frozen_unless_it_is_preemptible(
     api: Api, is_spot: bool
 ) -> None:
     worker_id = await start(api, "one", labels={"preemptible": "true"} if is_spot else {})
-    session = Session(worker_id, None, api.node.services.clock.monotonic_ms(), 60_000)
+    session = Session(worker_id, None, api.node.parts.clock.monotonic_ms(), 60_000)
     session.is_awaited = True
     api.node.registry.add(session)
     assert await kinds(api) == ([] if is_spot else ["worker_frozen"])

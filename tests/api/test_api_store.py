@@ -11,10 +11,10 @@ from api_fakes import Api, serving
 from msgspec.structs import replace
 from tenants_rig import Tenants
 
-from cluster.api import payload_store_cleanup
-from cluster.api.payload_store_name_prefixes import KEPT_AFTER_FAILOVER_MS
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, FailoverRecord
 from cluster.history import History
+from cluster.services.store import cleanup
+from cluster.services.store.name_prefixes import KEPT_AFTER_FAILOVER_MS
 from quorate.clients.large_outputs import new_id
 
 
@@ -101,7 +101,7 @@ async def test_files_from_before_a_failover_stay_while_lost_work_can_be_imported
     async def nothing_used(*_: object) -> set[str]:
         return set()
 
-    monkeypatch.setattr(payload_store_cleanup, "used_files", nothing_used)  # It would fork.
+    monkeypatch.setattr(cleanup, "used_files", nothing_used)  # It would fork.
     await api.submit()
     members, now_ms = api.node.log.members(), api.node.raft.state.now_ms
 
@@ -138,7 +138,7 @@ async def test_files_from_before_a_restore_are_kept_and_reported(
     assert (await api("POST", "/v1/store/files", asked)).json["used"] == asked["files"]
     own_prefix, warnings = (await api.get("/v1/store"))["cleans"], await store_warnings(api)
     assert [own_prefix in each for each in warnings] == [True] * is_restored
-    clock = api.node.services.clock
-    later_ms = clock.monotonic_ms() + payload_store_cleanup.WARNING_MS
+    clock = api.node.parts.clock
+    later_ms = clock.monotonic_ms() + cleanup.WARNING_MS
     monkeypatch.setattr(clock, "monotonic_ms", lambda: later_ms)
     assert await store_warnings(api) == []

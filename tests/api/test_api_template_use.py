@@ -11,8 +11,8 @@ from api_fakes import Api, serving
 from tenants_rig import Tenants
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.templates import job_migration as following
-from cluster.api.templates import template_routes
+from cluster.services.templates import job_migration as following
+from cluster.services.templates import management as template_routes
 
 ACTIVATE = "/v1/templates/report/activate"
 PARAMETERS = {"day": {"type": "date"}, "pages": {"type": "integer", "default": 3}}

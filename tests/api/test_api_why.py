@@ -10,7 +10,7 @@ import pytest
 from api_fakes import Api
 
 from cluster import machine
-from cluster.api.jobs.why_waiting import STORED_ERRORS
+from cluster.services.why.why_waiting import STORED_ERRORS
 
 
 async def why(api: Api, job_id: str) -> dict[str, Any]:
@@ -88,7 +88,7 @@ async def test_work_for_an_engine_names_the_flag_that_workers_need(api: Api) -> 
 
 
 async def test_a_job_waits_for_returning_workers(api: Api) -> None:
-    api.node.services.registry.returning.expect(range(1_000))
+    api.node.parts.registry.returning.expect(range(1_000))
     await api.worker()
     told = await why(api, await api.submit())
     assert [each["gate"] for each in told["obstacles"]] == ["workers_returning"]

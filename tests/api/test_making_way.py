@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from api_fakes import Api
 
-from cluster.api.jobs import bulk_parts
-from cluster.api.jobs.bulk_parts import BulkParts
 from cluster.clock import ManualClock
+from cluster.services.jobs import bulk_parts
+from cluster.services.jobs.bulk_parts import BulkParts
 
 
 @pytest.mark.parametrize(("options", "parts"), [({}, 2), ({"description": "by hand"}, 12)])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from datetime import UTC, datetime, timedelta
 
-from cluster.api.job_rendering import time_text
-from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END
+from cluster.services.base.times import time_text
+from cluster.services.jobs.request_to_job_groups import INSTANT_MS_END
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -13,7 +13,7 @@ from aiohttp import web
 from api_fakes import ScriptedNode
 from steps import Steps
 
-from cluster.api.access import quota_enforcement
+from cluster.services.access import quota_enforcement
 from tests.stopped_clock import stopped_clock
 
 pytestmark = pytest.mark.real

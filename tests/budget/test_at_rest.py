@@ -18,7 +18,7 @@ LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib", "watchfil
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
-    *("cluster.insight.forecast", "cluster.api.route_table", "cluster.backup.tar_format"),
+    *("cluster.insight.forecast", "cluster.api.http.route_table", "cluster.backup.tar_format"),
     *("cluster.cells", "quorate.wire.outgoing.mail"),
 }
 LAZY_IN_WORKERS = {
@@ -140,7 +140,10 @@ def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
 @pytest.mark.slow
 def test_what_a_node_loads_late_needs_no_package_that_could_be_missing() -> None:
     """Otherwise a missing package would fail some later request instead of the start."""
-    at_start, later = loaded_by("import cluster.main"), loaded_by("import cluster.api.route_table")
+    at_start, later = (
+        loaded_by("import cluster.main"),
+        loaded_by("import cluster.api.http.route_table"),
+    )
     packages = {name.partition(".")[0] for name in later - at_start}
     assert packages - {*sys.stdlib_module_names, "cluster", "quorate"} == set()
 
@@ -154,7 +157,7 @@ raft = Mock(state=State())
 ApplicationKeeper(raft, Mock())
 (restored,) = raft.on_restored.call_args.args
 restored(raft.state)
-assert "cluster.api.applications.deploying" not in sys.modules
+assert "cluster.services.applications.deploying" not in sys.modules
 raft.state.tables.applications.by_name["shop"] = Mock()
 restored(raft.state)
 """
@@ -162,4 +165,4 @@ restored(raft.state)
 
 @pytest.mark.slow
 def test_a_node_with_a_named_application_loads_its_code_before_it_leads() -> None:
-    assert "cluster.api.applications.deploying" in loaded_by(FOLLOWER)
+    assert "cluster.services.applications.deploying" in loaded_by(FOLLOWER)

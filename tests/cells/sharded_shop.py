@@ -147,7 +147,7 @@ class Shop:
         return {name: node.raft.state.totals.submitted for name, node in self.cells.nodes.items()}
 
     def forwarded(self) -> int:
-        routers = (node.services.cells._router for node in self.cells.nodes.values())
+        routers = (node.parts.cells._router for node in self.cells.nodes.values())
         return sum(router.forwarded.total() for router in routers)
 
     async def settle(self) -> None:

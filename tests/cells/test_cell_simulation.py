@@ -21,7 +21,6 @@ from unittest.mock import patch
 import pytest
 
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
-from cluster.api.errors import ProblemError
 from cluster.cells import directory_replication
 from cluster.cells.directory_replication import SyncRequest, SyncResponse
 from cluster.cells.node_integration import CellRuntime
@@ -37,6 +36,7 @@ from cluster.machine.commands import (
     decode_batch,
 )
 from cluster.machine.shared_value_types import JobSpec
+from cluster.services.base.errors import ProblemError
 from quorate.testing.simulation.cluster import Cluster, Quorum
 from quorate.testing.simulation.global_patches import simulated_environment
 from quorate.testing.simulation.node import LazyStorage, SimulatedNode
@@ -158,7 +158,7 @@ class Workload(Simulation):
     async def _publish(self, *commands: Command) -> list[Cell]:
         """Changes the directory, and returns the cells that `home` reports as up to date."""
         await commit(self.home, *commands)
-        publisher = cast(CellRuntime, self.home.services.cells).publisher
+        publisher = cast(CellRuntime, self.home.parts.cells).publisher
         assert publisher is not None
         behind = await publisher.await_copies()
         self.counts["cells behind"] += len(behind)

@@ -17,12 +17,12 @@ import msgspec
 import pytest
 from cell_rig import ADMIN, Cells, running_cells, until
 
-from cluster.api.errors import REJECTED
 from cluster.cells import directory_replication
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access.trusted_sso_issuers import SetSignOn, SignOn
 from cluster.machine.cells import CopyDirectory, Placement, first_id
+from cluster.services.base.errors import REJECTED
 from quorate import Client, Scheduler, Worker, outside_tenant
 from quorate.cli.command_line import run
 from quorate.clients.connection import member_discovery
@@ -68,7 +68,7 @@ def jobs_in(cells: Cells, cell: str) -> int:
 
 
 def forwarded(cells: Cells, by: str, to: str) -> int:
-    runtime: Any = cells.nodes[by].services.cells
+    runtime: Any = cells.nodes[by].parts.cells
     return int(runtime._router.forwarded[to])
 
 
@@ -214,7 +214,7 @@ async def test_a_new_key_is_not_called_invalid_by_a_cell_that_is_behind(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cells.tenant("red", "c2")
-    runtime: Any = cells.nodes["c2"].services.cells
+    runtime: Any = cells.nodes["c2"].parts.cells
     await runtime.close()  # The cell stops copying.
     monkeypatch.setattr(directory_replication, "COPY_SECONDS", 0.01)
     new = await cells.key(tenant="red")
@@ -293,7 +293,7 @@ async def test_a_cluster_that_cannot_be_a_cell_is_refused_and_nothing_changes(
         for path in ("/v1/cells/join", "/v1/cells/sync"):
             assert (await cells.call("home", "POST", path, b"\xc1")).refusal == (400, "bad_request")
         for node in cells.nodes.values():
-            assert (node.services.cells, tables.identity(node.raft.state)) == (None, None)
+            assert (node.parts.cells, tables.identity(node.raft.state)) == (None, None)
 
 
 @pytest.mark.slow
@@ -313,7 +313,7 @@ async def test_a_restored_cell_waits_for_home_and_then_forgets_revoked_keys(cell
 
     # A copy at another address, as in a drill, works only when an admin says so.
     copy = await cells.restore("c2", backup, http=f"127.0.0.1:{free_port()}")
-    runtime: Any = copy.services.cells
+    runtime: Any = copy.parts.cells
     await until(lambda: any("is registered at" in each.text for each in runtime.warnings()))
     assert not copy.leader_duties.is_running
     await cells.must("home", "PUT", "/v1/cells/c2", {"nodes": [cells.url("c2")]})

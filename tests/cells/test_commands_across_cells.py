@@ -271,11 +271,11 @@ async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_
     steps = [{"id": "w", "wait_for": {"seconds": 9999}}, {"id": "b", "name": "t", "after": ["w"]}]
     flow = await cells.must("home", "POST", "/v1/workflows", {"name": "f", "steps": steps}, blue)
     await cells.nodes["c2"].start()
-    await until(lambda: home.services.cells.stranded.tenants)
+    await until(lambda: home.parts.cells.stranded.tenants)
     home = await cells.restore("home", await cells.backup("home"))
-    await until(lambda: "cells stranded" in str(home.services.cells.warnings()))
-    registry = cells.nodes["c2"].services.cells.registry
-    await until(lambda: registry.is_registered(home.services.cells.registry.own))
+    await until(lambda: "cells stranded" in str(home.parts.cells.warnings()))
+    registry = cells.nodes["c2"].parts.cells.registry
+    await until(lambda: registry.is_registered(home.parts.cells.registry.own))
     file = cells.folder / "stranded.ndjson"
     code, _, complaint = await quorate(f"cells stranded --export {file} --nodes {cells.url('c2')}")
     assert code == 1 and "schedule blue.s" in complaint and f"workflow {flow['id']}" in complaint
@@ -286,7 +286,7 @@ async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_
     assert (await quorate(f"cells stranded --export {file}.2"))[::2] == (0, "")
     assert (await quorate("submit t --queue blue.default --cell home"))[0] == 1
     assert (await quorate("jobs cancel --queue blue.default --cell home"))[0] == 0
-    await until(lambda: not home.services.cells.stranded.tenants)
+    await until(lambda: not home.parts.cells.stranded.tenants)
     await cells.nodes["c2"].stop()
     code, _, complaint = await quorate("cells stranded")
     assert code == 1 and "c2 is unreachable" in complaint
@@ -415,7 +415,7 @@ async def test_a_schedule_that_stops_outside_its_cell_asks_for_a_worker_there(
     async with app.client:
         with monkeypatch.context() as patch:  # Release 0.4.0 stored the schedule in every cell.
             for module in ("switch", "deploying"):
-                name = f"cluster.api.applications.{module}.runs_in_this_cell"
+                name = f"cluster.services.applications.{module}.runs_in_this_cell"
                 patch.setattr(name, lambda *_: True)
             async with Worker(app):
                 await asyncio.sleep(2)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cell_rig import running_cells, until
 
-from cluster.api.access.key_use_reporting import REPORT_INTERVAL_S
+from cluster.api.auth.key_use_reporting import REPORT_INTERVAL_S
 from cluster.machine.access.key_activity import LastUses, RevokedKeys
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
@@ -35,7 +35,7 @@ async def test_a_key_that_only_another_cell_sees(tmp_path: Path) -> None:
         await until(lambda: state.tables.keys.find(made["id"]) is None)
         refused = await cells.call("east", "POST", "/v1/jobs", {"name": "ship"}, made["key"])
         assert refused.status == 401
-        assert [*cells.nodes["east"].services.key_sightings.gauge()] == [made["id"]]
+        assert [*cells.nodes["east"].parts.key_sightings.gauge()] == [made["id"]]
 
         await cells.must("home", "DELETE", "/v1/tenants/red")
         await until(lambda: not any(n.raft.state.tables[RevokedKeys] for n in cells.nodes.values()))

@@ -12,9 +12,9 @@ import pytest
 from cell_rig import ADMIN, Cells, running_cells, until
 from msgspec.structs import replace
 
-from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LEADER_HEADER
 from cluster.machine.cells import UNCONFIRMED, Identities
+from cluster.services.base.errors import ProblemError
 from quorate import Client, Scheduler, Worker
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
@@ -37,7 +37,7 @@ async def make_c2_wait(cells: Cells) -> None:
     table.own = replace(table.own, confirmed_incarnation=UNCONFIRMED)
     node._on_directory()
     await asyncio.sleep(10)
-    assert not node.services.cells.is_ready
+    assert not node.parts.cells.is_ready
 
 
 async def make_c2_differ(cells: Cells) -> None:
@@ -90,7 +90,7 @@ async def test_a_worker_leaves_a_node_that_refuses_it_and_names_itself(
     problem = ProblemError("not_ready", "The cell c2 is unconfirmed.")
     async with AsyncExitStack() as stack:
         runs = await start_worker(cells, stack, ADMIN + suffix)
-        monkeypatch.setattr(cells.nodes["c2"].services.cells, "unready", problem.detached)
+        monkeypatch.setattr(cells.nodes["c2"].parts.cells, "unready", problem.detached)
         await restart_others(cells)
         await asyncio.sleep(2 * OUTAGE_SECONDS)
         await cells.must("home", "POST", "/v1/jobs", JOB)
@@ -125,7 +125,7 @@ async def test_the_pause_of_alerts_by_a_restore_keeps_no_cell_waiting(
     channel = {"kind": "webhook", "url": f"{cells.url('c3')}/healthz"}
     await cells.must(cell, "PUT", "/v1/channels/ops", channel, f"{ADMIN}@{cell}")
     node = await cells.restore(cell, await cells.backup(cell))
-    runtime = node.services.cells
+    runtime = node.parts.cells
     await until(lambda: node.raft.state.first_id_after_restore)
     await until(lambda: runtime.is_ready or runtime.differences_of(cell))
     assert runtime.is_ready, runtime.differences_of(cell)

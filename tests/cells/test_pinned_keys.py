@@ -11,8 +11,8 @@ import aiohttp
 import pytest
 from cell_rig import ADMIN, Answer, Cells, running_cells, until
 
-from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.fast_result_waits import JobLongPolls
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
+from cluster.api.fast_connections.fast_result_waits import JobLongPolls
 from quorate import Client
 from quorate.wire.cluster import CELL_HEADER, TENANT_HEADER
 

@@ -58,7 +58,7 @@ async def test_an_emptied_cell_takes_no_forwarded_request(
     emptied = await cells.cluster("emptied", http=old.settings.http, access_key_file=None)
     for method, body in (("GET", None), ("POST", JOB)):
         assert (await cells.call(via, method, "/v1/jobs", body, red)).refusal == NOT_READY
-    assert not emptied.raft.state.totals.submitted and emptied.services.cells is None
+    assert not emptied.raft.state.totals.submitted and emptied.parts.cells is None
     if cell == "c2":
         await cells.must("home", "PUT", "/v1/cells/c2", {"nodes": [cells.url("emptied")]})
         await until_served(cells, "home", red)

@@ -96,7 +96,7 @@ async def test_cells_at_different_levels_agree(tmp_path: Path, levels: tuple[int
         c2 = await cells.add("c2", feature_level_max=levels[1])
         await assert_is_set_up(cells, "c2", await set_up_red(cells, "c2"))
         await asyncio.sleep(COPY_SECONDS)
-        runtime: Any = c2.services.cells
+        runtime: Any = c2.parts.cells
         assert runtime.warnings() == []
 
 

@@ -16,9 +16,10 @@ import pytest
 from cell_rig import ADMIN, running_cells, until
 from sharded_shop import CUSTOMER, Shop, cell_of_job, running_shop
 
-from cluster.api.jobs import fast_submission, write_route_helpers
+from cluster.api.fast_connections import fast_submission
 from cluster.cells import shard_routes
 from cluster.machine.shards import ShardChanges, shard_map
+from cluster.services.jobs import submission as write_route_helpers
 from quorate import ByKey, Conflict, QuorateError, Worker
 from quorate.cli.command_line import run
 from quorate.deploys.deploying import deploy

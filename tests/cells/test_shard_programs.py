@@ -23,10 +23,10 @@ from cell_rig import ADMIN
 from sharded_shop import CUSTOMER, cell_of_job
 
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
-from cluster.api.jobs import moving_keys
-from cluster.api.jobs.shard_placement import Shards
 from cluster.machine import invariants
 from cluster.machine.shards import shard_map
+from cluster.services.jobs import moving_keys
+from cluster.services.jobs.shard_placement import Shards
 from quorate import (
     BatchRefused,
     BeginAgain,

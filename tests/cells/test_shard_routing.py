@@ -12,9 +12,9 @@ import pytest
 from cell_rig import ADMIN
 from sharded_shop import Shop, cell_of_job, running_shop
 
-from cluster.api.errors import ProblemError
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.policy.shard_buckets import assign_buckets
+from cluster.services.base.errors import ProblemError
 from quorate import (
     Argument,
     BatchRefused,
@@ -292,7 +292,7 @@ async def test_a_batch_that_reaches_a_starting_leader_can_be_repeated_as_a_whole
 ) -> None:
     """A request can pass the router while its node is still a follower."""
     answers = iter([None])
-    runtime = shop.cells.nodes["home"].services.cells
+    runtime = shop.cells.nodes["home"].parts.cells
     monkeypatch.setattr(runtime, "unready", lambda: next(answers, ProblemError("not_ready", "")))
     jobs = [{"name": "receipt"}, {"name": "ship"}]
     answer = await shop.cells.call("home", "POST", "/v1/jobs/batch", {"jobs": jobs})

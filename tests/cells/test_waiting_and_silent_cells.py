@@ -12,9 +12,9 @@ from cell_rig import ADMIN, until
 from msgspec.structs import replace
 from sharded_shop import Shop, running_shop
 
-from cluster.api.problems.survey import critical_problems
 from cluster.cells import node_integration
 from cluster.machine.cells import UNCONFIRMED, Identities
+from cluster.services.problems.survey import critical_problems
 from quorate.cli.command_line import run
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
@@ -53,12 +53,12 @@ async def become_unconfirmed(shop: Shop, cell: str) -> None:
 
 async def is_ready(shop: Shop, cell: str) -> bool:
     await asyncio.sleep(5)
-    return bool(shop.cells.nodes[cell].services.cells.is_ready)
+    return bool(shop.cells.nodes[cell].parts.cells.is_ready)
 
 
 async def critical_in(shop: Shop, cell: str) -> dict[str, str]:
     """Returns what the alert condition `problems` pages for."""
-    found = await critical_problems(shop.cells.nodes[cell].services)
+    found = await critical_problems(shop.cells.nodes[cell].parts)
     return dict(map(tuple, found.values()))
 
 
@@ -149,7 +149,7 @@ async def test_a_restored_cell_gets_a_later_pause_before_it_starts(shop: Shop, c
     job = await shop.web.ship.submit(customer, 1)
     backup = await shop.cells.backup(cell)
     await shop.admin.limits.pause("customer", customer)
-    restored = (await shop.cells.restore(cell, backup)).services.cells
+    restored = (await shop.cells.restore(cell, backup)).parts.cells
     await until(lambda: customer in restored.differences_of(cell))
     assert not restored.is_ready
     await shop.admin.in_cell(cell).limits.pause("customer", customer)

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 from conformance_site import Answer, Caller
 from route_bodies import BODIES
 
-from cluster.api.access.principals import Principal
-from cluster.api.access.role_permissions import ROLES
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.machine.alerts.table import MoveIncident
+from cluster.services.access.principals import Principal
+from cluster.services.access.role_permissions import ROLES
 from quorate.wire.applications import VERSION_LABEL
 from tests.api.openapi_document import document
 
@@ -122,7 +122,7 @@ async def question(caller: Caller) -> Names:
     listed = await caller.must("GET", "/v1/questions?limit=500")
     (asked,) = (each for each in listed["items"] if each["job_id"] == names["job_id"])
     row = caller.site.node.raft.state.tables.functions.questions.find(int(asked["id"]))
-    secret = caller.site.node.services.data_keys.decrypt_text(row.secret)
+    secret = caller.site.node.parts.data_keys.decrypt_text(row.secret)
     return names | {"question_id": asked["id"], "link": f"{row.id}-{secret}"}
 
 

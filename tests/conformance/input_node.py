@@ -19,10 +19,10 @@ import pytest
 from aiohttp import web
 from api_fakes import ScriptedNode
 
-from cluster.api.access.oidc_token_verification import IssuerMetadata, Issuers
-from cluster.api.access.quota_enforcement import SUBMISSIONS
-from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.fast_routes import FAST_ROUTES
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
+from cluster.api.fast_connections.fast_routes import FAST_ROUTES
+from cluster.api.http.endpoint_framework import SUBMISSIONS
+from cluster.services.access.oidc_token_verification import IssuerMetadata, Issuers
 
 ENCRYPTION_KEYS = f"{'ab' * 32} red={'cd' * 32}"
 WAITING = 0  # In place of a status: the request waits, as it was asked to.
@@ -153,7 +153,7 @@ async def running_node(folder: Path) -> AsyncIterator[Node]:
     try:
         yield Node(
             fake,
-            Acceptor(fake.services, runner.server, fake.app[SUBMISSIONS], fake.app[FAST_ROUTES]),
+            Acceptor(fake.parts, runner.server, fake.app[SUBMISSIONS], fake.app[FAST_ROUTES]),
         )
     finally:
         await runner.cleanup()

@@ -16,9 +16,10 @@ import msgspec
 from input_node import Node, Reply, Request
 from input_values import REPEATS
 
-from cluster.api.access.single_sign_on_routes import COOKIE, _Attempt
+from cluster.api.access.single_sign_on import COOKIE
 from cluster.machine.alerts.table import MoveIncident
 from cluster.machine.durable.questions import questions
+from cluster.services.access.single_sign_on import Attempt as _Attempt
 from quorate.wire.large_value_store import ENCRYPTS_HEADER
 
 P = {"$param": "p"}
@@ -502,7 +503,7 @@ class Things:
         await self._get("alert")
         fake = self._node.fake
         *_, alert = fake.raft.state.tables.alerts.rows()
-        await fake.services.proposer.propose(MoveIncident(alert.name, "", "firing", 0, "full"))
+        await fake.parts.proposer.propose(MoveIncident(alert.name, "", "firing", 0, "full"))
         return str(fake.raft.state.tables.incidents.find(alert.name, "").id)
 
     async def declared_task(self) -> str:

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -39,12 +40,13 @@ from input_sweep import (
 from input_values import DEEP, QUICK, Size
 
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api import checkins
-from cluster.api.access import auth_middleware, quota_enforcement
-from cluster.api.http import request_body_decoding
-from cluster.api.jobs.write_route_helpers import propose
+from cluster.api.auth import auth_middleware
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.checkins import PutCheckin
+from cluster.services.access import quota_enforcement
+from cluster.services.access.proposing import propose
+from cluster.services.alerts import checkins
+from cluster.services.base import decoding
 from tests.api.openapi_document import document
 
 # The meter counts the work of the real event loop, apart from that of other threads.
@@ -122,7 +124,7 @@ def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
 def item_count_measured_once(meter: Meter, monkeypatch: pytest.MonkeyPatch) -> None:
     """Measures only the first scan that counts the items of a large body. The scan is the same for
     every field, and tracing it each time would take nine tenths of the deep sweep."""
-    scan, scans = request_body_decoding.field_over_limit, itertools.count()
+    scan, scans = decoding.field_over_limit, itertools.count()
 
     def scan_items(raw: bytes, max_items: Mapping[str, int]) -> Yielding[str | None]:
         if next(scans) == 0:
@@ -130,7 +132,7 @@ def item_count_measured_once(meter: Meter, monkeypatch: pytest.MonkeyPatch) -> N
         with meter.paused():
             return run_to_end(scan(raw, max_items))
 
-    monkeypatch.setattr(request_body_decoding, "field_over_limit", scan_items)
+    monkeypatch.setattr(decoding, "field_over_limit", scan_items)
 
 
 @cache
@@ -274,14 +276,15 @@ async def test_a_fault_in_a_route_is_found(
 async def test_a_write_that_breaks_later_reads_is_found(
     tmp_path: Path, meter: Meter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer = checkins._answer
+    answer = checkins.checkin_view
 
-    def answer_with_fault(call: Any, row: Any) -> Any:
-        if call.request.method == "GET":
-            fails_on_nul(row.note)
-        return answer(call, row)
+    def answer_with_fault(node: Any, row: Any) -> Any:
+        fails_on_nul(row.note)
+        return answer(node, row)
 
-    monkeypatch.setattr(checkins, "_answer", answer_with_fault)
+    # The write renders its own answer, so only the routes that read get the fault.
+    service = SimpleNamespace(**{**vars(checkins), "checkin_view": answer_with_fault})
+    monkeypatch.setattr("cluster.api.alerts.checkins.service", service)
     findings = await findings_of([each for each in ROUTES if each.name == CHECKIN], tmp_path, meter)
     assert {(each.kind, each.site) for each in findings} == {(SERVER_ERROR, "/note")}
     assert any("afterwards GET /v1/checkins?" in each.detail for each in findings)

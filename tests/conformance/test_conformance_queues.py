@@ -17,7 +17,7 @@ from conformance_examples import (
 )
 from conformance_site import Caller, Site, require_none
 
-from cluster.api.access import principals
+from cluster.services.access import principals
 
 OWN, OTHER = "mail", "forbiddenqueue"
 # Routes that may change the other queue although the request shows the limited key, and why.

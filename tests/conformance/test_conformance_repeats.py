@@ -18,7 +18,6 @@ from conformance_examples import (
 )
 from conformance_site import ENCRYPTED, Caller, Site, require_none
 
-from cluster.api.endpoint_framework import HANDLER_STATE
 from cluster.api.http.idempotency import IdempotentResponses
 from cluster.consensus import ProposalOutcome
 
@@ -71,7 +70,7 @@ def _state(site: Site) -> dict[str, Any]:
 
 def forget_answers(site: Site) -> None:
     """Drops the cached responses, like a new leader that has only the replicated state."""
-    site.node.serving._runner.app[HANDLER_STATE].pop(IdempotentResponses, None)
+    site.node.parts.singletons.pop(IdempotentResponses, None)
 
 
 async def repeat_faults(site: Site, route: str, caller: Caller) -> list[str]:

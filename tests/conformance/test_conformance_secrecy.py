@@ -24,7 +24,7 @@ from conformance_site import ENCRYPTED, Caller, Site
 from disk_markers import MARKER, markers_on_disk
 
 from cluster.actors.payloads import command_encryption
-from cluster.api.access import auth_middleware
+from cluster.api.auth import auth_middleware
 from cluster.machine.published_event_table import PublishEvent
 from tests import nightly
 

@@ -119,7 +119,7 @@ FILLED_BY: dict[str, list[Filling]] = {
     "broker_records": [
         Filling(
             "POST /v1/broker/records",
-            {"cluster.api.broker.record_routes.MEMORY_BYTES_MAX": 520 * LIMIT},
+            {"cluster.services.broker.records.MEMORY_BYTES_MAX": 520 * LIMIT},
         )
     ],
     "applications": [

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.errors import KINDS
-from cluster.api.problems.kinds import KINDS as PROBLEM_KINDS
+from cluster.api.http.errors import KINDS
+from cluster.services.problems.kinds import KINDS as PROBLEM_KINDS
 from cluster.settings import Settings, SettingsError
 from quorate.cli.command_line import build_parser
 from quorate.testing import local_node

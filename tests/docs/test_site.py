@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from cluster.api.errors import KINDS
+from cluster.api.http.errors import KINDS
 from quorate.cli.command_line import COMMANDS
 from quorate.node import Settings
 from tests.nightly import first

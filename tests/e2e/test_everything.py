@@ -20,7 +20,7 @@ import aiohttp
 import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
-from cluster.api.jobs.finished_job_peer_lookup import PEER_LOOKUP_HEADER
+from cluster.api.http.finished_job_peer_lookup import PEER_LOOKUP_HEADER
 from cluster.backup import open_backup_file
 from cluster.backup.job_history_backup import read_history
 from quorate import Client, JobRequest, Scheduler, Worker, outside_tenant

@@ -15,7 +15,7 @@ import pytest
 from region_site import Site, audited, until
 
 from cluster.api.access_log.entries import NAMING_PARAMETERS
-from cluster.api.endpoint_framework import route_locations
+from cluster.api.http.endpoint_framework import route_locations
 from cluster.api.http.forwarding import RELAY_HEADER
 from cluster.vitals import Vitals
 from quorate import Client

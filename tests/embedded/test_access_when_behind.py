@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 from region_site import Site, audited, until
 
-from cluster.api.access import api_keys_from_unapplied_log
+from cluster.api.auth import api_keys_from_unapplied_log
 from cluster.api.http import consistency
 from cluster.consensus.log.durable_position_file import FILE as MARK
 from cluster.consensus.read_only_views import connected_peers, has_leader_contact

@@ -12,8 +12,8 @@ import pytest
 from msgspec.structs import replace
 from region_site import Site, start_and_be_fenced, until
 
-from cluster.api.access.principals import Keyring
-from cluster.api.nodes.health import failing_checks
+from cluster.services.access.principals import Keyring
+from cluster.services.nodes.health import failing_checks
 from cluster.settings import SettingsError
 from quorate import Client, QuorateError
 from quorate.clients.switchover_and_failover import fail_over
@@ -46,7 +46,7 @@ async def test_nodes_accept_each_other_after_every_restart(
     for _ in range(3):
         await site.start("eu", learner=False, cluster_secret=OLD)
     await site.require_keys(monkeypatch)
-    old_token = Keyring.of(site.nodes[0].services).node_token()
+    old_token = Keyring.of(site.nodes[0].parts).node_token()
     for secrets in ROUNDS:
         for node in list(site.nodes):
             await (await restart(site, node, **secrets)).ready()
@@ -107,7 +107,7 @@ async def test_a_second_cluster_is_still_noticed(site: Site, is_from_earlier_rel
     for secrets in ROUNDS:
         second = await restart(site, second, **secrets)
     second = await restart(site, second, join=True, peers=(first.raft.node_id,))
-    await until(lambda: "one_cluster" in failing_checks(second.services))
+    await until(lambda: "one_cluster" in failing_checks(second.parts))
 
 
 def test_the_accepted_secret_is_checked_and_masked() -> None:

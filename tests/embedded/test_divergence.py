@@ -12,13 +12,13 @@ import pytest
 from region_site import until
 
 from cluster.actors.maintenance.divergence_check import VERDICT_FILE
-from cluster.api.nodes.health import failing_checks, node_warnings
 from cluster.consensus import ConsensusConfig, Role
 from cluster.consensus.public_types import ReadError
 from cluster.machine.apply import Strictness
 from cluster.machine.base.reducer_registry import REDUCERS
 from cluster.machine.commands import CancelJobs
 from cluster.machine.state import State
+from cluster.services.nodes.health import failing_checks, node_warnings
 from cluster.startup.consensus_settings import consensus_config
 from quorate import Client, QuorateError
 from quorate.node import Node, Settings
@@ -81,7 +81,7 @@ class Trio:
 
     async def diverge(self, node: Node) -> None:
         await self.cancel_with_error_on(node, KeyError("a bug that only one node meets"))
-        await until(lambda: "not_diverged" in failing_checks(node.services))
+        await until(lambda: "not_diverged" in failing_checks(node.parts))
 
     async def job_status(self) -> str:
         return (await self.client.jobs.get(self.job_id)).status
@@ -125,12 +125,12 @@ async def test_a_local_error_stops_the_node_and_a_restart_repairs_it(
 async def test_only_the_diverged_node_of_a_quiet_cluster_becomes_unready(trio: Trio) -> None:
     node = trio.followers[0]
     await trio.diverge(node)
-    assert any("differs from that of a majority" in each for each in node_warnings(node.services))
+    assert any("differs from that of a majority" in each for each in node_warnings(node.parts))
     with pytest.raises(ReadError, match="differs"):
         await node.raft.read_index(1_000)
     others = [each for each in trio.nodes if each is not node]
-    await until(lambda: all(each.services.clocks.divergence_check.warnings() for each in others))
-    assert [failing_checks(each.services) for each in others] == ["", ""]
+    await until(lambda: all(each.parts.clocks.divergence_check.warnings() for each in others))
+    assert [failing_checks(each.parts) for each in others] == ["", ""]
 
 
 async def test_a_diverged_leader_hands_over(trio: Trio) -> None:
@@ -191,10 +191,10 @@ async def test_no_node_steps_back_if_no_majority_agrees(trio: Trio) -> None:
     for number, node in enumerate(trio.nodes):
         node.raft.state.digest += number
     await trio.client.submit("probe")
-    checks = [node.services.clocks.divergence_check for node in trio.nodes]
+    checks = [node.parts.clocks.divergence_check for node in trio.nodes]
     await until(lambda: [check.diverged_count for check in checks] == [2, 2, 2])
     await asyncio.sleep(20)
-    assert [failing_checks(node.services) for node in trio.nodes] == ["", "", ""]
+    assert [failing_checks(node.parts) for node in trio.nodes] == ["", "", ""]
 
 
 @pytest.mark.slow
@@ -218,10 +218,10 @@ async def test_a_diverged_node_is_unready_from_the_moment_of_its_restart(
     if verdict == "empty":
         (node.settings.data / VERDICT_FILE).write_text("")
     node = await trio.restart(node)
-    assert "not_diverged" in failing_checks(node.services)
+    assert "not_diverged" in failing_checks(node.parts)
     await trio.client.submit("probe")
     await asyncio.sleep(15)
-    assert "not_diverged" in failing_checks(node.services)
+    assert "not_diverged" in failing_checks(node.parts)
 
 
 async def test_a_restarted_node_that_compares_equal_is_ready_for_good(trio: Trio) -> None:
@@ -229,5 +229,5 @@ async def test_a_restarted_node_that_compares_equal_is_ready_for_good(trio: Trio
     await trio.diverge(node)
     node = await trio.restart(node)  # The replay of the log does not meet the fault again.
     assert node.raft.has_diverged
-    await until(lambda: not failing_checks(node.services))
+    await until(lambda: not failing_checks(node.parts))
     assert not (await trio.restart(node)).raft.has_diverged

@@ -19,13 +19,13 @@ pytestmark = pytest.mark.usefixtures("forked")
 @pytest.mark.slow
 async def test_the_silence_of_an_idle_primary_counts_from_its_last_heartbeat(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
-    last_contact_ms = standby.services.region_watch.last_contact_ms
+    last_contact_ms = standby.parts.region_watch.last_contact_ms
     await until(lambda: last_contact_ms() > standby.raft.state.now_ms + 500)
     await standby.stop()
     await primary.stop()
     standby = await site.run(standby.settings)
     with patch.object(
-        standby.services,
+        standby.parts,
         "clock",
         Mock(wraps=standby.clock, now_ms=lambda: last_contact_ms() + 30_000),
     ):

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from region_site import until
 
-from cluster.api.nodes.health import failing_checks
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
+from cluster.services.nodes.health import failing_checks
 from quorate import Client
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
@@ -82,8 +82,8 @@ async def test_a_new_cluster_serves_at_its_level_from_the_first_request(founders
     )
     nodes = [await founders.start(number) for number in range(3)]
     for node in nodes:
-        await until(lambda: any(not failing_checks(each.services) for each in nodes))
-        assert failing_checks(node.services) or node.raft.feature_level == HIGHEST_LEVEL
+        await until(lambda: any(not failing_checks(each.parts) for each in nodes))
+        assert failing_checks(node.parts) or node.raft.feature_level == HIGHEST_LEVEL
     assert len({job.id for job in await early}) == 2
     assert await founders.level() == HIGHEST_LEVEL
 
@@ -93,7 +93,7 @@ async def test_a_follower_is_not_ready_before_the_cluster_has_its_level(founders
     for node in nodes:
         node.raft.epoch_opener.hold(lambda: False)
     await until(lambda: all(node.raft.caught_up for node in nodes))
-    assert all("epoch_open" in failing_checks(node.services) for node in nodes)
+    assert all("epoch_open" in failing_checks(node.parts) for node in nodes)
 
 
 @pytest.mark.extended

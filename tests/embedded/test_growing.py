@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 from region_site import Site, until
 
-from cluster.api.nodes.health import failing_checks
+from cluster.services.nodes.health import failing_checks
 from quorate import Client, QuorateError, Scheduler, embedded
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
@@ -69,8 +69,8 @@ async def test_two_clusters_show_in_status_and_readiness(machines: list[dict[str
     nodes = [old, new]
     try:
         await asyncio.gather(*(node.start() for node in nodes))
-        await until(lambda: "one_cluster" in failing_checks(new.services))
-        await until(lambda: not failing_checks(old.services))
+        await until(lambda: "one_cluster" in failing_checks(new.parts))
+        await until(lambda: not failing_checks(old.parts))
         for node in nodes:
             async with Client(node.settings.http, follow_members=False) as client:
                 status = await client.cluster()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from region_site import Site, until
 
-from cluster.api.access import key_use_reporting
+from cluster.api.auth import key_use_reporting
 from cluster.machine.access.key_activity import LastUses
 from quorate import Client, Scheduler, Worker
 from quorate.node import Node
@@ -72,7 +72,7 @@ async def test_a_new_leader_learns_a_use_that_is_not_stored_yet(
     assert await send(leader, made.key, "POST /v1/jobs", JOB) < 300
     await site.command("transfer")
     await until(lambda: follower.raft.is_leader)
-    await until(lambda: follower.services.key_sightings.last_use(made.id).address == CLIENT)
+    await until(lambda: follower.parts.key_sightings.last_use(made.id).address == CLIENT)
 
 
 async def test_a_revoked_key_at_a_follower_becomes_a_notice(site: Site, nodes: list[Node]) -> None:
@@ -81,7 +81,7 @@ async def test_a_revoked_key_at_a_follower_becomes_a_notice(site: Site, nodes: l
     await site.client.access.revoke(made.id)
     await until(lambda: follower.raft.applied_index >= leader.raft.applied_index)
     assert await send(follower, made.key, "POST /v1/jobs", JOB) == 401
-    await until(leader.services.key_sightings.gauge)
+    await until(leader.parts.key_sightings.gauge)
     page = await site.client.transport.json("GET", "/v1/problems?consistency=linearizable")
     (text,) = [each["text"] for each in page["notices"]]
     assert text.startswith(f"API key old-ci ({made.id}) was revoked")
@@ -90,7 +90,7 @@ async def test_a_revoked_key_at_a_follower_becomes_a_notice(site: Site, nodes: l
 
 async def test_a_connected_worker_keeps_using_its_key(site: Site, nodes: list[Node]) -> None:
     made = await site.client.access.create("k", role="worker")
-    sightings = nodes[0].services.key_sightings
+    sightings = nodes[0].parts.key_sightings
     app = Scheduler(nodes[0].settings.http, name="shop", key=made.key)
 
     @app.task(name="ship")

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from region_site import TENANT_KEY, Site, audited, start_and_be_fenced, until
 
-from cluster.api.nodes import lost_work_import
 from cluster.history.retention.policy import Retention
+from cluster.services.nodes import lost_work_import
 from quorate import Client, Context, QuorateError, Scheduler, Worker
 from quorate.clients.switchover_and_failover import fail_over
 from quorate.node import Node

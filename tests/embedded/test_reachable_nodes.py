@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
-from cluster.api.endpoint_framework import EndpointHandler
+from cluster.api.http.endpoint_framework import EndpointHandler
 from quorate import Client
 from quorate.node import Node, NodeStartError, Settings, SettingsError
 from quorate.testing import free_port

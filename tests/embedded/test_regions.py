@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from region_site import TENANT_KEY, Site, audited, region_of, start_and_be_fenced, until
 
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
-from cluster.api.workflows.rebuild_submit_request import rebuild_request
 from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.restore import restore
 from cluster.consensus import MembershipError
@@ -33,6 +32,7 @@ from cluster.machine.workflows.output_conditions import Condition
 from cluster.recovery.folders import find_losses
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import stored_items
+from cluster.services.workflows.rebuild_submit_request import rebuild_request
 from quorate import Client, QuorateError, SyncClient
 from quorate.clients.switchover_and_failover import fail_over, switch_over
 from quorate.errors import Conflict
@@ -43,8 +43,8 @@ pytestmark = pytest.mark.usefixtures("forked")
 
 
 def warnings_of(node: Node) -> str:
-    assert node.services.region_watch is not None
-    return "\n".join(each.text for each in node.services.region_watch.warnings())
+    assert node.parts.region_watch is not None
+    return "\n".join(each.text for each in node.parts.region_watch.warnings())
 
 
 async def test_a_cluster_without_regions_records_none_and_promotes_a_learner(site: Site) -> None:
@@ -279,7 +279,7 @@ async def test_a_dry_run_counts_the_silence_from_before_a_restart(site: Site) ->
     await primary.stop()
     replicated_ms, standby = standby.raft.state.now_ms, await site.run(standby.settings)
     later = Mock(wraps=standby.clock, now_ms=lambda: replicated_ms + 900_000)
-    with patch.object(standby.services, "clock", later):
+    with patch.object(standby.parts, "clock", later):
         code, preview, _ = await site.command("failover", "--to", "us", "--dry-run")
     assert (code, preview["dry_run"], round(preview["silent_seconds"], -2)) == (0, True, 900)
     assert standby.raft.consensus.term < 10**10
@@ -704,8 +704,8 @@ async def test_a_standby_is_as_far_behind_as_its_majority(site: Site) -> None:
     await asyncio.sleep(1.1)
     await site.client.submit("t")  # The oldest missing entry counts.
     assert "in us is 1 s behind" in warnings_of(primary)
-    assert primary.services.region_watch is not None
-    assert primary.services.region_watch.standby_lags_s() == {"us": pytest.approx(1.1, abs=0.3)}
+    assert primary.parts.region_watch is not None
+    assert primary.parts.region_watch.standby_lags_s() == {"us": pytest.approx(1.1, abs=0.3)}
     with pytest.raises(MembershipError, match="would expire at once"):
         await primary.raft.consensus.set_lease(5_000, 30_000)
     with pytest.raises(Conflict, match="is not connected"):

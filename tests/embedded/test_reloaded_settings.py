@@ -119,7 +119,7 @@ async def test_a_changed_secret_is_named_but_neither_shown_nor_used(site: Site) 
     file.write_text("history_max_mb = 64")
     (result,) = await site.client.members.reload()
     assert result.summary() == "history_max_mb is now 64; restart the node to change cluster_secret"
-    assert site.nodes[0].services.settings.cluster_secret == "o" * 20
+    assert site.nodes[0].parts.settings.cluster_secret == "o" * 20
 
 
 async def test_an_embedded_node_says_that_it_cannot_reload(site: Site) -> None:

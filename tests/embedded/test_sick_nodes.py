@@ -121,7 +121,7 @@ async def test_a_sick_leader_hands_over_and_is_reported(site: Site, check: str) 
         assert [name for each in status["members"] for name in each["failing_checks"]] == [check]
         is_ready = check not in ("lag", "disk_answers")
         assert await readiness(node) == await proxy_readiness(node) == (200 if is_ready else 503)
-    await until(lambda: not node.services.health.failing)
+    await until(lambda: not node.parts.health.failing)
     assert await problems(site) == []
     assert node.raft.consensus.term == term + 1
 
@@ -129,7 +129,7 @@ async def test_a_sick_leader_hands_over_and_is_reported(site: Site, check: str) 
 async def test_a_cut_off_follower_reports_itself_and_turns_the_proxy_away(site: Site) -> None:
     _, _, node = await three(site)
     with sick(node, "leader_contact"):
-        await until(lambda: node.services.health.failing)
+        await until(lambda: node.parts.health.failing)
         assert 'failing{check="leader_contact"} 1' in await site.metrics(node)
         assert await problems(site) == [("critical", "node_missing", node.raft.node_id)]
         assert await proxy_readiness(node) == 503
@@ -192,7 +192,7 @@ async def test_one_follower_with_room_does_not_relieve_a_full_cluster(
         with sick(other, check):
             with sick(enlarged, check):
                 await asyncio.sleep(3)
-                assert not leader.services.health.expects_handover(check)
+                assert not leader.parts.health.expects_handover(check)
                 await asyncio.sleep(5)
             await asyncio.sleep(25)
             await site.client.jobs.cancel(job.id)
@@ -219,7 +219,7 @@ async def test_a_full_leader_goes_if_both_followers_still_have_room(site: Site) 
         await asyncio.sleep(2)
         with sick(leader, "disk_room"):
             await asyncio.sleep(12)
-            assert not nearly_full.services.health.failing
+            assert not nearly_full.parts.health.failing
             assert roomy.raft.consensus.term == term + 1
             assert roomy.raft.is_leader
 
@@ -274,7 +274,7 @@ async def test_a_leader_whose_api_takes_no_connections_hands_over(site: Site) ->
         assert (problem.kind, problem.subject) == ("api_unreachable", node.raft.node_id)
         assert f"{node.raft.own_url}, and " in problem.text
         assert "connection refused" in problem.text
-    await until(lambda: not node.services.health.failing)
+    await until(lambda: not node.parts.health.failing)
     assert node.raft.consensus.term == term + 1
 
 
@@ -288,7 +288,7 @@ async def test_the_leadership_goes_only_to_a_voter_that_can_be_reached(
         for node in nodes[: 3 - reachable]:
             firewalls.enter_context(sick(node, "api_reach"))
         await asyncio.sleep(60)
-        assert "api_reach" in nodes[0].services.health.failing
+        assert "api_reach" in nodes[0].parts.health.failing
         assert nodes[0].raft.consensus.term == term + reachable
         assert nodes[2 * reachable].raft.is_leader
 
@@ -307,7 +307,7 @@ async def test_an_api_that_a_voter_can_connect_to_is_healthy(
             faults.enter_context(sick(await site.start(""), "api_reach"))
         await asyncio.sleep(40)
         assert leader.raft.is_leader
-        assert not any(node.services.health.failing for node in site.nodes)
+        assert not any(node.parts.health.failing for node in site.nodes)
 
 
 async def test_each_problem_of_a_node_can_be_its_own_incident(site: Site) -> None:
@@ -403,7 +403,7 @@ async def test_only_a_full_journal_is_called_a_full_disk(
     monkeypatch.setattr(node.budgets, "measure", lambda: node.budgets.disk)
     node.budgets.disk = DiskUse(4000 * MIB, 3000 * MIB, history=99 * MIB)
     node.account._update_disk_share()
-    await until(lambda: node.services.health.failing)
+    await until(lambda: node.parts.health.failing)
     (problem,) = await site.client.problems.list()
     assert "raise history_max_mb" in problem.text
     assert "disk" not in problem.text + problem.fix
@@ -422,13 +422,13 @@ async def test_a_probe_that_raises_is_reported_and_stops_no_other_check(
     broken: dict[str, Any] = {probe: Mock(side_effect=ZeroDivisionError)}
     with pytest.MonkeyPatch.context() as patch, sick(node, "disk_room"):
         patch.setitem(CHECKS, "lag", CHECKS["lag"]._replace(**broken))
-        assert "lag" in node.services.health.run_checks().marginal
-        await until(lambda: node.services.health.failing)
+        assert "lag" in node.parts.health.run_checks().marginal
+        await until(lambda: node.parts.health.failing)
         full, warning = await site.client.problems.list()
         assert full.kind == "disk_full"
         assert "the health check lag cannot run" in warning.text
     assert caplog.text.count("the health check lag cannot run") == 1
-    await until(lambda: not node.services.health.failing)
+    await until(lambda: not node.parts.health.failing)
     assert await problems(site) == []
 
 
@@ -441,7 +441,7 @@ async def test_a_tenant_neither_sees_nor_watches_the_health_checks(
     options = {"name": "k", "role": "admin", "tenant": "red"}
     made = await site.client.transport.json("POST", "/v1/keys", options)
     with sick(node, "snapshots"):
-        await until(lambda: leader.services.health.failing_by_node()[node.raft.node_id])
+        await until(lambda: leader.parts.health.failing_by_node()[node.raft.node_id])
         assert "keep failing" in str(await site.client.transport.json("GET", "/v1/cluster"))
         for asked in (leader, node):
             async with Client(asked.settings.http, key=made["key"], follow_members=False) as client:

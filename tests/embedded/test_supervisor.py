@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from cluster.api.nodes.health import failing_checks
+from cluster.services.nodes.health import failing_checks
 from quorate import Context, Embedded, Scheduler, embedded
 from quorate.cli.access import certificates
 from quorate.node import NodeStartError, Settings
@@ -178,7 +178,7 @@ async def test_new_nodes_say_whom_they_wait_for_and_found_no_second_cluster(
         await asyncio.sleep(10)
         assert second.node is not None
         assert f"waits for {peers[0]}," in caplog.text
-        assert f"waits for {peers[0]}," in failing_checks(second.node.services)
+        assert f"waits for {peers[0]}," in failing_checks(second.node.parts)
         async with old:
             await until(lambda: second.failure and third.failure)
             assert "--join" in str(second.failure)

@@ -8,13 +8,18 @@ from pathlib import Path
 import pytest
 from history_rig import ended, job
 
-from cluster.api.access.principals import ANYBODY
-from cluster.api.nodes.outcome_and_cost_report import ReportQuery, _notes, _rows, _visible_totals
 from cluster.history import FinishedJob, hourly_and_daily_totals
 from cluster.history.chunks.merging import ChunkMerger
 from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.workers.attempt_cost import price_of
+from cluster.services.access.principals import ANYBODY
+from cluster.services.nodes.outcome_and_cost_report import (
+    ReportQuery,
+    _notes,
+    _rows,
+    _visible_totals,
+)
 from quorate.wire.outcome_and_cost_report import By
 
 NOW_MS = 40 * DAY_MS

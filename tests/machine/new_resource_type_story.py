@@ -9,7 +9,6 @@ import msgspec
 
 from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.payloads.encryption_envelopes import TenantCipher
-from cluster.api.errors import problem_from_rejection
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.tenants import DropTenant
@@ -24,6 +23,7 @@ from cluster.machine.snippets import (  # type: ignore[import-not-found]
     Snippets,
 )
 from cluster.machine.state import State
+from cluster.services.base.errors import problem_from_rejection
 
 
 def told(state: State, *commands: Any) -> list[Any]:

@@ -8,7 +8,6 @@ from typing import Any
 from machine_replicas import book
 from msgspec.structs import replace
 
-from cluster.api.repairs.step_selection import steps_of_rerun, steps_of_retry
 from cluster.machine import commands as c
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, RevokeKey
 from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
@@ -53,6 +52,7 @@ from cluster.machine.undo.commands import BeginUndo, Undo
 from cluster.machine.undo.job_restoration import UndoPageData, plan_restoration
 from cluster.machine.workflows import commands as flows
 from cluster.machine.workflows.table import Workflow
+from cluster.services.repairs.step_selection import steps_of_rerun, steps_of_retry
 from quorate.wire.durable import REPLAY_DIVERGED
 from quorate.wire.frames import ONCE_LABEL
 from quorate.wire.shards import BUCKETS

@@ -10,7 +10,6 @@ from machine_workflows import raised, tell
 from msgspec.structs import replace
 from random_graphs import by_hand, move, plans_of, with_teardowns
 
-from cluster.api.repairs.step_selection import steps_of_rerun, steps_of_retry
 from cluster.machine import commands as c
 from cluster.machine.durable.repair_decisions import WorkflowDecision, workflow_checksum
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
@@ -21,6 +20,7 @@ from cluster.machine.workflows.commands import (
     RetryWorkflow,
     SubmitWorkflow,
 )
+from cluster.services.repairs.step_selection import steps_of_rerun, steps_of_retry
 from tests.nightly import first
 
 

@@ -25,14 +25,14 @@ from aiohttp.test_utils import TestClient, TestServer
 from aiohttp.typedefs import Handler
 from api_fakes import Api
 
-from cluster.api import build_app
-from cluster.api.errors import ProblemError
-from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.jobs.lookup_and_listing import find_in_memory, job_response
+from cluster.api.app import build_app
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
 from cluster.api.workers.stream_websocket import WorkerConnection
 from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
 from cluster.machine.jobs import lifecycle
 from cluster.node import Node
+from cluster.services.base.errors import ProblemError
+from cluster.services.jobs.lookup_and_listing import find_in_memory, job_response
 from quorate import Handle, Scheduler, Worker
 from quorate.testing.simulation import cluster as simulated_cluster
 from quorate.testing.simulation.network import Line
@@ -148,7 +148,7 @@ class Observer(ABC):
 
     def job(self, job_id: int | str) -> dict[str, Any]:
         """Returns a job as the API shows it, with the `log` of its last attempt."""
-        services = self.leader.services
+        services = self.leader.parts
         view = find_in_memory(services, int(job_id))
         assert view is not None
         return {**json.loads(msgspec.json.encode(job_response(services, view))), "log": view.log}
@@ -199,7 +199,7 @@ class ObservedNode(Observer):
 
     def set_worker_ttl(self, seconds: float) -> None:
         """Sets the TTL that the node announces to workers that register from now on."""
-        services = self.leader.services
+        services = self.leader.parts
         services.settings = msgspec.structs.replace(services.settings, worker_ttl_seconds=seconds)
 
     async def add(self, name: str, payload: Any = None, **fields: Any) -> int:

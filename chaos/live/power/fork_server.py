@@ -33,7 +33,8 @@ IMPORTED = (
 )
 # Nodes and workers import most modules of these packages on first use.
 IMPORTED_PACKAGES = (
-    *("cluster.api", "cluster.insight", "quorate.application", "quorate.clients", "quorate.wire"),
+    *("cluster.api", "cluster.services", "cluster.insight"),
+    *("quorate.application", "quorate.clients", "quorate.wire"),
     "quorate.worker",
 )
 

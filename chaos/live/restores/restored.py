@@ -17,7 +17,6 @@ import msgspec
 
 from chaos.live.clients.traffic import schedule_content
 from chaos.live.judge.observed_state import Seen, SeenJob
-from cluster.api.schedules.render import render_schedule
 from cluster.backup.__main__ import main
 from cluster.consensus import read_snapshot_copy
 from cluster.history.record_types import HistoryQuery
@@ -26,6 +25,7 @@ from cluster.machine import calendars, snapshot, views
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
+from cluster.services.schedules.render import render_schedule
 
 EVERYTHING = 1 << 62
 

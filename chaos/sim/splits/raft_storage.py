@@ -26,7 +26,7 @@ from aiohttp.client_proto import ResponseHandler
 import cluster.node
 from chaos.sim.raft.host import Pace
 from chaos.sim.without_threads import LoopHistory, MemoryHost
-from cluster.api.http import fast_connection as served
+from cluster.api.fast_connections import fast_connection as served
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig
 from cluster.consensus.log.file_system_interface import OsFileSystem

@@ -21,7 +21,7 @@ from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from quorate.wire import decoders
 
 if TYPE_CHECKING:
-    from cluster.actors.services_for_api import Services
+    from cluster.actors.node_parts import NodeParts
 
 # These describe the current request.
 STAYS_LOCAL = ContextVar("history_stays_local", default=False)
@@ -68,12 +68,12 @@ class Found(Struct):
         return self.steps.inserted_into(msgspec.msgpack.encode(outline))
 
 
-async def read_for_member(services: Services, read: HistoryRead) -> Found:
-    await services.raft.between_entries()
-    history, index = services.history, services.raft.applied_index
+async def read_for_member(node: NodeParts, read: HistoryRead) -> Found:
+    await node.raft.between_entries()
+    history, index = node.history, node.raft.applied_index
     whole = [*complete_ranges(index, history.missing_ranges(index))]
     found = await _read_locally(history, read)
-    found.cluster_id, found.whole = services.fetcher.cluster_id, whole
+    found.cluster_id, found.whole = node.fetcher.cluster_id, whole
     found.dropped_ms = max(*history.pruner.dropped, history.retention_cutoff_ms())
     return found
 
@@ -97,17 +97,17 @@ async def _read_locally(history: History, read: HistoryRead) -> Found:
             return Found(events=await history.schedule_events(schedule_id, before, limit))
 
 
-async def read_history(services: Services, read: HistoryRead) -> Found:
+async def read_history(node: NodeParts, read: HistoryRead) -> Found:
     """Return what the cluster's histories hold. Raises HistoryError."""
-    history, fetcher = services.history, services.fetcher
-    gaps = [*history.missing_ranges(services.raft.applied_index)]  # They may close during the read.
+    history, fetcher = node.history, node.fetcher
+    gaps = [*history.missing_ranges(node.raft.applied_index)]  # They may close during the read.
     found = await _read_locally(history, read)
-    gaps += history.missing_ranges(services.raft.applied_index)  # It may also find damage.
+    gaps += history.missing_ranges(node.raft.applied_index)  # It may also find damage.
     wants_dropped = _may_lack_dropped(history, read, found)
     if STAYS_LOCAL.get() or not (gaps or wants_dropped):
         return found
     silent, failure = [], ""
-    for peer in services.raft.consensus.peers():
+    for peer in node.raft.consensus.peers():
         if not (wants_dropped or subtract_ranges(gaps, fetcher.known_to_lack(peer.id))):
             continue
         try:
@@ -136,14 +136,14 @@ async def read_history(services: Services, read: HistoryRead) -> Found:
     return found
 
 
-async def jobs_without_steps(services: Services, job_ids: Sequence[int]) -> set[int]:
+async def jobs_without_steps(node: NodeParts, job_ids: Sequence[int]) -> set[int]:
     """Return those of these finished jobs that have no journal in any history, with one query.
     The result is empty if other members would have to be asked. Raises HistoryError."""
-    history = services.history
-    await services.raft.between_entries()
-    gaps = [*history.missing_ranges(services.raft.applied_index)]  # They may close during the read.
+    history = node.history
+    await node.raft.between_entries()
+    gaps = [*history.missing_ranges(node.raft.applied_index)]  # They may close during the read.
     with_steps = await history.step_journals.having_steps(job_ids)
-    gaps += history.missing_ranges(services.raft.applied_index)
+    gaps += history.missing_ranges(node.raft.applied_index)
     if gaps or _may_lack_dropped(history, HistoryRead("steps"), Found()):
         return set()
     return {*job_ids} - with_steps

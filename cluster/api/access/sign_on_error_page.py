@@ -6,8 +6,9 @@ from html import escape
 
 from aiohttp import web
 
-from cluster.api.dashboard.static_pages import SECURITY_HEADERS
-from cluster.api.errors import KINDS, ProblemError
+from cluster.api.http.errors import KINDS
+from cluster.api.http.static_files import SECURITY_HEADERS
+from cluster.services.base.errors import ProblemError
 
 PAGE = """<!doctype html>
 <html lang="en">

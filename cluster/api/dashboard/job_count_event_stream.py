@@ -15,14 +15,15 @@ from typing import Any
 
 from aiohttp import web
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.role_permissions import READ
-from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes
-from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.workers.list_and_drain_routes import waiting_functions
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.endpoint_framework import ApiRequest, Header, Routes
 from cluster.machine import views
 from cluster.machine.durable.questions import questions
 from cluster.machine.state import State
+from cluster.services.access.role_permissions import READ
+from cluster.services.base.decoding import encode_json
+from cluster.services.base.parameters import Query
+from cluster.services.workers.management import waiting_functions
 
 routes = Routes("stats")
 
@@ -44,9 +45,9 @@ RELOAD = b"event: reload\ndata: {}\n\n"
 Counts = dict[str, Any]
 
 
-def counts_of(services: Services) -> Counts:
+def counts_of(node: NodeParts) -> Counts:
     """Returns the cluster's counts from this node's state."""
-    raft = services.raft
+    raft = node.raft
     state = raft.state
     return {
         "totals": views.totals(state),
@@ -92,8 +93,8 @@ class CountsSubscriber:
 class CountsStream:
     """Polls the counts and publishes changes while at least one reader is connected."""
 
-    def __init__(self, services: Services) -> None:
-        self._services = services
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
         self._readers: set[CountsSubscriber] = set()
         self._last_counts: Counts = {}
         self._task: asyncio.Task[None] | None = None
@@ -103,7 +104,7 @@ class CountsStream:
     def reader(self) -> Iterator[CountsSubscriber]:
         """Registers a reader. Its first event has all counts, and later events have only
         changes."""
-        reader, current = CountsSubscriber(), counts_of(self._services)
+        reader, current = CountsSubscriber(), counts_of(self._node)
         # Mark the counts that changed since the last poll as unknown, so that they are sent again.
         # If such a count changed back before the next poll, the new reader would otherwise miss
         # that.
@@ -112,7 +113,7 @@ class CountsStream:
         if self._task is None and not self._is_closed:
             self._last_counts = current
             self._task = asyncio.create_task(self._poll())
-        reader.send(encode_counts_event(self._services.raft.applied_index, current))
+        reader.send(encode_counts_event(self._node.raft.applied_index, current))
         if self._is_closed:
             reader.send(None)
         self._readers.add(reader)
@@ -128,12 +129,12 @@ class CountsStream:
         silent_s = 0.0
         while True:
             await asyncio.sleep(EVERY_SECONDS)
-            current = counts_of(self._services)
+            current = counts_of(self._node)
             changed = self._changes(current)
             self._last_counts = current
             silent_s = 0.0 if changed else silent_s + EVERY_SECONDS
             if changed:
-                self._publish(encode_counts_event(self._services.raft.applied_index, changed))
+                self._publish(encode_counts_event(self._node.raft.applied_index, changed))
             elif silent_s >= KEEP_ALIVE_SECONDS:
                 silent_s = 0.0
                 self._publish(b": nothing has changed\n\n")
@@ -162,8 +163,8 @@ class CountsStream:
 STREAM: web.AppKey[CountsStream] = web.AppKey("counts_stream", CountsStream)
 
 
-def install_counts_stream(app: web.Application, services: Services) -> None:
-    app[STREAM] = CountsStream(services)
+def install_counts_stream(app: web.Application, node: NodeParts) -> None:
+    app[STREAM] = CountsStream(node)
     app.on_shutdown.append(app[STREAM].close)
 
 
@@ -197,7 +198,7 @@ async def stream_counts(call: ApiRequest[None, Query]) -> web.StreamResponse:
 async def _catch_up(call: ApiRequest[None, Query]) -> None:
     """Waits until this node has applied the reader's last event. The wait is limited, because a
     restored cluster may have fewer log entries than the reader has seen."""
-    last_event_id, raft = call.request.headers.get("Last-Event-ID", ""), call.services.raft
+    last_event_id, raft = call.request.headers.get("Last-Event-ID", ""), call.node.raft
     if not (last_event_id.isascii() and last_event_id.isdigit() and len(last_event_id) < 19):
         return
     with contextlib.suppress(TimeoutError):

@@ -10,26 +10,16 @@ from pathlib import Path
 
 from aiohttp import web
 
-from cluster.api.access.role_permissions import OPEN
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
-from cluster.api.errors import ProblemError
-from cluster.api.http.static_files import file_response
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
+from cluster.api.http.static_files import SECURITY_HEADERS, file_response
+from cluster.services.access.role_permissions import OPEN
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.parameters import Query
 
 routes = Routes("dashboard")
 
 STATIC = Path(__file__).parent / "static"
 INDEX_PAGE, ANSWER_PAGE = STATIC / "index.html", STATIC / "answer.html"
-CONTENT_SECURITY_POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
-    "require-trusted-types-for 'script'; trusted-types 'none'"
-)
-SECURITY_HEADERS = {
-    "Content-Security-Policy": CONTENT_SECURITY_POLICY,
-    "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "no-referrer",
-    "Cross-Origin-Opener-Policy": "same-origin",
-}
 ASSET_NAMES = frozenset(
     file.name for file in STATIC.iterdir() if file.suffix in (".js", ".css", ".svg")
 )

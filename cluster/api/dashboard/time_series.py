@@ -9,14 +9,14 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import KEY_HEADERS
-from cluster.api.access.role_permissions import READ
-from cluster.api.endpoint_framework import ApiRequest, Routes
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
-from cluster.api.job_rendering import time_field
-from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.projections.time_series import MINUTE_MS, STEP_MS, Point, PointRingBuffer
+from cluster.services.access.principals import KEY_HEADERS
+from cluster.services.access.role_permissions import READ
+from cluster.services.base.parameters import ClusterQuery
+from cluster.services.base.times import time_field
 from quorate.wire import decoders
 from quorate.wire.base import Time
 
@@ -77,11 +77,11 @@ class _FetchThrottle:
     need=READ,
 )
 async def get_series(call: ApiRequest[None, SeriesQuery]) -> SeriesAnswer:
-    services, query = call.services, call.query
-    is_coarse, now_ms = query.span == "days", services.clock.now_ms()
-    at_ms, points = services.series.read(now_ms, is_coarse=is_coarse)
+    node, query = call.node, call.query
+    is_coarse, now_ms = query.span == "days", node.clock.now_ms()
+    at_ms, points = node.series.read(now_ms, is_coarse=is_coarse)
     if points[0] is None and not query.own and await _fetch_from_peers(call):
-        at_ms, points = services.series.read(now_ms, is_coarse=is_coarse)
+        at_ms, points = node.series.read(now_ms, is_coarse=is_coarse)
     step_ms = MINUTE_MS if is_coarse else STEP_MS
     columns = {
         name: [None if point is None else getattr(point, name) for point in points]
@@ -97,33 +97,37 @@ async def get_series(call: ApiRequest[None, SeriesQuery]) -> SeriesAnswer:
     need=READ,
 )
 async def get_queue_series(call: ApiRequest[None, ClusterQuery]) -> QueueSeriesAnswer:
-    services = call.services
-    return QueueSeriesAnswer(STEP_MS // 1000, services.series.queues(services.clock.now_ms()))
+    node = call.node
+    return QueueSeriesAnswer(STEP_MS // 1000, node.series.queues(node.clock.now_ms()))
 
 
 async def _fetch_from_peers(call: ApiRequest[None, SeriesQuery]) -> bool:
     """Fetches older data from the peers, which a node lacks after it has joined or installed a
     snapshot. Returns whether any data was added."""
-    services, span, throttle = call.services, call.query.span, call.singleton(_FetchThrottle)
+    node, span, throttle = (
+        call.node,
+        call.query.span,
+        call.node.singletons.of(_FetchThrottle),
+    )
     async with throttle.lock:
-        now_ms = services.clock.monotonic_ms()
+        now_ms = node.clock.monotonic_ms()
         if now_ms < throttle.next_ms[span]:
             return False
         throttle.next_ms[span] = now_ms + FETCH_INTERVAL_MS
-        ring = services.series.coarse if span == "days" else services.series.fine
+        ring = node.series.coarse if span == "days" else node.series.fine
         session, known_from_before = call.request.app[SESSION], ring.first_step
         request_headers = call.request.headers
         key_headers = {
             name: request_headers[name] for name in KEY_HEADERS if name in request_headers
         }
-        for url in _peer_urls(services):
+        for url in _peer_urls(node):
             if (remote := await _fetch_series(session, url, span, key_headers)) is not None:
                 _merge_older(ring, remote)
         return ring.first_step != known_from_before
 
 
-def _peer_urls(services: Services) -> list[str]:
-    own_id, addresses = services.raft.node_id, services.raft.addresses()
+def _peer_urls(node: NodeParts) -> list[str]:
+    own_id, addresses = node.raft.node_id, node.raft.addresses()
     return [url for member, url in addresses if url is not None and member != own_id]
 
 

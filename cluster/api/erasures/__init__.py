@@ -1,6 +1,1 @@
-"""Erases ended jobs and workflows on request.
-
-`selection` finds the work and its children, with the searches in `job_search`. `decision` says what
-must stay, `related_work` finds descendants and schedules, `large_files` handles the external store,
-and `routes` proposes the commands.
-"""
+"""The routes that erase ended jobs and workflows."""

@@ -6,22 +6,21 @@ It only refuses requests: nothing is learned from a header, which anybody can se
 
 from __future__ import annotations
 
-import hashlib
-from functools import lru_cache
-
 import msgspec
 from aiohttp import web
 
-from cluster.actors.services_for_api import Services
-from cluster.api.errors import ProblemError
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.errors import HeaderProblemError
 from cluster.api.http.minimal_http import INDEX_HEADER
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, generation_of
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT
 from cluster.consensus.read_only_views import second_cluster_reason
 from cluster.machine import cells, views
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
+from cluster.services.base.errors import ProblemError
+from cluster.services.nodes.identity import own_generation, own_id, public_name
 from quorate.wire import decoders
-from quorate.wire.cluster_identity import COMPARE_HEADER, EXPECTED_CLUSTER_HEADER, ClusterIdentity
+from quorate.wire.cluster_identity import COMPARE_HEADER, EXPECTED_CLUSTER_HEADER
 
 
 class ExpectedCluster(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -36,52 +35,28 @@ class ExpectedCluster(msgspec.Struct, frozen=True, omit_defaults=True):
         return {EXPECTED_CLUSTER_HEADER: msgspec.json.encode(self).decode()}
 
 
-@lru_cache(maxsize=256)
-def _public_name(*secrets: object) -> str:
-    return hashlib.sha256(repr(("quorate identity", *secrets)).encode()).hexdigest()[:16]
-
-
-def own_id(raft: RaftState) -> str:
-    """Return the public id of this incarnation, or "" before its first leader. It is a hash,
-    because the names of tenants' stored files are derived from the incarnation id."""
-    incarnation = raft.consensus.members().incarnation
-    return incarnation and _public_name(incarnation)
-
-
-def own_generation(raft: RaftState) -> int:
-    return generation_of(raft.state.epoch)
-
-
 def cell_tag(state: State, number: int) -> str:
     """Identify the cell with this number among all groups of cells. A restore keeps the tag."""
     activation = views.access_activation(state)
-    return "" if activation is None else _public_name(activation.node_secret, number)
+    return "" if activation is None else public_name(activation.node_secret, number)
 
 
-def identity_view(raft: RaftState) -> ClusterIdentity | None:
-    state, cell = raft.state, cells.identity(raft.state)
-    if not (cluster_id := own_id(raft)):
-        return None
-    has_past = state.first_id_after_restore or state.awaits_incarnation or (cell and cell.number)
-    return ClusterIdentity(cluster_id, "" if cell is None else cell.name, not has_past)
-
-
-def require_expected_cluster(request: web.Request, services: Services) -> None:
+def require_expected_cluster(request: web.Request, node: NodeParts) -> None:
     """Raise ProblemError if the request is meant for another cluster, or may be."""
-    raft, expected = services.raft, request.headers.get(EXPECTED_CLUSTER_HEADER)
+    raft, expected = node.raft, request.headers.get(EXPECTED_CLUSTER_HEADER)
     if expected is not None:
         if not _matches(raft, expected):
-            raise ProblemError(
+            raise HeaderProblemError(
                 "not_ready",
                 "This request was forwarded to a node that does not belong to the expected cluster "
                 "or cell. That node may have been restarted with another data folder. Nothing was "
                 "applied. See `quorate cluster status` and `quorate cells list`.",
                 headers={INDEX_HEADER: "0"},  # Keeps this cluster's leader out of the response.
             )
-    elif COMPARE_HEADER in request.headers and _may_be_second_cluster(services):
+    elif COMPARE_HEADER in request.headers and _may_be_second_cluster(node):
         is_status = request.method == "GET" and request.path.startswith("/v1/cluster")
         if not is_status:
-            raise ProblemError(
+            raise HeaderProblemError(
                 "not_ready",
                 "The client has not confirmed that all its addresses lead to this cluster, which "
                 "may have no leader. Nothing was applied. See `quorate cluster status`.",
@@ -89,12 +64,12 @@ def require_expected_cluster(request: web.Request, services: Services) -> None:
             )
 
 
-def _may_be_second_cluster(services: Services) -> bool:
+def _may_be_second_cluster(node: NodeParts) -> bool:
     """Only such a cluster asks for the comparison, so that other clients start without a delay."""
-    consensus = services.raft.consensus
+    consensus = node.raft.consensus
     if second_cluster_reason(consensus):
         return True
-    if not services.settings.region:
+    if not node.settings.region:
         return False
     # Emptied nodes of a former primary have a region, and know no other.
     layout = consensus.members().layout or NO_LAYOUT

@@ -11,9 +11,10 @@ from typing import Any, Protocol
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import notify_disconnect
+from cluster.api.http.errors import problem_response
 from cluster.api.http.minimal_http import HEAD_BYTES_MAX, HEAD_END, body_length
+from cluster.services.base.errors import ProblemError
 
 log = logging.getLogger("quorate.api")
 
@@ -216,6 +217,6 @@ class TimeoutConnection(web.RequestHandler):
             return super().handle_error(request, status, exc, message)
         self._malformed.record(request.remote, exc)
         detail = (message or "these bytes are not a valid HTTP request").strip()
-        answer = ProblemError("bad_request", detail).response(request)
+        answer = problem_response(ProblemError("bad_request", detail), request)
         answer.force_close()
         return answer

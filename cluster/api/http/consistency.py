@@ -13,10 +13,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.leader_check_for_reads import CONFIRM_MS, LeadershipProof
-from cluster.actors.services_for_api import Services
-from cluster.api.errors import KINDS, ProblemError, problem_from_exception
+from cluster.api.http.errors import KINDS, problem_from_handler
 from cluster.consensus import ReadError, ReadFailure
+from cluster.services.base.consistency import confirm_leadership, read_problem
 
 LEVELS = ("stale", "leader", "linearizable")
 NO_LINEARIZABLE_READ = (
@@ -26,42 +27,18 @@ NO_LINEARIZABLE_READ = (
 
 T = TypeVar("T")
 
-# The code tells the client whether to try another node or to wait.
-_CODES = {
-    ReadFailure.BEHIND: "not_ready",
-    ReadFailure.STOPPED: "not_ready",
-    ReadFailure.DIVERGED: "not_ready",
-    ReadFailure.OVERLOADED: "overloaded",
-}
 
-
-async def read_barrier(services: Services, message: str = NO_LINEARIZABLE_READ) -> None:
+async def read_barrier(node: NodeParts, message: str = NO_LINEARIZABLE_READ) -> None:
     """Wait until this node has applied all that was acknowledged before this call.
 
     Raises no_quorum, not_ready or overloaded, at the latest after CONFIRM_MS. The error's text is
     `message`, with the cause in place of `{error}`."""
     try:
-        await services.raft.read_index(CONFIRM_MS)
+        await node.raft.read_index(CONFIRM_MS)
     except ReadError as error:
         if error.reason is ReadFailure.DIVERGED:
             message = "{error}: send the request to another node"
-        raise _problem(error, message.format(error=error)) from None
-
-
-def _problem(error: ReadError, detail: str) -> ProblemError:
-    return ProblemError(_CODES.get(error.reason, "no_quorum"), detail)
-
-
-async def confirm_leadership(proof: LeadershipProof) -> None:
-    """Confirms that this node is the leader. Raises NotLeader if it is not, or the errors of
-    `read_barrier` if no majority responds."""
-    try:
-        await proof.confirm()
-    except ReadError as error:
-        raise _problem(
-            error,
-            f"whether this node still leads is not known: {error}; nothing was applied, try again",
-        ) from None
+        raise read_problem(error, message.format(error=error)) from None
 
 
 async def run_with_leader_proof(proof: LeadershipProof, handle: Callable[[], Awaitable[T]]) -> T:
@@ -73,7 +50,7 @@ async def run_with_leader_proof(proof: LeadershipProof, handle: Callable[[], Awa
     try:
         result = await handle()
     except Exception as error:
-        problem = problem_from_exception(error)
+        problem = problem_from_handler(error)
         # A 5xx error says nothing about the replicated state, so it needs no confirmation.
         if problem is not None and KINDS[problem.code].status < 500:
             await confirm_leadership(proof)

@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
-from cluster.api.errors import ProblemError
 from cluster.api.http.forwarding import FORWARDED_BY
+from cluster.services.base.errors import ProblemError
 from cluster.settings import Settings
 from cluster.settings.addresses import is_loopback
 

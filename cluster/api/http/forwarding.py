@@ -24,29 +24,32 @@ from cluster.actors.history.cluster_reads import (
     STAYS_LOCAL,
     MemberSilentError,
 )
-from cluster.actors.services_for_api import Services
-from cluster.api.access.caller_address import add_caller_address
-from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
-from cluster.api.endpoint_framework import (
-    DROPPED_BYTES_HEADER,
-    SERVICES,
-    Endpoint,
-    EndpointHandler,
-    ReadQuery,
-)
-from cluster.api.errors import ProblemError, no_leader, outcome_unknown
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.caller_address import add_caller_address
 from cluster.api.http.client_disconnect import ClientDisconnectedError, while_connected
-from cluster.api.http.cluster_identity import ExpectedCluster, own_generation, own_id
+from cluster.api.http.cluster_identity import ExpectedCluster
 from cluster.api.http.connection_errors import describe_connection_error
 from cluster.api.http.consistency import LEVELS, read_barrier
-from cluster.api.http.tls import peer_ssl_context
-from cluster.api.jobs.finished_job_peer_lookup import (
-    SAFE_METHODS,
-    NotInLocalHistoryError,
-    answer_from_peers,
+from cluster.api.http.endpoint_framework import (
+    DROPPED_BYTES_HEADER,
+    NODE_PARTS,
+    Endpoint,
+    EndpointHandler,
 )
+from cluster.api.http.errors import HANDED_OVER
+from cluster.api.http.finished_job_peer_lookup import SAFE_METHODS, answer_from_peers
+from cluster.api.http.tls import peer_ssl_context
 from cluster.history import HistoryError
 from cluster.machine.feature_level_support import STOPPED_UPGRADE
+from cluster.services.access.principals import PRINCIPAL, UNAUTHENTICATED
+from cluster.services.base.errors import (
+    NotInLocalHistoryError,
+    ProblemError,
+    no_leader,
+    outcome_unknown,
+)
+from cluster.services.base.parameters import ReadQuery
+from cluster.services.nodes.identity import own_generation, own_id
 
 LEADER_WAIT_SECONDS = 1.0
 LEADER_POLL_SECONDS = 0.02  # a fallback in case no leadership event arrives
@@ -59,7 +62,7 @@ BUFFERED_BYTES_MAX = 1 << 20  # Responses up to this size are buffered instead o
 CHUNK_BYTES = 1 << 16
 STATUS_PATH = "/v1/cluster"  # It shows an operator why the state is not served.
 FORWARDED_BY = "X-Forwarded-By"
-HANDED_OVER = "X-Quorate-Handed-Over"  # The leader only transferred leadership; ask the new one.
+
 
 # RFC 9110, 7.6.1: meant for one connection, not for the request.
 HOP_BY_HOP = frozenset(
@@ -110,7 +113,7 @@ async def session_context(app: web.Application) -> AsyncIterator[None]:
         timeout=timeout,
         auto_decompress=False,
         connector=aiohttp.TCPConnector(
-            limit=0, keepalive_timeout=30, ssl=peer_ssl_context(app[SERVICES].settings)
+            limit=0, keepalive_timeout=30, ssl=peer_ssl_context(app[NODE_PARTS].settings)
         ),
         skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
         cookie_jar=aiohttp.DummyCookieJar(),
@@ -124,17 +127,17 @@ class ForwardingMiddleware:
     """The middleware that decides whether to answer a request here or forward it to the leader."""
 
     def __init__(
-        self, services: Services, check_key: Callable[[web.Request], Awaitable[None]]
+        self, node: NodeParts, check_key: Callable[[web.Request], Awaitable[None]]
     ) -> None:
         """Sets up forwarding. `check_key` authorizes a request again after this node's state has
         moved ahead."""
-        self._services = services
+        self._node = node
         self._check_key = check_key
         # The requests that await response headers, with the leader's URL and the time of sending.
         self._in_flight: dict[asyncio.Timeout, tuple[str, float]] = {}
         self._leader_changed = asyncio.Event()
-        services.raft.on_leader(self._on_new_leader)
-        services.raft.on_leadership(lambda leads: self._notify_leader_change())
+        node.raft.on_leader(self._on_new_leader)
+        node.raft.on_leadership(lambda leads: self._notify_leader_change())
 
     def _on_new_leader(self, leader: str | None) -> None:
         """Handles a change of leader: requests to the old leader get only a short grace period."""
@@ -147,7 +150,7 @@ class ForwardingMiddleware:
     def _give_up_superseded(self, since_s: float) -> None:
         """Times out the requests that were sent to a former leader before `since_s`. Later requests
         get their own grace period at the next change of leader."""
-        leader = self._services.raft.leader_http  # may be the same leader, after a short outage
+        leader = self._node.raft.leader_http  # may be the same leader, after a short outage
         now_s = asyncio.get_running_loop().time()
         for deadline, (sent_to, sent_s) in self._in_flight.items():
             if sent_to != leader and sent_s <= since_s:
@@ -164,20 +167,20 @@ class ForwardingMiddleware:
             level = None  # It goes to the leader, like a write.
         if level is not None and level != "leader":
             return await self._read_locally(request, handler, level)
-        if self._services.raft.is_leader:
+        if self._node.raft.is_leader:
             try:
                 answer = await self._answer(request, handler)
             except NotLeader:
                 pass  # Leadership ended before anything was proposed, so forward the request.
             else:
                 if level is not None:
-                    self._services.metrics.count_read(level)
+                    self._node.metrics.count_read(level)
                 return answer
         if endpoint_handler.endpoint.upgrade:
             if await self._leads_soon():
                 await self._check_key(request)
                 return await self._answer(request, handler)
-            leader = self._services.raft.leader_http
+            leader = self._node.raft.leader_http
             if leader is not None and RELAY_HEADER in request.headers:
                 return await relay_websocket(
                     request, request.app[SESSION], leader, self._headers(request)
@@ -203,16 +206,16 @@ class ForwardingMiddleware:
     ) -> web.StreamResponse:
         """Serves a stale or linearizable read locally. The handler rejects an unknown level."""
         if level == "linearizable":
-            await read_barrier(self._services)
+            await read_barrier(self._node)
             await self._check_key(request)
-        if self._services.raft.has_old_state and request.path != STATUS_PATH:
+        if self._node.raft.has_old_state and request.path != STATUS_PATH:
             raise ProblemError(
                 "not_ready",
                 "This node's state is from an earlier release, and no leader has upgraded it yet. "
                 f"If this lasts, {STOPPED_UPGRADE}.",
             )
         if level in LEVELS:
-            self._services.metrics.count_read(level)
+            self._node.metrics.count_read(level)
         if level == "stale":
             STAYS_LOCAL.set(True)
             return await handler(request)
@@ -228,7 +231,7 @@ class ForwardingMiddleware:
             if request.method not in SAFE_METHODS or isinstance(error, MemberSilentError):
                 raise
             missing = NotInLocalHistoryError("history_unavailable", str(error))
-        return await answer_from_peers(request, self._services, request.app[SESSION], missing)
+        return await answer_from_peers(request, self._node, request.app[SESSION], missing)
 
     async def _forward(
         self, request: web.Request, handler: Handler, endpoint: Endpoint, dropped_bytes: int = 0
@@ -269,12 +272,12 @@ class ForwardingMiddleware:
         """Returns the headers for the forwarded request. Raises no_quorum on a forwarding loop,
         which means that the nodes do not yet agree on the leader."""
         hops = request.headers.getall(FORWARDED_BY, [])
-        node_id = self._services.raft.node_id
+        node_id = self._node.raft.node_id
         if len(hops) >= HOPS_MAX or node_id in hops:
             raise no_leader()
         headers = end_to_end(request.headers)
         headers.add(FORWARDED_BY, node_id)
-        raft = self._services.raft
+        raft = self._node.raft
         add_caller_address(headers, request, raft.state)
         headers.update(ExpectedCluster(own_id(raft), own_generation(raft)).header())
         return headers
@@ -285,7 +288,7 @@ class ForwardingMiddleware:
         Waits briefly for an election, then raises no_quorum. It returns the leader that just
         `failed` only if no other was elected in that time.
         """
-        raft = self._services.raft
+        raft = self._node.raft
         loop = asyncio.get_running_loop()
         give_up_s = loop.time() + LEADER_WAIT_SECONDS
         while not raft.is_leader:
@@ -301,7 +304,7 @@ class ForwardingMiddleware:
     async def _leads_soon(self) -> bool:
         """Waits for this node to take office if it was just elected, and returns whether it did.
         Workers connect as soon as they hear of the election."""
-        raft = self._services.raft
+        raft = self._node.raft
         if raft.leader_id != raft.node_id:
             return False
         with contextlib.suppress(ProblemError):

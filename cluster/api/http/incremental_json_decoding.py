@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from cluster.api.errors import ProblemError
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.services.base.errors import ProblemError
 
 CHUNK_BYTES = 64 << 10
 

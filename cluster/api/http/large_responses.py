@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from cluster.api.endpoint_framework import ApiRequest
+from cluster.api.http.endpoint_framework import ApiRequest
 
 LARGE_BYTES = 64 << 10  # Smaller responses never wait.
 MEMORY_DIVISOR = 32  # The responses share this part of the limit. Each has about three copies.
@@ -48,6 +48,6 @@ class LargeResponses:
 async def until_response_fits(call: ApiRequest[Any, Any], size: int) -> None:
     """Waits until the node may build a response of `size` bytes. aiohttp gives each request a task
     that ends when the response is sent."""
-    limit = call.services.vitals.memory.limit
+    limit = call.node.vitals.memory.limit
     if limit and size >= LARGE_BYTES:
-        await call.singleton(LargeResponses).admit(size, limit // MEMORY_DIVISOR)
+        await call.node.singletons.of(LargeResponses).admit(size, limit // MEMORY_DIVISOR)

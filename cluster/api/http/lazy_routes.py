@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 
 from aiohttp import web
 
-from cluster.actors.services_for_api import Services
-from cluster.api.endpoint_framework import EndpointHandler, RouteLocation, route_locations
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.endpoint_framework import EndpointHandler, RouteLocation, route_locations
 
 Group = tuple[str, int]
 
@@ -36,9 +36,9 @@ def _locations_by_group() -> dict[Group, list[RouteLocation]]:
 class LazyRoutes(web.AbstractResource):
     """All routes of one node, as a single aiohttp resource."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, node: NodeParts) -> None:
         super().__init__()
-        self._services = services
+        self._node = node
         self._unregistered = dict(_locations_by_group())
         self._router = web.UrlDispatcher()  # The application's own router is frozen at the start.
         self._handlers: dict[str, EndpointHandler] = {}  # by path
@@ -50,7 +50,7 @@ class LazyRoutes(web.AbstractResource):
 
     def _register(self, group: Group) -> None:
         for location in self._unregistered.pop(group, ()):
-            handler = EndpointHandler(location, self._services)
+            handler = EndpointHandler(location, self._node)
             self._handlers[location.path] = handler
             pattern = location.path.replace("}", ":[^/]+}")  # aiohttp's default excludes braces.
             for method in location.methods:

@@ -13,8 +13,8 @@ import msgspec
 from msgspec import inspect
 from multidict import MultiMapping
 
-from cluster.api.errors import ProblemError
-from cluster.api.http.request_body_decoding import pointer_and_message
+from cluster.services.base.decoding import pointer_and_message
+from cluster.services.base.errors import ProblemError
 from quorate.wire import decoders
 from quorate.wire.parsing.booleans import parse_boolean
 from quorate.wire.parsing.durations import parse_duration

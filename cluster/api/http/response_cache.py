@@ -14,7 +14,7 @@ from typing import NamedTuple
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler
 
-from cluster.api.access.principals import PRINCIPAL, Principal
+from cluster.services.access.principals import PRINCIPAL, Principal
 
 RESPONSES_MAX = 64
 BODY_BYTES_MAX = 256 << 10

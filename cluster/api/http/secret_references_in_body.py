@@ -11,8 +11,8 @@ import asyncio
 
 from aiohttp import web
 
-from cluster.api.errors import ProblemError
-from cluster.api.http.request_body_decoding import MSGPACK_TYPES, as_utf8, media_type
+from cluster.services.base.decoding import MSGPACK_TYPES, as_utf8, media_type
+from cluster.services.base.errors import ProblemError
 from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET, as_text_references
 

@@ -2,78 +2,21 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from cluster.actors.payloads.encryption_envelopes import parent_tenant
 from cluster.actors.payloads.tenant_key_cache import tenant_of
-from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.role_permissions import FINISH
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
-from cluster.api.errors import ProblemError
-from cluster.api.jobs.lookup_and_listing import parse_job_id, unknown_job
-from cluster.api.payload_store_name_prefixes import file_prefixes_of
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.machine import views
-from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
-from cluster.raft_state import RaftState
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.role_permissions import FINISH
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.job_ids import parse_job_id, unknown_job
+from cluster.services.base.parameters import Query
+from cluster.services.jobs.output_limits import OutputChecker
+from cluster.services.store.name_prefixes import file_prefixes_of
 from quorate.wire.large_value_store import ENCRYPTS_HEADER
-from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep_if_json
 from quorate.wire.workers import OutputLimitAnswer
 
-TOO_LARGE = "output_too_large"
-TOO_DEEP = "output_too_deep"
-CONSUMED_OUTPUT_BYTES_MAX = 4 << 20  # for an output that a later workflow step receives
-# Larger outputs go to the worker's external store, unless the cluster must read them.
-REFERENCE_FROM_BYTES = 1 << 20
-
 routes = Routes("jobs")
-
-
-class OutputRejection(NamedTuple):
-    """The reason why an output is rejected."""
-
-    code: str
-    message: str
-
-
-def output_rejection(output: bytes | None, bytes_max: int) -> OutputRejection | None:
-    """Returns the reason to reject an output, or None if the output is acceptable."""
-    if output is None:
-        return None
-    if len(output) > bytes_max:
-        message = f"the output has {len(output)} bytes; {bytes_max} are allowed (output_max_bytes)"
-        return OutputRejection(TOO_LARGE, f"{message}: start the worker with --large-outputs")
-    if is_too_deep_if_json(output):
-        return OutputRejection(
-            TOO_DEEP, f"the output is nested too deeply: {NESTED_MAX} levels are allowed"
-        )
-    return None
-
-
-class OutputChecker(NamedTuple):
-    """Checks the outputs of running jobs. An output that a later workflow step receives, such as a
-    list of 100,000 items, has a higher limit."""
-
-    raft: RaftState
-    bytes_max: int
-
-    def fault_of(self, job_id: int, output: bytes | None) -> OutputRejection | None:
-        fault = output_rejection(output, self.bytes_max)
-        if fault is None or fault.code != TOO_LARGE:
-            return fault
-        return output_rejection(output, self.bytes_max_of(job_id))
-
-    def bytes_max_of(self, job_id: int) -> int:
-        if is_output_consumed(self.raft.state, job_id):
-            return max(self.bytes_max, CONSUMED_OUTPUT_BYTES_MAX)
-        return self.bytes_max
-
-    def offload_threshold(self, job_id: int) -> int:
-        """Returns the size above which the worker should store the output externally."""
-        if is_output_inspected(self.raft.state, job_id):
-            return CONSUMED_OUTPUT_BYTES_MAX
-        if is_output_consumed(self.raft.state, job_id):
-            return REFERENCE_FROM_BYTES
-        return min(self.bytes_max, REFERENCE_FROM_BYTES)
 
 
 @routes.add(
@@ -86,19 +29,19 @@ class OutputChecker(NamedTuple):
 async def output_limit(call: ApiRequest[None, Query]) -> OutputLimitAnswer:
     """The job's worker uses the limit to decide whether to store the output externally. If the
     file must be encrypted, a worker without the header X-Quorate-Encrypts is refused."""
-    raft, job_id = call.services.raft, parse_job_id(call.path("job_id"))
+    raft, job_id = call.node.raft, parse_job_id(call.path("job_id"))
     view = views.job(raft.state, job_id)
     if view is None or not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
-    outputs = OutputChecker(raft, call.services.settings.output_max_bytes)
+    outputs = OutputChecker(raft, call.node.settings.output_max_bytes)
     tenants = tenant_of(view.spec.queue), parent_tenant(view.payload)
-    encrypt = call.services.data_keys.encrypts_files(*tenants)
+    encrypt = call.node.data_keys.encrypts_files(*tenants)
     if encrypt and ENCRYPTS_HEADER not in call.request.headers:
         raise ProblemError(
             "conflict",
             "the job's tenant is encrypted, and this worker cannot encrypt large outputs: upgrade "
             "the worker, and install quorate-scheduler[secrets] there",
         )
-    mark = file_prefixes_of(call.services).own
+    mark = file_prefixes_of(call.node).own
     threshold, bytes_max = outputs.offload_threshold(job_id), outputs.bytes_max_of(job_id)
     return OutputLimitAnswer(threshold, mark, encrypt, bytes_max)

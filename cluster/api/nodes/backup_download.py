@@ -10,19 +10,21 @@ from functools import partial
 
 from aiohttp import web
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
-from cluster.api.access.role_permissions import ADMIN
-from cluster.api.cell_coverage import Cells
-from cluster.api.endpoint_framework import HISTORY_HEADER, ApiRequest, Consistency, Query, Routes
-from cluster.api.errors import ProblemError
+from cluster.actors.node_parts import NodeParts
+from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE
+from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.consistency import read_barrier
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
+from cluster.api.http.errors import HISTORY_HEADER
 from cluster.api.http.sendfile_responses import send_file_parts
 from cluster.api.nodes.download_audit import audit_download
 from cluster.backup import BackupError
 from cluster.backup.raft_log_download import LogExport
 from cluster.backup.take_backup import OpenBackup, create_backup
 from cluster.backup.tar_format import tar_size
+from cluster.services.access.role_permissions import ADMIN
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.parameters import Consistency, Query
 from cluster.startup.consensus_settings import backup_folder_name
 from quorate.wire.parsing.job_fields import Instant
 
@@ -59,15 +61,15 @@ class LogQuery(Query, forbid_unknown_fields=True, frozen=True):
     problems=("backup_failed", "no_quorum"),
 )
 async def backup(call: ApiRequest[None, BackupQuery]) -> web.StreamResponse:
-    services, query = call.services, call.query
+    node, query = call.node, call.query
     if query.consistency == "linearizable":
-        await read_barrier(services)
+        await read_barrier(node)
         await call.request.app[AUTH_MIDDLEWARE].check_again(call.request)
     try:
         open_backup = await create_backup(
-            services.backups,
-            services.raft.state,
-            services.clock.now_ms(),
+            node.backups,
+            node.raft.state,
+            node.clock.now_ms(),
             with_history=query.history,
         )
     except BackupError as error:
@@ -107,12 +109,12 @@ async def backup(call: ApiRequest[None, BackupQuery]) -> web.StreamResponse:
 )
 async def node_log(call: ApiRequest[None, LogQuery]) -> web.StreamResponse:
     """`quorate bisect` reads this tar file. It contains payloads."""
-    services, since = call.services, call.query.since
-    folder = services.settings.backup_folder
-    backups = folder / backup_folder_name(services.raft.consensus) if folder is not None else None
+    node, since = call.node, call.query.since
+    folder = node.settings.backup_folder
+    backups = folder / backup_folder_name(node.raft.consensus) if folder is not None else None
     since_ms = since.timestamp() * 1000 if since is not None else None
     try:
-        export = await asyncio.to_thread(LogExport, services.settings.data, since_ms, backups)
+        export = await asyncio.to_thread(LogExport, node.settings.data, since_ms, backups)
     except BackupError as error:
         raise ProblemError("backup_failed", str(error)) from None
     with closing(export):
@@ -120,14 +122,14 @@ async def node_log(call: ApiRequest[None, LogQuery]) -> web.StreamResponse:
         headers = {"Content-Type": MEDIA, LOG_FROM_HEADER: str(export.from_ms)}
         response = web.StreamResponse(headers=headers)
         return await send_file_parts(
-            call.request, response, export.parts(), export.size, partial(_throttle_s, services)
+            call.request, response, export.parts(), export.size, partial(_throttle_s, node)
         )
 
 
-def _throttle_s(services: Services, sent: int) -> float:
+def _throttle_s(node: NodeParts, sent: int) -> float:
     """Returns the pause after sending `sent` bytes. It grows with the load, so jobs keep their
     pace."""
-    return sent / LOG_BYTES_PER_S * services.vitals.loop.load()
+    return sent / LOG_BYTES_PER_S * node.vitals.loop.load()
 
 
 @asynccontextmanager

@@ -13,16 +13,17 @@ from typing import Any, Literal
 import aiohttp
 import msgspec
 
+from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import KEY_HEADER, Keyring
-from cluster.api.access.role_permissions import NODE
-from cluster.api.cell_coverage import Cells
-from cluster.api.endpoint_framework import AUDIT_SECONDS, ApiRequest, Query, Routes
-from cluster.api.errors import ProblemError, no_leader
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import AUDIT_SECONDS, ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
-from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.audit.trail import Label, NoteAct
+from cluster.services.access.principals import KEY_HEADER, Keyring
+from cluster.services.access.proposing import propose
+from cluster.services.access.role_permissions import NODE
+from cluster.services.base.errors import ProblemError, no_leader
+from cluster.services.base.parameters import Query
 
 log = logging.getLogger("quorate.access")
 routes = Routes("cluster", cells=Cells.NODE)
@@ -48,9 +49,9 @@ class DownloadNotice(msgspec.Struct, forbid_unknown_fields=True):
 )
 async def record_download(call: ApiRequest[DownloadNotice, Query]) -> None:
     # An admin also has the right NODE, but must not write entries in the name of others.
-    if not Keyring.of(call.services).is_node_token(call.request.headers.get(KEY_HEADER, "")):
+    if not Keyring.of(call.node).is_node_token(call.request.headers.get(KEY_HEADER, "")):
         raise ProblemError("forbidden", "only the cluster's nodes may record a download")
-    await propose(call.services, call.body.command())
+    await propose(call.node, call.body.command())
 
 
 class _PendingEntries(set[asyncio.Task[None]]):
@@ -67,22 +68,22 @@ def audit_download(call: ApiRequest[Any, Any], kind: DownloadKind) -> None:
     log.info("%s at %s downloads this node's %s", caller, call.request.remote, kind)
     if not signer:
         return
-    notice = DownloadNotice(signer, kind, call.services.raft.node_id)
-    task = asyncio.create_task(_write_entry(call.services, call.request.app[SESSION], notice))
-    pending = call.singleton(_PendingEntries)
+    notice = DownloadNotice(signer, kind, call.node.raft.node_id)
+    task = asyncio.create_task(_write_entry(call.node, call.request.app[SESSION], notice))
+    pending = call.node.singletons.of(_PendingEntries)
     pending.add(task)
     task.add_done_callback(pending.discard)
 
 
 async def _write_entry(
-    services: Services, session: aiohttp.ClientSession, notice: DownloadNotice
+    node: NodeParts, session: aiohttp.ClientSession, notice: DownloadNotice
 ) -> None:
     try:
         async with asyncio.timeout(AUDIT_SECONDS):
-            if services.raft.is_leader:
-                await propose(services, notice.command())
+            if node.raft.is_leader:
+                await propose(node, notice.command())
             else:
-                await _send_to_leader(services, session, notice)
+                await _send_to_leader(node, session, notice)
     except Exception as error:  # Nobody awaits this task, so every failure must be logged here.
         log.warning(
             "the download of this node's %s by %s may be missing from the audit log: %s",
@@ -93,15 +94,15 @@ async def _write_entry(
 
 
 async def _send_to_leader(
-    services: Services, session: aiohttp.ClientSession, notice: DownloadNotice
+    node: NodeParts, session: aiohttp.ClientSession, notice: DownloadNotice
 ) -> None:
-    leader = services.raft.leader_http
+    leader = node.raft.leader_http
     if leader is None:
         raise no_leader()
     async with session.post(
         leader + PATH,
         json=msgspec.to_builtins(notice),
-        headers={KEY_HEADER: Keyring.of(services).node_token() or ""},
+        headers={KEY_HEADER: Keyring.of(node).node_token() or ""},
         allow_redirects=False,
     ) as response:
         response.raise_for_status()

@@ -3,23 +3,14 @@ it."""
 
 from __future__ import annotations
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.role_permissions import READ, RequiredPermission
-from cluster.api.cell_coverage import Cells
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
-from cluster.api.http.consistency import confirm_leadership
-from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
-from cluster.policy.load_shedding import STAGES
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
+from cluster.services.access.role_permissions import READ, RequiredPermission
+from cluster.services.base.parameters import ClusterQuery, Query
+from cluster.services.nodes import load_shedding as service
 from quorate.wire.load_shedding import OverloadRequest, OverloadView
 
 routes = Routes("cluster", cells=Cells.NODE)
-
-
-def _answer(services: Services) -> OverloadView:
-    overload = services.proposer.overload
-    text = "; ".join(STAGES[1 : overload.stage + 1]) or STAGES[0]
-    waited_s = round(overload.waited_s, 3)
-    return OverloadView(overload.stage, text, overload.forced is not None, waited_s)
 
 
 @routes.add(
@@ -29,7 +20,7 @@ def _answer(services: Services) -> OverloadView:
     need=READ,
 )
 async def get_overload(call: ApiRequest[None, ClusterQuery]) -> OverloadView:
-    return _answer(call.services)
+    return service.overload_view(call.node)
 
 
 @routes.add(
@@ -39,7 +30,4 @@ async def get_overload(call: ApiRequest[None, ClusterQuery]) -> OverloadView:
     need=RequiredPermission(("operate",), audit_action="decide on overload"),
 )
 async def set_overload(call: ApiRequest[OverloadRequest, Query]) -> OverloadView:
-    await confirm_leadership(call.proof)  # A deposed leader must not accept this.
-    call.services.proposer.overload.forced = call.body.stage
-    call.services.registry.wake()
-    return _answer(call.services)
+    return await service.set_overload(call.node, call.body, call.proof)

@@ -10,8 +10,8 @@ import msgspec
 from yarl import URL
 
 from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError, PeerUnreachableError
-from cluster.api.errors import PROBLEM_TYPE
 from cluster.api.http.connection_errors import describe_connection_error
+from cluster.api.http.errors import PROBLEM_TYPE
 from quorate.wire import decoders
 
 READING_PATH = "/v1/cluster/clock/reading"

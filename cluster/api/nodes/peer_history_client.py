@@ -19,13 +19,13 @@ from cluster.actors.history.gap_fetcher import (
     PeerHistoryError,
     PeerRequestError,
 )
-from cluster.api.access.principals import Keyring
 from cluster.api.http.tls import peer_ssl_context
 from cluster.clock import Clock
 from cluster.history import HistoryError
 from cluster.history.step_journals import Buffer, JournalCopies, mapped
 from cluster.history.transfer.gaps import LogCursor
 from cluster.raft_state import RaftState
+from cluster.services.access.principals import Keyring
 from cluster.settings import Settings
 from quorate.wire import decoders
 

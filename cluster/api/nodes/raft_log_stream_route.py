@@ -10,13 +10,14 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.maintenance.log_streaming_for_rehearsals import LogFeed, LogGoneError
-from cluster.api.access.principals import ANYBODY, PRINCIPAL
-from cluster.api.access.role_permissions import ADMIN
-from cluster.api.cell_coverage import Cells
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
-from cluster.api.errors import ProblemError
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.nodes.download_audit import audit_download
 from cluster.machine import views
+from cluster.services.access.principals import ANYBODY, PRINCIPAL
+from cluster.services.access.role_permissions import ADMIN
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.parameters import Query
 from quorate.wire.archived_log_format import MAGIC
 
 routes = Routes("cluster", cells=Cells.NODE)
@@ -46,8 +47,8 @@ async def follow_log(call: ApiRequest[None, FeedQuery]) -> web.StreamResponse:
     """The stream has the format of the log files that are kept beside backups, and contains
     payloads. It ends after ten minutes, or when the reader is too slow. To continue, send the last
     index as `after`."""
-    services = call.services
-    if services.log_readers >= READERS_MAX:
+    node = call.node
+    if node.log_readers >= READERS_MAX:
         raise ProblemError(
             "overloaded",
             f"{READERS_MAX} other clients already follow the Raft log of this node: try another "
@@ -56,10 +57,10 @@ async def follow_log(call: ApiRequest[None, FeedQuery]) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
     if call.request.method == "HEAD":  # A body would be read as the next response.
         return response
-    services.log_readers += 1
+    node.log_readers += 1
     try:
-        await services.raft.between_entries()
-        with LogFeed(services.raft, call.query.after) as feed:
+        await node.raft.between_entries()
+        with LogFeed(node.raft, call.query.after) as feed:
             audit_download(call, "log entries")
             await response.prepare(call.request)
             with contextlib.suppress(ConnectionError):
@@ -71,7 +72,7 @@ async def follow_log(call: ApiRequest[None, FeedQuery]) -> web.StreamResponse:
             "backup first, and continue from its index",
         ) from None
     finally:
-        services.log_readers -= 1
+        node.log_readers -= 1
     return response
 
 
@@ -80,7 +81,7 @@ async def _stream(
 ) -> None:
     loop = asyncio.get_running_loop()
     ends_s, chunk = loop.time() + STREAM_MAX_S, MAGIC
-    while not (call.services.draining or call.has_disconnected()) and loop.time() < ends_s:
+    while not (call.node.draining or call.has_disconnected()) and loop.time() < ends_s:
         try:
             async with asyncio.timeout(WRITE_TIMEOUT_S):
                 await response.write(chunk)
@@ -91,8 +92,5 @@ async def _stream(
         if feed.is_cut_off:
             return
         chunk = await feed.take(SILENT_S)
-        if (
-            PRINCIPAL.get() is ANYBODY
-            and views.access_activation(call.services.raft.state) is not None
-        ):
+        if PRINCIPAL.get() is ANYBODY and views.access_activation(call.node.raft.state) is not None:
             return  # The entry that turns keys on contains the secret that nodes authenticate with.

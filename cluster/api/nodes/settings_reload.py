@@ -7,12 +7,13 @@ import asyncio
 import aiohttp
 import msgspec
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import KEY_HEADER, Keyring
-from cluster.api.access.role_permissions import NODE, RequiredPermission
-from cluster.api.cell_coverage import Cells
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
+from cluster.services.access.principals import KEY_HEADER, Keyring
+from cluster.services.access.role_permissions import NODE, RequiredPermission
+from cluster.services.base.parameters import Query
 from quorate.wire import decoders
 from quorate.wire.cluster import NodeReload, ReloadAnswer
 
@@ -32,7 +33,7 @@ EMBEDDED = "the node is embedded, and gets its settings from its program: restar
 async def reload_settings(call: ApiRequest[None, Query]) -> ReloadAnswer:
     """Each member reloads independently. The status is 200 even if some members fail, so check
     each member's `error`."""
-    members = sorted(call.services.raft.addresses())
+    members = sorted(call.node.raft.addresses())
     results = await asyncio.gather(*(_reload_member(call, *member) for member in members))
     return ReloadAnswer(results)
 
@@ -45,13 +46,13 @@ async def reload_settings(call: ApiRequest[None, Query]) -> ReloadAnswer:
     local=True,
 )
 async def reload_node_settings(call: ApiRequest[None, Query]) -> NodeReload:
-    return await _reload_here(call.services)
+    return await _reload_here(call.node)
 
 
-async def _reload_here(services: Services) -> NodeReload:
-    if services.reloader is None:
-        return NodeReload(services.raft.node_id, error=EMBEDDED)
-    return await services.reloader.reload()
+async def _reload_here(node: NodeParts) -> NodeReload:
+    if node.reloader is None:
+        return NodeReload(node.raft.node_id, error=EMBEDDED)
+    return await node.reloader.reload()
 
 
 async def _reload_member(
@@ -59,8 +60,8 @@ async def _reload_member(
 ) -> NodeReload:
     try:
         async with asyncio.timeout(ANSWER_S):
-            if node_id == call.services.raft.node_id:
-                return await _reload_here(call.services)
+            if node_id == call.node.raft.node_id:
+                return await _reload_here(call.node)
             if url:
                 return await _ask_peer(call, node_id, url)
             reason = "it has not connected to the leader"
@@ -73,7 +74,7 @@ async def _reload_member(
 
 
 async def _ask_peer(call: ApiRequest[None, Query], node_id: str, url: str) -> NodeReload:
-    token = Keyring.of(call.services).node_token()
+    token = Keyring.of(call.node).node_token()
     headers = {KEY_HEADER: token} if token else {}
     session = call.request.app[SESSION]
     async with session.post(url + NODE_PATH, headers=headers, allow_redirects=False) as response:

@@ -7,10 +7,10 @@ import asyncio
 import aiohttp
 import msgspec
 
-from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import KEY_HEADER, Keyring
+from cluster.actors.node_parts import NodeParts
 from cluster.api.nodes.health import REPORT
-from cluster.api.problems.nodes import is_missing
+from cluster.services.access.principals import KEY_HEADER, Keyring
+from cluster.services.problems.nodes import is_missing
 from cluster.startup.consensus_settings import api_url
 from quorate.wire import decoders
 from quorate.wire.health import HealthAnswer
@@ -19,15 +19,15 @@ ANSWER_S = 3.0
 
 
 async def follower_warnings(
-    services: Services, session: aiohttp.ClientSession
+    node: NodeParts, session: aiohttp.ClientSession
 ) -> dict[str, dict[str, str]]:
     """Returns the warnings by node and id. A follower that refuses the request has none."""
-    raft = services.raft
+    raft = node.raft
     if not raft.is_leader:
         return {}
-    token = Keyring.of(services).node_token()
+    token = Keyring.of(node).node_token()
     headers = {KEY_HEADER: token} if token else {}
-    peers = [peer for peer in raft.consensus.peers() if not is_missing(services, peer)]
+    peers = [peer for peer in raft.consensus.peers() if not is_missing(node, peer)]
     answers = await asyncio.gather(*(_ask(session, api_url(peer.meta), headers) for peer in peers))
     return {peer.id: warnings for peer, warnings in zip(peers, answers, strict=True)}
 

@@ -1,7 +1,1 @@
-"""/v1/templates: versioned, parameterized definitions of jobs, schedules and workflows.
-
-A template has numbered versions, of which at most one is active. `validation_and_filling` validates
-a version and fills in its parameters. Each resulting job gets a tag that names its version.
-`job_migration` uses that tag to migrate waiting jobs and schedules to another version. A tenant
-that uses a shared template sees only its active version.
-"""
+"""/v1/templates: the routes for versioned, parameterized definitions."""

@@ -2,131 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Annotated, Any
-
-import msgspec
-from msgspec import Meta
-
-from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
-from cluster.actors.services_for_api import Services
-from cluster.api.access.payload_redaction import HIDDEN_FIELDS, USER_DATA_FIELDS, redacted_parameter
-from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.role_permissions import READ_TENANT
-from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.cell_coverage import Cells
-from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
-from cluster.api.http.request_body_decoding import encode_json, escape_pointer_segment
-from cluster.api.templates.lookup import find_own, version_of
-from cluster.api.templates.template_routes import PATH_PARAMETERS, TEMPLATE_PATH
-from cluster.api.templates.validation_and_filling import (
-    digest_among,
-    run_off_loop,
-    shown_content,
-    validated_content,
-)
-from cluster.machine.access import views as access_views
-from cluster.machine.templates import Template, templates
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import ApiRequest, Routes
+from cluster.api.templates.management import PATH_PARAMETERS, TEMPLATE_PATH
+from cluster.services.access.role_permissions import READ_TENANT
+from cluster.services.base.parameters import Query
+from cluster.services.templates import diffs as service
+from cluster.services.templates.diffs import TemplateDiffQuery
 from quorate.wire import templates as wire
-from quorate.wire.applications import DECLARED
-from quorate.wire.schedules import FieldChange
-from quorate.wire.template_digest import floats_to_ints
 
 routes = Routes("templates", PATH_PARAMETERS, cells=Cells.EACH)
-ABSENT = object()
-# Every change repeats its path, so a value below a longer path is reported as one change.
-POINTER_CHARACTERS_MAX = 200
-
-
-class TemplateDiffQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
-    """`before` and `after` are version numbers or tags. They default to the previously active
-    version and the active version."""
-
-    before: Annotated[str, Meta(max_length=128)] = ""
-    after: Annotated[str, Meta(max_length=128)] = ""
-
-
-def _changes(before: Any, after: Any, pointer: str = "") -> Iterator[FieldChange]:
-    """Yields one change per differing JSON path. Workflow steps are matched by id, not by
-    position."""
-    if (
-        isinstance(before, dict)
-        and isinstance(after, dict)
-        and len(pointer) <= POINTER_CHARACTERS_MAX
-    ):
-        for name in sorted({*before, *after}):
-            child_pointer = f"{pointer}/{escape_pointer_segment(name)}"
-            yield from _changes(before.get(name, ABSENT), after.get(name, ABSENT), child_pointer)
-    elif (
-        len(pointer) <= POINTER_CHARACTERS_MAX
-        and (old := _by_id(before))
-        and (new := _by_id(after))
-    ):
-        yield from _changes(old, new, pointer)
-    elif before is ABSENT or after is ABSENT or before != after:
-        yield FieldChange(pointer, None if before is ABSENT else before, _or_none(after))
-
-
-def _or_none(value: Any) -> Any:
-    return None if value is ABSENT else value
-
-
-def _by_id(value: Any) -> dict[str, Any]:
-    """Indexes a list by its items' ids. Returns {} unless every item has a distinct id."""
-    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
-        return {}
-    found = {each["id"]: each for each in value if isinstance(each.get("id"), str)}
-    return found if len(found) == len(value) else {}
-
-
-def diff_versions(before: bytes | None, after: bytes) -> list[FieldChange]:
-    """Diffs two versions. A key that may not see payloads gets their paths without the values."""
-    old = {} if before is None else msgspec.json.decode(before)
-    found = [*_changes(floats_to_ints(old), floats_to_ints(msgspec.json.decode(after)))]
-    if PRINCIPAL.get().sees_payloads:
-        return found
-    return [_hidden_change(each) for each in found]
-
-
-def _hidden_change(change: FieldChange) -> FieldChange:
-    """Removes values that end up in payloads from a change. The redaction middleware only hides
-    fields by name inside `before` and `after`, and does not read the path."""
-    segments = change.field.split("/")[1:]
-    if segments[0] != "parameters":
-        is_hidden = not (HIDDEN_FIELDS | USER_DATA_FIELDS).isdisjoint(segments)
-        return FieldChange(change.field) if is_hidden else change
-    if len(segments) > 2:
-        is_hidden = redacted_parameter({segments[2]: True})[segments[2]] is None
-        return FieldChange(change.field) if is_hidden else change
-
-    def hide(value: Any) -> Any:
-        if value is None:
-            return None
-        if len(segments) == 2:
-            return redacted_parameter(value)
-        return {name: redacted_parameter(each) for name, each in value.items()}
-
-    return FieldChange(change.field, hide(change.before), hide(change.after))
-
-
-def _previous_version(row: Template) -> int:
-    """Returns the number of the previously active version."""
-    numbers = [each.number for each in row.activations if each.number != row.active]
-    return next((number for number in reversed(numbers) if row.version(number)), row.active)
 
 
 @routes.add(
     "GET", f"{TEMPLATE_PATH}/diff", "Compare two versions of a template", need=READ_TENANT,
 )  # fmt: skip
 async def diff_template(call: ApiRequest[None, TemplateDiffQuery]) -> wire.TemplateDiff:
-    services, row = call.services, find_own(call.services, call.path("name"))
-    after = version_of(row, call.query.after)
-    before = version_of(row, call.query.before or str(_previous_version(row) or after.number))
-    texts = [encode_json(shown_content(services, row, each)) for each in (before, after)]
-    changes = await run_off_loop(sum(map(len, texts)), diff_versions, *texts)
-    return wire.TemplateDiff(
-        without_tenant(row.name), before.number, after.number, row.active, changes
-    )
+    return await service.diff_template(call.node, call.path("name"), call.query)
 
 
 @routes.add(
@@ -135,17 +27,7 @@ async def diff_template(call: ApiRequest[None, TemplateDiffQuery]) -> wire.Templ
 )  # fmt: skip
 async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.TemplateDiff:
     """The template is validated as it would be when stored."""
-    services, name = call.services, call.path("name")
-    row = templates(services.raft.state).find(with_tenant(name)) or Template(with_tenant(name))
-    content = await validated_content(services, call.body, call.raw, row)
-    digest = await digest_among(services, row, content)
-    active = row.version(row.active)
-    if active is not None and active.digest == digest:
-        return wire.TemplateDiff(name, active.number, active.number, active.number)
-    before = None if active is None else encode_json(shown_content(services, row, active))
-    stored_number = next((each.number for each in row.versions if each.digest == digest), 0)
-    changes = await run_off_loop(len(before or b"") + len(content), diff_versions, before, content)
-    return wire.TemplateDiff(name, row.active, stored_number, row.active, changes)
+    return await service.plan_template(call.node, call.path("name"), call.body, call.raw)
 
 
 @routes.add(
@@ -154,40 +36,4 @@ async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.T
 )  # fmt: skip
 async def compare_templates(call: ApiRequest[wire.CompareRequest, Query]) -> wire.ComparedTemplates:
     """Compares digests, so one small request covers all templates of a folder or an application."""
-    request = call.body
-    table = templates(call.services.raft.state)
-    differing = [
-        name
-        for name, digest in request.digests.items()
-        if _digest(table.find(with_tenant(name)), request.source) != digest
-    ]
-    only_stored = [
-        name
-        for row in _own_rows(call.services)
-        if (name := without_tenant(row.name)) not in request.digests
-        and _is_from_source(row, request.source)
-    ]
-    return wire.ComparedTemplates(differing, only_stored)
-
-
-def _digest(row: Template | None, source: str | None) -> str:
-    number = 0 if row is None else row.active if source is None else row.tags.get(source, 0)
-    version = None if row is None else row.version(number)
-    return "" if version is None else version.digest
-
-
-def _is_from_source(row: Template, source: str | None) -> bool:
-    """Returns whether the template comes from this source. None means a folder, which excludes
-    templates that applications declare."""
-    if source is not None:
-        return source in row.tags
-    return not any(tag.startswith(DECLARED) for tag in row.tags)
-
-
-def _own_rows(services: Services) -> list[Template]:
-    """Returns the caller's own templates. For a caller without a tenant, this excludes the tenants'
-    templates although it can see them."""
-    state, principal = services.raft.state, PRINCIPAL.get()
-    rows = templates(state).page(principal.prefix, "", wire.COMPARED_MAX)
-    other_tenants = set[str]() if principal.tenant else access_views.tenants(state) - {NO_TENANT}
-    return [row for row in rows if tenant_of(row.name) not in other_tenants]
+    return service.compare_templates(call.node, call.body)

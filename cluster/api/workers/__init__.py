@@ -3,7 +3,4 @@ scale workers.
 
 Both protocols only translate messages for the leader's `WorkerRegistry`. Each stream is a
 `WorkerConnection` with a `FrameQueue` for outgoing frames and a `ResultCommitter` for results.
-
-Invariant: a result is acknowledged only after it is committed. A worker resends every result that
-was not acknowledged.
 """

@@ -1,4 +1,4 @@
-"""The types of a key's role and tenant. `cluster/api/access/role_permissions.py` defines each
+"""The types of a key's role and tenant. `cluster/services/access/role_permissions.py` defines each
 role's rights."""
 
 from __future__ import annotations

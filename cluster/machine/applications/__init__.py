@@ -6,6 +6,6 @@ application's row records that it owns them.
 
 `DeployRelease` and `PromoteRelease` record which release is current. Until an application has a
 recorded release, the leader chooses the current version from the live workers. Either way, the
-leader works out what must change (`cluster.api.applications`), and one `SwitchVersion` applies all
-of that or nothing.
+leader works out what must change (`cluster.services.applications`), and one `SwitchVersion` applies
+all of that or nothing.
 """

@@ -1,5 +1,5 @@
 """The form in which the log carries the leader's decision about a repair, and the checksums with
-which a reducer finds out whether that decision is outdated. See `cluster.api.repairs`."""
+which a reducer finds out whether that decision is outdated. See `cluster.services.repairs`."""
 
 from __future__ import annotations
 

@@ -116,7 +116,7 @@ def attach_links(state: State, schedule_id: str, job_id: int) -> None:
 # Records which job options the request of a schedule left out.
 #
 # The state machine only stores this. The leader uses it to store the schedule again when the
-# declaration of its task changes: see `cluster.api.schedules.inherited_task_options`.
+# declaration of its task changes: see `cluster.services.schedules.inherited_task_options`.
 
 
 class ScheduleOmissions(Struct, array_like=True, frozen=True, gc=False):

@@ -7,7 +7,7 @@ more things:
   leader when it gets a countdown. That covers tasks which a stopping worker hands back, and tasks
   that are sent later, such as a retry or the rest of a chain.
 * After the broadcast, it has the leader cancel the pending jobs of these tasks. See
-  `cluster.api.broker.revocations`.
+  `cluster.services.broker.revocations`.
 """
 
 from __future__ import annotations

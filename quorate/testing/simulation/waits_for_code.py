@@ -13,7 +13,7 @@ from cluster.actors.applications.stopped_functions import next_try_ms
 from cluster.actors.applications.stored_work import ready_job_ids, withheld_lanes
 from cluster.actors.dispatch.missing_release_timeout import MissingReleaseMonitor
 from cluster.actors.dispatch.missing_step_timeout import MissingStepMonitor
-from cluster.api.applications.keeper import ApplicationKeeper
+from cluster.services.applications.keeper import ApplicationKeeper
 
 from .node_clock import NodeClock
 from .patch_running_loop import LEAP_S_MIN, NEVER

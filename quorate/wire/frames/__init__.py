@@ -36,7 +36,7 @@ SECRETS = "secrets"  # The worker resolves references to secrets in payloads.
 STORED = "stored"  # The worker resolves references to the external store in payloads.
 ENCRYPTED = "encrypted"  # The worker decrypts and encrypts the files of the external store.
 ALL_REPORTS = "all_reports"  # A polling worker reports the end of every attempt that it starts.
-# The worker runs Celery's tasks. Outputs in `done` name records: see `cluster.api.broker`.
+# The worker runs Celery's tasks. Outputs in `done` name records: see `cluster.services.broker`.
 BROKER = "broker"
 # After it was declared lost, the worker continues any attempt that it lists and is not told to
 # drop, even one for which a request has meanwhile got `stale_attempt`.

@@ -238,8 +238,8 @@ async def test_backup_failures_appear_in_the_status_and_the_metrics(tmp_path: Pa
     folder.touch()
     async with node_with(data, folder) as node, aiohttp.ClientSession() as session:
         await node.ready()
-        assert node.services.backup_scheduler is not None
-        await node.services.backup_scheduler.run_once()
+        assert node.parts.backup_scheduler is not None
+        await node.parts.backup_scheduler.run_once()
         for path in ("/v1/cluster", "/readyz?verbose"):
             async with session.get(f"http://{node.settings.http}{path}") as answer:
                 warnings = (await answer.json())["warnings"]

@@ -13,9 +13,9 @@ from acceptor_rig import JOB, Served, post
 from api_fakes import Api
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.access import auth_middleware
-from cluster.api.access.principals import Keyring
+from cluster.api.auth import auth_middleware
 from cluster.api.nodes.peer_history_client import PeerHistoryClient
+from cluster.services.access.principals import Keyring
 from quorate import AccessDenied, Client
 from quorate.clients.resources.workflows import Run
 
@@ -353,7 +353,7 @@ async def test_fast_connections_check_keys_too(served: Served) -> None:
 
 
 async def test_a_node_token_gives_access_to_history_but_not_to_jobs(api: Api) -> None:
-    node = api.node.services
+    node = api.node.parts
     keyring = Keyring.of(node)
     assert keyring.node_token() is None
     await opened(api)

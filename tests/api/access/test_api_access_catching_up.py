@@ -8,9 +8,8 @@ import msgspec
 import pytest
 from api_fakes import NOW_MS, Api, until
 
-from cluster.api.access import auth_middleware
-from cluster.api.access.api_keys_from_unapplied_log import changes_in, with_changes
-from cluster.api.access.principals import Keyring, new_secret
+from cluster.api.auth import auth_middleware
+from cluster.api.auth.api_keys_from_unapplied_log import changes_in, with_changes
 from cluster.api.http.forwarding import ForwardingMiddleware
 from cluster.api.nodes import raft_log_stream_route
 from cluster.consensus import read_only_views
@@ -18,6 +17,7 @@ from cluster.machine import cells, views
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import encode_entry
+from cluster.services.access.principals import Keyring, new_secret
 
 SECRET = new_secret("0")
 ADMIN = Key("0", SECRET.digest, "admin", sees_payloads=True)
@@ -87,7 +87,7 @@ async def test_a_reader_of_the_log_without_a_key_does_not_get_the_secret_of_the_
 def keyring_after(api: Api, *entries: bytes) -> Keyring:
     changes, _ = changes_in([*enumerate(entries)], epoch=2)
     source = type("Source", (), {"state": with_changes(api.node.raft.state, changes)})
-    return Keyring.of(api.node.services).with_state(source())
+    return Keyring.of(api.node.parts).with_state(source())
 
 
 async def test_unapplied_entries_count_only_if_the_state_machine_would_accept_them(
@@ -100,7 +100,7 @@ async def test_unapplied_entries_count_only_if_the_state_machine_would_accept_th
     assert not keyring_after(api, init).guest().rights
     signed = encode_entry(2, NOW_MS, [Signed("admin", msgspec.msgpack.encode(opened))], 0)
     assert keyring_after(api, signed).is_on
-    assert not Keyring.of(api.node.services).is_on
+    assert not Keyring.of(api.node.parts).is_on
 
 
 async def test_a_cell_has_the_unapplied_keys_that_it_copied_from_home(api: Api) -> None:
@@ -126,5 +126,5 @@ async def test_a_read_that_began_on_an_empty_node_is_withheld_if_the_keys_arrive
     monkeypatch.setattr(
         read_only_views, "is_empty", lambda _: not views.access_activation(api.node.raft.state)
     )
-    monkeypatch.setattr(api.node.services.metrics, "rendered", render_late)
+    monkeypatch.setattr(api.node.parts.metrics, "rendered", render_late)
     assert (await api("GET", "/metrics")).code == "not_ready"

@@ -10,11 +10,11 @@ from typing import Any, get_args
 import pytest
 from api_fakes import Api, serving
 
-from cluster.api.access import auth_middleware
-from cluster.api.access.role_permissions import ROLES, RequiredPermission
+from cluster.api.auth import auth_middleware
 from cluster.api.dashboard import job_count_event_stream
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.machine.access.api_keys import Role
+from cluster.services.access.role_permissions import ROLES, RequiredPermission
 
 HIDDEN = "a secret payload"
 NEEDS = {f"{row.method} {row.path}": row.need for row in TABLE}

@@ -10,7 +10,7 @@ import pytest
 from aiohttp import ServerDisconnectedError, WSMsgType, WSServerHandshakeError
 from api_fakes import Api, until
 
-from cluster.api.access import auth_middleware
+from cluster.api.auth import auth_middleware
 from quorate.wire.frames import SUBPROTOCOL
 
 OFFER = {

@@ -106,7 +106,7 @@ async def test_worker_activity_and_denied_requests_are_not_recorded(api: Api) ->
 async def test_a_request_about_many_jobs_is_one_entry(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.write_route_helpers.PART_JOBS", 2)
+    monkeypatch.setattr("cluster.services.jobs.submission.PART_JOBS", 2)
     dead = [await api.bury(payload={"n": n}) for n in range(5)]
     admin = await opened(api)
     asked = {"ids": ["999", *dead], "payload_merge": {"fixed": True}}
@@ -124,7 +124,7 @@ async def test_a_request_about_many_jobs_is_one_entry(
 async def test_an_entry_counts_all_requested_jobs_even_with_equal_payloads(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.many.replay_payload_patch.PART_JOBS", 2)
+    monkeypatch.setattr("cluster.services.jobs.replay_payload_patch.PART_JOBS", 2)
     dead = [await api.bury(payload={"n": 1}) for _ in range(5)]
     admin = await opened(api)
     await api("POST", "/v1/dlq/replay", {"ids": dead, "payload_merge": {"n": 2}}, **admin)

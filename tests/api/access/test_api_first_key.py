@@ -9,7 +9,7 @@ import pytest
 from acceptor_rig import Served, post
 from api_fakes import serving
 
-from cluster.api.access.bootstrap_admin_key import (
+from cluster.services.access.bootstrap_admin_key import (
     RECOVERY_KEY_SETTING,
     add_recovery_key,
     enable_access_control,
@@ -33,7 +33,7 @@ async def test_requests_are_refused_even_before_the_first_key_is_stored(tmp_path
         unready = await api("GET", "/readyz")
         assert unready.status == 503 and "first_key_known" in unready.json["detail"]
         async with asyncio.timeout(60):
-            await enable_access_control(api.node.services, read_first_key(file))
+            await enable_access_control(api.node.parts, read_first_key(file))
         assert (await api("GET", "/v1/jobs")).status == 401
         assert (await api("GET", "/readyz")).status == 200
         me = await api.get("/v1/access", **shown)
@@ -50,7 +50,7 @@ async def test_a_recovery_key_file_adds_an_admin_key(tmp_path: Path) -> None:
         await api("POST", "/v1/access/init", {})
         assert (await api("GET", "/v1/keys", **shown)).status == 401
         async with asyncio.timeout(60):
-            await add_recovery_key(api.node.services, read_first_key(file, RECOVERY_KEY_SETTING))
+            await add_recovery_key(api.node.parts, read_first_key(file, RECOVERY_KEY_SETTING))
         assert len((await api.get("/v1/keys", **shown))["items"]) == 2
 
 
@@ -61,8 +61,8 @@ async def test_a_recovery_key_with_the_id_of_another_key_is_reported(
     first.write_text(KEY)
     second.write_text("qrt_0_" + "7a" * 32)
     async with serving(tmp_path) as api, asyncio.timeout(60):
-        await enable_access_control(api.node.services, read_first_key(first))
-        await add_recovery_key(api.node.services, read_first_key(second, RECOVERY_KEY_SETTING))
+        await enable_access_control(api.node.parts, read_first_key(first))
+        await add_recovery_key(api.node.parts, read_first_key(second, RECOVERY_KEY_SETTING))
     assert "already has another key with the id 0" in caplog.text
     assert "qrt_$(openssl rand -hex 4)_" in caplog.text
 

@@ -9,8 +9,8 @@ import pytest
 from acceptor_rig import Served, post
 from tenants_rig import Tenants
 
-from cluster.api import checkins
-from cluster.api.access import quota_enforcement
+from cluster.services.access import quota_enforcement
+from cluster.services.alerts import checkins
 from quorate.cli.access.keys_and_tenants import QUOTA_FIELDS
 
 

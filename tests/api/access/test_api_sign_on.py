@@ -32,9 +32,9 @@ from joserfc.jwk import RSAKey
 from joserfc.jws import JWSRegistry
 from joserfc.registry import HeaderParameter
 
-from cluster.api.access import auth_middleware
-from cluster.api.access.oidc_token_verification import Issuers
+from cluster.api.auth import auth_middleware
 from cluster.machine.access.trusted_sso_issuers import SignOn
+from cluster.services.access.oidc_token_verification import Issuers
 
 PROVIDER = Path(__file__).parent / "provider"
 NOW_S = NOW_MS // 1000
@@ -135,7 +135,7 @@ async def closed(api: Api, issuer: Issuer) -> dict[str, str]:
 async def test_a_setting_lets_more_replicas_share_an_identity(
     api: Api, closed: dict[str, str], issuer: Issuer
 ) -> None:
-    services = api.node.services
+    services = api.node.parts
     services.settings = replace(services.settings, sign_on_keys_max=25)
     body = {"token": issuer.token(groups=["ops"])}
     ids = [(await api("POST", "/v1/access/login", body)).json["id"] for _ in range(26)]
@@ -218,7 +218,7 @@ async def test_new_keys_of_the_issuer_are_found_and_cannot_be_used_to_flood_it(
     for _ in range(3):
         assert (await api("POST", "/v1/access/login", asked)).status == 401
     assert issuer.asked == 1
-    monkeypatch.setattr("cluster.api.access.oidc_token_verification.AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr("cluster.services.access.oidc_token_verification.AGAIN_SECONDS", 0.0)
     assert (await api("POST", "/v1/access/login", asked)).status == 201
     assert issuer.asked == 2
 
@@ -236,7 +236,7 @@ async def test_nonstandard_token_headers_are_ignored(
 async def test_an_unsupported_signing_key_does_not_break_the_other_keys(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.access.oidc_token_verification.FRESH_SECONDS", 0.0)
+    monkeypatch.setattr("cluster.services.access.oidc_token_verification.FRESH_SECONDS", 0.0)
     rsa = issuer.keys["k1"].as_dict(private=False)
     issuer.odd_keys = [
         {"kty": "AKP", "alg": "ML-DSA-65", "pub": "x"}, {"kty": "EC", "crv": "P-999"},

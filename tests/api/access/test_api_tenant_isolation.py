@@ -15,7 +15,8 @@ from api_fakes import Api, serving
 from route_bodies import BODIES
 from tenants_rig import Tenants
 
-from cluster.api.access import payload_redaction, quota_enforcement
+from cluster.api.auth import payload_redaction
+from cluster.services.access import quota_enforcement
 from quorate.wire.parsing import secret_references_in_requests as markers
 
 VICTIMS = [f"t{n}" for n in range(9)]

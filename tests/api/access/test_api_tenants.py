@@ -11,7 +11,7 @@ import pytest
 from acceptor_rig import Served, post
 from tenants_rig import Tenants
 
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 
 NEEDS = {f"{row.method} {row.path}": row.need for row in TABLE}
 SECRET = "blue's secret"

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 from api_fakes import Api, serving
 
-from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
-from cluster.api.access.bootstrap_admin_key import (
+from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE
+from cluster.machine.access.key_activity import REVOKED_RETENTION_MS
+from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
+from cluster.services.access.bootstrap_admin_key import (
     LEVEL_POLL_S,
     WORKER_KEY_SETTING,
     add_worker_key,
     read_first_key,
 )
-from cluster.machine.access.key_activity import REVOKED_RETENTION_MS
-from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.startup.preflight import NodeStartError
 from quorate import Client, Context, Scheduler, Worker
 from quorate.testing import local_node
@@ -32,7 +32,7 @@ def written(file: Path, key: str) -> Path:
 
 async def start_with_file(api: Api, folder: Path) -> asyncio.Task[None]:
     key = read_first_key(written(folder / "worker.key", WORKER_KEY), WORKER_KEY_SETTING)
-    task = asyncio.create_task(add_worker_key(api.node.services, key))
+    task = asyncio.create_task(add_worker_key(api.node.parts, key))
     await asyncio.sleep(1)
     return task
 

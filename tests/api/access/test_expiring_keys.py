@@ -26,7 +26,7 @@ async def test_a_key_is_reported_near_its_end_while_it_is_used(api: Api, tenants
     (text,) = await problems(tenants)
     assert text.startswith("API key k (")
     assert (await problems(tenants, "red"), await problems(tenants, "blue")) == ([text], [])
-    assert b'quorate_key_expires_in_seconds{key="' in api.node.services.metrics.render()
+    assert b'quorate_key_expires_in_seconds{key="' in api.node.parts.metrics.render()
     api.node.wall.advance(301_000)
     assert await problems(tenants) == []
 

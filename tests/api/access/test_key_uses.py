@@ -9,8 +9,8 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Headers, Tenants
 
-from cluster.api.access.caller_address import CALLER_HEADER, _signed
-from cluster.api.access.key_use_reporting import PATH, REPORT_INTERVAL_S
+from cluster.api.auth.key_use_reporting import PATH, REPORT_INTERVAL_S
+from cluster.api.http.caller_address import CALLER_HEADER, _signed
 from cluster.machine.access import key_activity
 from cluster.machine.access.key_activity import LastUses, RevokedKeys, StoreKeyUses
 
@@ -63,7 +63,7 @@ async def test_a_new_address_shows_at_once_and_is_stored_hourly(api: Api, tenant
     api.node.wall.advance(HOUR_MS)
     await asyncio.sleep(HOUR_MS / 1000)
     assert stored_addresses(api, key) == ["192.0.2.1", "192.0.2.3"]
-    assert id_of(key) not in api.node.services.key_sightings.uses
+    assert id_of(key) not in api.node.parts.key_sightings.uses
     assert (await listed(tenants, key))["last_used_at"] == used_at
     assert api.node.raft.state.tables.keys.cache_token is cache_token
 
@@ -89,11 +89,11 @@ async def test_a_revoked_key_is_reported_while_it_is_presented(api: Api, tenants
     assert await notices(tenants, "red") == [text]
     assert await notices(tenants, "blue") == await notices(tenants, "viewer") == []
     metric = f'quorate_ended_key_presented{{key="{id_of(key)}"}} 1'.encode()
-    assert metric in api.node.services.metrics.render()
+    assert metric in api.node.parts.metrics.render()
 
     api.node.wall.advance(901_000)
     assert await notices(tenants) == []
-    assert metric not in api.node.services.metrics.render()
+    assert metric not in api.node.parts.metrics.render()
 
 
 async def test_the_digest_of_a_revoked_key_is_kept_for_30_days(api: Api, tenants: Tenants) -> None:
@@ -126,7 +126,7 @@ async def test_wrong_keys_grow_no_table(api: Api, tenants: Tenants) -> None:
     for key_id in (id_of(valid), id_of(revoked), "0123456789ab", ""):
         wrong = {"Authorization": f"Bearer qrt_{key_id}_{'0' * 64}"}
         assert await use_from(api, wrong, "192.0.2.7") == 401
-    sightings = api.node.services.key_sightings
+    sightings = api.node.parts.key_sightings
     assert not sightings.refusals
     assert sightings.uses.keys() <= {id_of(key) for key in tenants.keys.values()}
     assert not any("0" * 64 in str(each) for each in sightings.recent)

@@ -8,7 +8,7 @@ import logging
 import pytest
 from tenants_rig import Tenants
 
-from cluster.api.access import refusal_log
+from cluster.api.auth import refusal_log
 
 
 async def test_a_flood_of_refusals_is_counted_and_hides_no_other_caller(

@@ -15,8 +15,9 @@ from dashboard_shop import ask
 
 from cluster import Node, Settings
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.jobs.dead_letters import dead_letter_routes
-from cluster.api.jobs.many import bulk_cancel_retry_status
+from cluster.services.bulk import cancel_retry_status
+from cluster.services.dead_letters import operations
+from cluster.services.jobs import bulk_selection
 from quorate import Client
 from quorate.testing import free_port
 from quorate.wire.bulk_operations import IDS_MAX
@@ -83,7 +84,7 @@ async def test_one_cause_of_many_is_found_fixed_and_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # At either size, the replay takes more than one request.
-    for module in (dead_letter_routes, bulk_cancel_retry_status):
+    for module in (operations, cancel_retry_status, bulk_selection):
         monkeypatch.setattr(module, "IDS_MAX", nightly.size(2_000, IDS_MAX))
     fixed, others = 25_000 // DIVISOR, 15_000 // DIVISOR
     async with node_of(tmp_path) as (node, url), Client([url]) as client:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from browser import IN_SHARED_BROWSER, browsing, expect
 
-from cluster.api.jobs.many import argument_search
+from cluster.services.bulk import argument_search
 from quorate import Client
 from quorate.testing import local_node
 

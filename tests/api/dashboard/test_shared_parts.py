@@ -8,7 +8,7 @@ import pytest
 from dashboard_actions import CASES, dashboard_routes
 
 from cluster.api.dashboard.static_pages import STATIC
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from quorate.wire.durable_values import DECISIONS, REFUSED_RESULT
 
 LIBRARIES = {"preact.js", "hooks.js", "htm.js", "lossless-json.js"}

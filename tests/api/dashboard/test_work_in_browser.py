@@ -76,8 +76,9 @@ async def test_a_replay_continues_after_a_part_in_which_every_job_conflicts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The two newest dead letters fill one request, and other jobs hold their unique keys."""
-    monkeypatch.setattr("cluster.api.jobs.dead_letters.dead_letter_routes.IDS_MAX", 2)
-    monkeypatch.setattr("cluster.api.jobs.many.bulk_cancel_retry_status.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.services.dead_letters.operations.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.services.jobs.bulk_selection.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.services.bulk.cancel_retry_status.IDS_MAX", 2)
     keys = [{}, *({"unique_key": key, "unique_ttl_seconds": 0} for key in "ab")]
     async with shop_node() as url, Client([url]) as client:
         async with Worker(application(url), nodes=[url], grace=0):

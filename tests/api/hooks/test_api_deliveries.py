@@ -14,8 +14,8 @@ import pytest
 from api_fakes import Answer, Api, continuing
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.hooks.webhook_routes import DEDUPLICATION_MS
 from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.services.hooks.webhooks import DEDUPLICATION_MS
 
 SECRET = "known to the sender"
 BEARER = {"Authorization": f"Bearer {SECRET}"}

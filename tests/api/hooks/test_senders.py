@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from multidict import CIMultiDict
 
-from cluster.api.hooks.provider_signatures import (
+from cluster.services.hooks.provider_signatures import (
     IncomingWebhook,
     VerificationError,
     verify_delivery,
 )
-from cluster.api.hooks.webhook_body_parsing import parse_webhook_body
+from cluster.services.hooks.webhook_body_parsing import parse_webhook_body
 
 SLACK = (
     "token=xyzz0WbapA4vBCDEFasx0q6G&team_id=T1DC2JH3J&team_domain=testteamnow&"

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from api_fakes import ScriptedNode
 
-from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
 from cluster.vitals import Vitals
 
 JOB = {"name": "t"}
@@ -23,7 +23,7 @@ class Served:
     """A node behind its acceptor; each client has a connection of its own."""
 
     def __init__(self, node: ScriptedNode, acceptor: Acceptor) -> None:
-        self.vitals = node.services.vitals
+        self.vitals = node.parts.vitals
         self.url = f"http://127.0.0.1:{acceptor.port}"
         self.clients: list[aiohttp.ClientSession] = []
 
@@ -44,7 +44,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     runner = web.AppRunner(node.app, access_log=None)
     await runner.setup()
     assert runner.server is not None
-    acceptor = Acceptor(node.services, runner.server)
+    acceptor = Acceptor(node.parts, runner.server)
     await acceptor.open("127.0.0.1", 0)
     served = Served(node, acceptor)
     yield served

@@ -13,8 +13,8 @@ from acceptor_rig import JOB, Served, post
 from api_fakes import until
 
 from cluster.api.http import connection_timeouts
-from cluster.api.http.fast_connection import KEEP_ALIVE_S
-from cluster.api.route_table import TABLE
+from cluster.api.http.connection_timeouts import KEEP_ALIVE_S
+from cluster.api.http.route_table import TABLE
 from quorate.wire.frames import SUBPROTOCOL
 
 GET = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"

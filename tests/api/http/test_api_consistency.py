@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from cluster.api.endpoint_framework import ReadQuery
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.consensus import PeerStatus, ReadFailure
 from cluster.history import HistoryError
+from cluster.services.base.parameters import ReadQuery
 
 LEVELS = ["stale", "leader", "linearizable"]
 LOCAL = {"/livez", "/readyz", "/metrics", "/docs", "/docs/{file}", "/openapi.json"}
@@ -145,8 +145,8 @@ async def test_a_job_missing_from_one_history_is_found_in_another(pair, asked):
     assert (await leader("POST", f"/v1/jobs/{job_id}/cancel")).status == 200
     follower.node.raft.state = leader.node.raft.state
     if asked == "leader":
-        follower.node.services.history = leader.node.history
-        leader.node.services.history = Nothing()
+        follower.node.parts.history = leader.node.history
+        leader.node.parts.history = Nothing()
     for path in (f"/v1/jobs/{job_id}", f"/v1/jobs/{job_id}/timeline", f"/jobs/{job_id}"):
         for level in ("linearizable", "leader"):
             answer = await lacking("GET", f"{path}?consistency={level}")
@@ -164,14 +164,14 @@ async def test_another_node_answers_while_a_history_cannot_be_read(pair):
     job_id = await leader.submit()
     await leader("POST", f"/v1/jobs/{job_id}/cancel")
     follower.node.raft.state = leader.node.raft.state
-    follower.node.services.history = leader.node.history
-    leader.node.services.history = Unreadable()
+    follower.node.parts.history = leader.node.history
+    leader.node.parts.history = Unreadable()
     for asked in pair:
         for path in (f"/v1/jobs/{job_id}", f"/v1/jobs/{job_id}/timeline"):
             assert (await asked("GET", path)).status == 200, path
         listed = await asked.get("/v1/jobs?status=cancelled")
         assert [job["job_id"] for job in listed["items"]] == [job_id]
-    follower.node.services.history = Unreadable()
+    follower.node.parts.history = Unreadable()
     answer = await leader("GET", f"/v1/jobs/{job_id}")
     assert (answer.status, answer.code) == (503, "history_unavailable")
 

@@ -18,8 +18,8 @@ from acceptor_rig import JOB, RawClient, Served, post
 from aiohttp import web
 from api_fakes import ScriptedNode
 
-from cluster.api.access import quota_enforcement
 from cluster.history import HistoryError
+from cluster.services.access import quota_enforcement
 
 BATCH = "/v1/jobs/batch"
 LIVE = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
@@ -167,7 +167,7 @@ async def test_the_quota_of_a_tenant_holds_on_every_path(doors: Doors) -> None:
         answers = await doors.through(door, request)
         assert [status for status, _, _ in answers][-2:] == [201, 429], door
         assert b"quota jobs of" in answers[-1][2]
-    assert not doors.leader.node.services.quota_reservations._counts
+    assert not doors.leader.node.parts.quota_reservations._counts
 
 
 async def test_a_queue_limit_holds_for_concurrent_fast_connections(
@@ -181,7 +181,7 @@ async def test_a_queue_limit_holds_for_concurrent_fast_connections(
         client.send(post(b"[%b,%b]" % (JOB, JOB), path=BATCH))
     assert sorted([(await client.answer())[0] for client in clients]) == [201] * 2 + [429] * 7
     assert doors.leader.acceptor.submitted_total == 2
-    assert not doors.leader.node.services.quota_reservations._counts
+    assert not doors.leader.node.parts.quota_reservations._counts
 
 
 async def test_a_repeated_batch_is_counted_once_on_every_path(
@@ -205,8 +205,12 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
         raise HistoryError("the disk fails")
 
     monkeypatch.setattr("cluster.machine.views.job", lambda *asked: None)
-    monkeypatch.setattr("cluster.api.jobs.new_job_answer.NewJobAnswers.encode", lambda *asked: None)
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.find_job_in_any_queue", unreadable)
+    monkeypatch.setattr(
+        "cluster.api.fast_connections.new_job_answer.NewJobAnswers.encode", lambda *asked: None
+    )
+    monkeypatch.setattr(
+        "cluster.services.jobs.lookup_and_listing.find_job_in_any_queue", unreadable
+    )
     for door in ("ordinary", "fast", "follower"):
         ((status, _, body),) = await doors.through(door, post())
         assert (status, b"outcome_unknown" in body) == (504, True), door

@@ -9,7 +9,7 @@ import pytest
 from acceptor_rig import JOB, Served, post
 from api_fakes import until
 
-from cluster.api.http import fast_connection
+from cluster.api.fast_connections import fast_connection
 from cluster.api.http.minimal_http import parse_submission_head
 from cluster.consensus import ProposalOutcome
 

@@ -10,7 +10,7 @@ import pytest
 from acceptor_rig import Served, post
 from api_fakes import until
 
-from cluster.api.http.fast_routes import FAST_ROUTES, FastRoutes
+from cluster.api.fast_connections.fast_routes import FAST_ROUTES, FastRoutes
 from cluster.consensus import ProposalOutcome, ReadFailure
 
 RECORDS, BROADCASTS = "/v1/broker/records", "/v1/broker/broadcasts"
@@ -130,7 +130,7 @@ async def test_a_countdown_is_submitted_once_and_cancelled_if_it_is_revoked(
         await ask(served, REVOCATIONS, {"task_ids": [task_id]})
         await send(task_id, task_id, *headers)
     assert served.acceptor.submitted_total == (1 if headers else 4)
-    jobs = served.node.services.raft.state.tables.jobs
+    jobs = served.node.parts.raft.state.tables.jobs
     # The jobs 2 and 4 are cancelled, and 3 and 5 are their notices.
     assert [job_id for job_id in range(1, 9) if jobs.get(job_id) is not None] == [1, 3, 5]
 

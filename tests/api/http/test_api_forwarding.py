@@ -11,7 +11,7 @@ from api_fakes import serving, until
 
 from cluster.api.http import forwarding
 from cluster.api.http.forwarding import ForwardingMiddleware
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.consensus.read_only_views import RaftHealth
 from quorate.testing import free_port
 
@@ -138,8 +138,8 @@ async def test_a_request_is_forwarded_if_leadership_moves_while_it_runs(pair):
         old.follow("b", follower.url)
         return submit(group)
 
-    submit = leader.node.services.submissions.submit
-    leader.node.services.submissions.submit = refuse
+    submit = leader.node.parts.submissions.submit
+    leader.node.parts.submissions.submit = refuse
     answer = await leader("POST", "/v1/jobs", {**T, "payload": "kept"})
     assert answer.status == 201
     assert follower.node.raft.state.tables.jobs[1].payload == b'"kept"'

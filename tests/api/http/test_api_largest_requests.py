@@ -22,7 +22,7 @@ from bench.extreme_requests import ROWS, Ask, asks
 from bench.loop import send, send_frame
 from bench.many_objects import fill
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.consensus.replication import applier
 from quorate.node import Node, Settings
 from quorate.testing import free_port

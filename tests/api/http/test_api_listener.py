@@ -18,7 +18,7 @@ import pytest
 import uvloop
 from yarl import URL
 
-from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
 from cluster.api.http.listener import BATCH_MAX, ApiListener
 from quorate.cli.access.certificates import issue, make_authority
 from quorate.testing import local_node

@@ -4,10 +4,10 @@ import pytest
 
 from cluster.actors.errors import Overloaded
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.jobs import write_route_helpers
-from cluster.api.jobs.many import bulk_cancel_retry_status
 from cluster.machine import views
 from cluster.machine.undo.commands import BeginUndo
+from cluster.services.bulk import cancel_retry_status
+from cluster.services.jobs import bulk_selection, submission
 
 
 @pytest.fixture(params=["few", "many"])
@@ -61,7 +61,8 @@ async def test_pages_join_live_dead_and_finished_jobs_newest_first(api, node):
 
 async def test_a_page_ends_where_its_answer_would_get_too_large(api, node, monkeypatch):
     """`next_cursor` leads to the rest. A job that exceeds the limit alone gets its own page."""
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 1_000)
+    monkeypatch.setattr("cluster.services.jobs.lookup_and_listing.PAGE_BYTES_MAX", 1_000)
+    monkeypatch.setattr("cluster.services.base.pagination.PAGE_BYTES_MAX", 1_000)
     sizes = [10, 400, 400, 400, 3_000, 10]
     everything = [int(await api.submit(payload="x" * size)) for size in sizes]
     page = await api.get("/v1/jobs?limit=50")
@@ -77,7 +78,8 @@ async def test_a_page_ends_where_its_answer_would_get_too_large(api, node, monke
 
 
 async def test_pages_of_workers_and_schedules_are_limited_in_size_too(api, monkeypatch):
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 6_000)
+    monkeypatch.setattr("cluster.services.jobs.lookup_and_listing.PAGE_BYTES_MAX", 6_000)
+    monkeypatch.setattr("cluster.services.base.pagination.PAGE_BYTES_MAX", 6_000)
     for n, tasks in enumerate((1, 600, 600, 1, 1)):
         offer = {"speaks": [], "name": str(n), "tasks": [f"task-{i}" for i in range(tasks)]}
         assert (await api("POST", "/v1/workers", offer)).status == 201
@@ -147,8 +149,8 @@ async def test_bulk_by_ids_answers_each(api):
 
 @pytest.mark.usefixtures("amount")
 async def test_bulk_by_filter_works_in_rounds(api, monkeypatch):
-    monkeypatch.setattr(bulk_cancel_retry_status, "IDS_MAX", 3)
-    monkeypatch.setattr(bulk_cancel_retry_status, "IDS_MAX", 3)
+    monkeypatch.setattr(bulk_selection, "IDS_MAX", 3)
+    monkeypatch.setattr(cancel_retry_status, "IDS_MAX", 3)
     for _ in range(5):
         await api.submit(tags=["old"])
     keep = await api.submit()
@@ -244,13 +246,13 @@ async def test_stats_are_the_same_on_the_path_for_many_queues(api, monkeypatch):
     for queue in ("a", "b", "b"):
         await api.submit(queue=queue)
     few = await api.get("/v1/stats")
-    monkeypatch.setattr("cluster.api.nodes.counts_and_metrics.QUEUES_MANY", 1)
+    monkeypatch.setattr("cluster.services.nodes.counts_and_metrics.QUEUES_MANY", 1)
     assert await api.get("/v1/stats") == await api.get("/stats") == few
     assert (few["queue_length"], few["queues"]["b"]["ready"]) == (3, 2)
 
 
 async def test_a_partly_applied_bulk_request_is_an_unknown_outcome(api, monkeypatch):
-    monkeypatch.setattr(write_route_helpers, "PART_JOBS", 1)
+    monkeypatch.setattr(submission, "PART_JOBS", 1)
     ids = [await api.submit(), await api.submit()]
     propose, asked = api.node.proposer.propose, []
 

@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api
 from route_bodies import BODIES
 
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 
 NAMES = {"name", "key", "value", "schedule_id", "key_id", "secret", "ending", "tag"}
 NUMBERS = {"job_id": "1", "worker_id": "w1", "workflow_id": "1", "backfill_id": "1", "file": "x",

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from acceptor_rig import RawClient, post
 
-from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.http.fast_connection import FastConnections
-from cluster.api.jobs import validated_options_cache
-from cluster.api.merging import busy_signal, follower, leader
+from cluster.api.fast_connections import validated_options_cache
+from cluster.api.fast_connections.fast_connection import FastConnections
+from cluster.api.fast_connections.merging import busy_signal, follower, leader
 from cluster.machine import views
 from cluster.node import Node
+from cluster.services.access.decryption import decrypt_payload
 from cluster.startup import consensus_settings
 from quorate import Client
 from quorate.wire.cluster import SPREAD_HEADER
@@ -172,7 +172,7 @@ async def test_text_in_a_merged_payload_refers_to_no_secret(
     text = b'{"name":"t","payload":"secret://stripe"}'
     answers = await pair.together([submission(job) for job in (JOB, text, JOB)])
     job = views.job(pair.leader.raft.state, int(answers[1][2]["ids"][0]))
-    assert decrypt_payload(pair.leader.services, job.payload) == rb'"secret\u003a//stripe"'
+    assert decrypt_payload(pair.leader.parts, job.payload) == rb'"secret\u003a//stripe"'
 
 
 @pytest.mark.slow
@@ -206,7 +206,7 @@ async def test_payloads_are_encrypted_and_keep_their_trace(pair: Pair) -> None:
         stored = pair.leader.raft.state.tables.jobs[int(job["id"])].payload
         traced = with_traceparent(b'"private %d"' % n, f"00-{'a' * 32}-{'b' * 16}-01")
         assert b"private" not in stored and job["payload"] == f"private {n}"
-        assert decrypt_payload(pair.leader.services, stored) == traced
+        assert decrypt_payload(pair.leader.parts, stored) == traced
 
 
 @pytest.mark.slow
@@ -317,7 +317,7 @@ def any_number_is_many(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def set_load(node: Node, load: float) -> None:
-    node.services.vitals.loop.load = lambda: load
+    node.parts.vitals.loop.load = lambda: load
     signal = node.serving._acceptor.busy
     signal._samples_left = 0
     signal.sample()
@@ -340,7 +340,7 @@ async def test_the_signal_needs_both_load_and_many_submissions(
 ) -> None:
     monkeypatch.setattr(busy_signal, "SILENT_MS", 60_000)
     monkeypatch.setattr(busy_signal, "KEEP_SAMPLES", 2)
-    signal, is_on = busy_signal.BusySignal(pair.leader.services, FastConnections()), []
+    signal, is_on = busy_signal.BusySignal(pair.leader.parts, FastConnections()), []
     for load, waiting in ((1, 8), (0.5, 200), (1, 40), (0.2, 20), (0.2, 20), (1, 8), (1, 8)):
         set_load(pair.leader, load)
         signal.add_merged(waiting)
@@ -357,7 +357,7 @@ async def test_waiting_connections_start_the_signal(
     for name, value in (("SILENT_MS", 60_000), ("START_WAITING", 4), ("KEEP_SAMPLES", 1_000)):
         monkeypatch.setattr(busy_signal, name, value)
     set_load(pair.leader, 1)
-    batcher, calls = pair.leader.services.submissions, list[Any]()
+    batcher, calls = pair.leader.parts.submissions, list[Any]()
     with monkeypatch.context() as patched:
         patched.setattr(batcher, "submit_each", lambda *given: calls.append(given))
         answers = asyncio.gather(*(pair.ask(pair.leader, submission()) for _ in range(4)))

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.api import msgpack_to_json
-from cluster.api.errors import ProblemError
-from cluster.api.msgpack_to_json import to_json
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.services.base import msgpack_to_json
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.msgpack_to_json import to_json
 
 
 def some_value(rng: random.Random, depth: int) -> Any:

@@ -12,12 +12,12 @@ import pytest
 from acceptor_rig import RawClient, Served, post
 from api_fakes import until
 
-from cluster.api.http import fast_connection_acceptor, fast_result_waits
-from cluster.api.jobs import validated_options_cache as one
-from cluster.api.jobs.lookup_and_listing import fetch_job_response, public_id_of
-from cluster.api.jobs.new_job_answer import NewJobAnswers
+from cluster.api.fast_connections import fast_connection_acceptor, fast_result_waits
+from cluster.api.fast_connections import validated_options_cache as one
+from cluster.api.fast_connections.new_job_answer import NewJobAnswers
 from cluster.machine.commands import AssignJobs, RegisterWorker, RemoveWorker
 from cluster.machine.shared_value_types import WorkerSpec
+from cluster.services.jobs.lookup_and_listing import fetch_job_response, public_id_of
 from quorate import Client
 
 ORDINARY = "X-Nobody-Knows: this"

@@ -13,8 +13,8 @@ import pytest
 from api_fakes import Api, serving
 from route_bodies import BODIES, DAYS, MEMBER, NEVER
 
-from cluster.api.endpoint_framework import Endpoint
-from cluster.api.route_table import TABLE
+from cluster.api.http.endpoint_framework import Endpoint
+from cluster.api.http.route_table import TABLE
 from cluster.consensus import MembershipError, ProposalOutcome, ReadFailure, TransferError
 
 NEW = 1000  # the log index of the new leader, far beyond the old one's

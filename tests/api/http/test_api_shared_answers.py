@@ -8,8 +8,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
-from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.http.response_cache import ResponseCache
+from cluster.services.access.principals import ANYBODY, PRINCIPAL
 
 OLD = {"Cache-Control": "max-age=1"}
 

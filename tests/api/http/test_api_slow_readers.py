@@ -13,7 +13,7 @@ from acceptor_rig import Served, post
 from api_fakes import until
 
 from cluster.api.http import connection_timeouts
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 
 pytestmark = pytest.mark.real
 
@@ -62,7 +62,8 @@ async def slow_reader(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWr
 async def test_slow_readers_of_any_list_cost_a_page_each(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", PAGE_BYTES)
+    monkeypatch.setattr("cluster.services.jobs.lookup_and_listing.PAGE_BYTES_MAX", PAGE_BYTES)
+    monkeypatch.setattr("cluster.services.base.pagination.PAGE_BYTES_MAX", PAGE_BYTES)
     await fill(served)
     assert {"/v1/jobs", "/v1/dlq", "/v1/schedules", "/v1/workers", "/v1/queues"} <= set(LISTS)
     other = await served.connect()

@@ -19,7 +19,7 @@ async def test_submissions_go_to_the_next_leader_when_a_node_stops(
     (tmp_path / "stopping").mkdir()
     port = free_port()
     node = ScriptedNode(tmp_path / "stopping", http=f"127.0.0.1:{port}")
-    serving = ApiServers(node.services, on_fatal=print)
+    serving = ApiServers(node.parts, on_fatal=print)
     await serving.start()
     idle, busy = [RawClient(*await asyncio.open_connection("127.0.0.1", port)) for _ in range(2)]
     node.log.held = True

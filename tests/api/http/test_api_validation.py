@@ -11,21 +11,21 @@ from api_fakes import serving, until
 
 from cluster.actors.errors import DiskFull, LevelTooLow, Overloaded
 from cluster.actors.time_slicing import SLICE_STEPS
-from cluster.api.endpoint_framework import BODY_BYTES_MAX
-from cluster.api.errors import (
-    KINDS,
+from cluster.api.http import forwarding
+from cluster.api.http.errors import KINDS
+from cluster.api.http.route_table import TABLE
+from cluster.consensus import ProposalOutcome
+from cluster.machine.alerts.channels import SetChannel
+from cluster.machine.calendars import DeleteCalendar
+from cluster.machine.command_results import Rejected
+from cluster.services.base.decoding import BodyDecoder, pointer_and_message
+from cluster.services.base.errors import (
     REJECTED,
     ProblemError,
     problem_from_exception,
     problem_from_rejection,
 )
-from cluster.api.http import forwarding
-from cluster.api.http.request_body_decoding import BodyDecoder, pointer_and_message
-from cluster.api.route_table import TABLE
-from cluster.consensus import ProposalOutcome
-from cluster.machine.alerts.channels import SetChannel
-from cluster.machine.calendars import DeleteCalendar
-from cluster.machine.command_results import Rejected
+from cluster.services.base.parameters import BODY_BYTES_MAX
 from quorate.wire.jobs import JobRequest
 
 T = {"name": "t"}
@@ -346,21 +346,21 @@ async def test_a_lost_answer_and_an_overload_are_told_apart(api, node):
     def overloaded(command):
         raise Overloaded("too much is queued", 3)
 
-    node.services.proposer.propose_lazily = overloaded
+    node.parts.proposer.propose_lazily = overloaded
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code, answer.headers["Retry-After"]) == (503, "overloaded", "3")
 
     def full(command):
         raise DiskFull("disk full: on n2, n3", 5)
 
-    node.services.proposer.propose_lazily = full
+    node.parts.proposer.propose_lazily = full
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code, answer.headers["Retry-After"]) == (503, "disk_full", "5")
     assert "on n2, n3" in answer.json["detail"]
 
 
 async def test_a_bug_is_a_problem_and_not_a_traceback(api, node, caplog):
-    node.services.proposer.propose_lazily = lambda command: 1 / 0
+    node.parts.proposer.propose_lazily = lambda command: 1 / 0
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (500, "internal")
     assert "division" not in answer.json["detail"]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.api.errors import ProblemError
-from cluster.api.http import request_body_decoding
-from cluster.api.http.request_body_decoding import BodyDecoder, field_over_limit, has_more_items
 from cluster.clock import SystemClock
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.services.base import decoding
+from cluster.services.base.decoding import BodyDecoder, field_over_limit, has_more_items
+from cluster.services.base.errors import ProblemError
 from quorate.wire.schedules import ScheduleRequest
 
 ITEM = b'{"a":"b,c]\\"","d":[1,{"e":2}]}'
@@ -31,7 +31,7 @@ def test_counting_ends_on_truncated_input(raw: bytes) -> None:
 def test_a_long_string_is_scanned_in_steps(part: bytes) -> None:
     raw = b'["' + b"," * 10 + part * (1 << 20) + b'"]'
     steps = sum(1 for _ in has_more_items(raw, 10))
-    assert steps > len(raw) // (request_body_decoding.BYTES_AT_ONCE + 32_768)
+    assert steps > len(raw) // (decoding.BYTES_AT_ONCE + 32_768)
 
 
 FULL = b"[" + b"{}," * 50_000 + b"{}]"

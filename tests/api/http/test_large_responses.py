@@ -33,7 +33,7 @@ def sending(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def allow_two_responses(api: Api) -> None:
-    api.node.services.vitals.memory.limit = round(2.5 * SIZE) * MEMORY_DIVISOR
+    api.node.parts.vitals.memory.limit = round(2.5 * SIZE) * MEMORY_DIVISOR
 
 
 @pytest.mark.parametrize("has_limit", [False, True])
@@ -43,7 +43,7 @@ async def test_functions_that_resume_together_read_their_steps_in_turn(
     job_id = int(await api.submit())
     await (await api.worker()).take()
     save = Save(job_id, 1, 1, Record(b'"load"', COMPLETED, f'"{TEXT}"'.encode()))
-    await api.node.services.proposer.propose(AdvanceFunctions(0, [save]))
+    await api.node.parts.proposer.propose(AdvanceFunctions(0, [save]))
     if has_limit:
         allow_two_responses(api)
     pages = await asyncio.gather(*(api.get(f"/v1/jobs/{job_id}/steps") for _ in range(CLIENTS)))

@@ -9,7 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 from yarl import URL
 
-from cluster.api.endpoint_framework import route_locations
+from cluster.api.http.endpoint_framework import route_locations
 from cluster.api.http.lazy_routes import LazyRoutes
 
 REQUEST = make_mocked_request("GET", "/")

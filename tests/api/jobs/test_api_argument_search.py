@@ -13,7 +13,7 @@ from uuid import UUID
 import pytest
 from api_fakes import Api, serving
 
-from cluster.api.jobs.many import argument_search
+from cluster.services.bulk import argument_search
 from quorate import Client, QuorateError, Scheduler, Worker
 from quorate.application.arguments.contracts import FrameworkCall
 from quorate.testing import local_node

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 from api_fakes import serving
 
-from cluster.api.jobs.many import batch_body
-from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs import batch_body
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.services.jobs.request_to_job_groups import group_jobs
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 

@@ -60,7 +60,7 @@ async def test_finished_jobs_keep_plain_keys(api: Api, keys: dict[str, str]) -> 
 async def test_cancelled_jobs_are_cloned_by_filter(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.many.clones.AT_ONCE", 3)
+    monkeypatch.setattr("cluster.services.bulk.clones.AT_ONCE", 3)
     ids = [
         await api.submit(queue="mail", payload={"n": n}, keys={"customer": f"c{n}"})
         for n in range(5)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.jobs.dead_letters import dead_letter_routes
-from cluster.api.jobs.many import bulk_cancel_retry_status
+from cluster.services.bulk import cancel_retry_status
+from cluster.services.dead_letters import operations
+from cluster.services.jobs import bulk_selection
 
 ACTIONS = [
     ("/v1/jobs/cancel", {"filter": {"queue": "default"}}, "queue:default"),
@@ -31,7 +32,7 @@ async def count(api, path, body):
 
 @pytest.mark.parametrize(("path", "selection", "covered"), ACTIONS)
 async def test_excluded_and_later_jobs_are_spared(api, monkeypatch, path, selection, covered):
-    for module in (dead_letter_routes, bulk_cancel_retry_status):
+    for module in (operations, cancel_retry_status, bulk_selection):
         monkeypatch.setattr(module, "IDS_MAX", 2)
     make, listing = (
         (api.bury, "/v1/dlq") if "dlq" in path else (api.submit, "/v1/jobs?status=pending")

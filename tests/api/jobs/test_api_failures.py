@@ -8,15 +8,15 @@ import pytest
 
 from cluster.actors.time_slicing import SLICE_MS
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.jobs.dead_letters.grouping_by_cause import (
+from cluster.clock import ManualClock
+from cluster.machine.state import State
+from cluster.services.dead_letters.grouping_by_cause import (
     STALE_MS_MIN,
     ScanCache,
     normalize_message,
 )
-from cluster.api.jobs.many import replay_payload_patch
-from cluster.api.jobs.many.replay_payload_patch import merge_patch, merged_payload
-from cluster.clock import ManualClock
-from cluster.machine.state import State
+from cluster.services.jobs import replay_payload_patch
+from cluster.services.jobs.replay_payload_patch import merge_patch, merged_payload
 from quorate.wire.parsing.encoded_attributes import NAMED_ARGUMENTS, SINGLE_ARGUMENT
 
 
@@ -251,7 +251,8 @@ async def test_a_dry_run_lists_only_jobs_that_the_action_applies_to(api):
 @pytest.mark.parametrize("verb", ["replay", "purge"])
 async def test_a_page_of_conflicting_jobs_does_not_block_the_next(api, monkeypatch, verb):
     """The two newest dead letters cannot be replayed, because other jobs hold their keys."""
-    monkeypatch.setattr("cluster.api.jobs.many.bulk_cancel_retry_status.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.services.jobs.bulk_selection.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.services.bulk.cancel_retry_status.IDS_MAX", 2)
     keys = [{}, *({"unique_key": key, "unique_ttl_seconds": 0} for key in "ab")]
     dead = [await api.bury(**key) for key in keys]
     for key in keys[1:]:

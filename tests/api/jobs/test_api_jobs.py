@@ -408,7 +408,7 @@ async def test_a_lost_attempt_keeps_its_last_lines_and_says_why_it_ended(api, no
     job_id = await api.submit()
     worker = await api.worker()
     await worker.take()
-    node.services.live.add_log(int(job_id), 1, "half done")
+    node.parts.live.add_log(int(job_id), 1, "half done")
     await node.registry.remove_lost(worker.id, "no heartbeat")
     (log,) = (await api.get(f"/v1/jobs/{job_id}/logs"))["items"]
     assert log == {"attempt": 1, "text": "half done\n[worker w1 was lost: no heartbeat]"}
@@ -432,8 +432,8 @@ async def test_a_job_can_be_followed_to_its_end(api, node):
     job_id = await api.submit()
     worker = await api.worker()
     await worker.take()
-    node.services.live.add_log(int(job_id), 1, "half done")
-    node.services.live.set_progress(int(job_id), 0.5, None)
+    node.parts.live.add_log(int(job_id), 1, "half done")
+    node.parts.live.set_progress(int(job_id), 0.5, None)
     async with api.client.get(f"/v1/jobs/{job_id}/events") as answer:
         assert answer.headers["Content-Type"].startswith("text/event-stream")
         kinds = [(await answer.content.readuntil(b"\n\n")).split(b"\n")[0] for _ in range(3)]
@@ -447,7 +447,7 @@ async def test_a_job_can_be_followed_to_its_end(api, node):
 async def test_an_event_stream_resumes_from_last_event_id(api, node):
     job_id, worker = await api.submit(), await api.worker()
     await worker.take()
-    path, live = f"/v1/jobs/{job_id}/events", node.services.live
+    path, live = f"/v1/jobs/{job_id}/events", node.parts.live
     live.add_log(int(job_id), 1, "one\ntwo")
     async with api.client.get(path) as answer:
         told = [(await answer.content.readuntil(b"\n\n")).decode() for _ in range(2)]

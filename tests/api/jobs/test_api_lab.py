@@ -68,7 +68,8 @@ async def test_lists_are_plain(api):
 
 @pytest.fixture
 def small_pages(monkeypatch):
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 3_000)
+    monkeypatch.setattr("cluster.services.jobs.lookup_and_listing.PAGE_BYTES_MAX", 3_000)
+    monkeypatch.setattr("cluster.services.base.pagination.PAGE_BYTES_MAX", 3_000)
 
 
 async def submit_large_jobs(api):
@@ -77,7 +78,7 @@ async def submit_large_jobs(api):
 
 async def test_a_node_with_little_memory_lists_all_large_jobs(api, node, small_pages):
     jobs = await submit_large_jobs(api)
-    node.services.vitals.memory.limit = 32 * 5_000
+    node.parts.vitals.memory.limit = 32 * 5_000
     assert (await api("HEAD", "/jobs")).status == 200
     assert await api.get("/jobs") == jobs
     assert await api.get("/jobs?limit=4") == jobs[:4]
@@ -91,7 +92,7 @@ async def test_a_list_that_fails_midway_breaks_the_connection(api, node, small_p
         return []
 
     await submit_large_jobs(api)
-    monkeypatch.setattr(node.services.history, "list", fail_later)
+    monkeypatch.setattr(node.parts.history, "list", fail_later)
     with pytest.raises(aiohttp.ClientError):
         await api("GET", "/jobs")
 

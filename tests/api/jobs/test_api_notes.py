@@ -199,7 +199,7 @@ async def test_a_job_that_ends_while_a_list_is_read_is_in_it(
     api: Api, monkeypatch: pytest.MonkeyPatch, query: str, end: str
 ) -> None:
     job_id = await api.submit(**NOTES, max_retries=0)
-    history = api.node.services.history
+    history = api.node.parts.history
     read = history.list
 
     async def ends_behind(**asked: Any) -> Any:

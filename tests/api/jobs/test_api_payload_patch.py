@@ -7,11 +7,12 @@ import pytest
 from api_fakes import serving
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.errors import ProblemError
-from cluster.api.jobs.dead_letters import dead_letter_routes
-from cluster.api.jobs.many import bulk_cancel_retry_status
-from cluster.api.jobs.many.json_patch import patched_payload
 from cluster.machine.snapshot import dump
+from cluster.services.base.errors import ProblemError
+from cluster.services.bulk import cancel_retry_status
+from cluster.services.dead_letters import operations
+from cluster.services.jobs import bulk_selection
+from cluster.services.jobs.json_patch import patched_payload
 from quorate.wire.dead_letters import PatchOperation
 from quorate.wire.parsing.encoded_attributes import SINGLE_ARGUMENT, with_traceparent
 
@@ -55,7 +56,7 @@ async def test_each_job_keeps_its_own_data(api):
 
 @pytest.mark.parametrize("jobs_per_request", [1, 10])
 async def test_an_edit_that_does_not_fit_one_job_changes_none(api, monkeypatch, jobs_per_request):
-    for module in (dead_letter_routes, bulk_cancel_retry_status):
+    for module in (operations, cancel_retry_status, bulk_selection):
         monkeypatch.setattr(module, "IDS_MAX", jobs_per_request)
     misfit = await api.bury(payload=order(0))
     for number in range(3):
@@ -68,7 +69,7 @@ async def test_an_edit_that_does_not_fit_one_job_changes_none(api, monkeypatch, 
 
 @pytest.mark.parametrize("jobs_per_request", [2, 100])
 async def test_a_dry_run_counts_the_jobs_that_differ(api, monkeypatch, jobs_per_request):
-    for module in (dead_letter_routes, bulk_cancel_retry_status):
+    for module in (operations, cancel_retry_status, bulk_selection):
         monkeypatch.setattr(module, "IDS_MAX", jobs_per_request)
     payloads = [{"a": 1}, {"a": 1, "cur": "JPY"}, *[{"a": 1, "cur": "EUR"}] * 9, {}]
     job_ids = [await api.bury(payload=payload) for payload in payloads]

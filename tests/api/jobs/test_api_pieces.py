@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cluster.actors.workers import stream_chunks as pieces
-from cluster.api.jobs import job_progress_stream
+from cluster.api.jobs import progress
 from cluster.machine.commands import ReleaseJobs
 from cluster.machine.jobs import streamed_jobs
 from quorate.wire.frames.from_worker import PiecesItem
@@ -39,7 +39,7 @@ async def test_readers_resume_from_their_last_event_id(api, node, monkeypatch):
     monkeypatch.setattr(pieces, "JOB_BYTES_MAX", 2_000)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
-    board = node.services.live.streams
+    board = node.parts.live.streams
 
     def send(number: int, texts: list[bytes], **more: Any) -> None:
         board.add_chunks(worker.id, [PiecesItem(job_id, 1, number, texts, **more)])
@@ -73,8 +73,8 @@ async def test_readers_resume_from_their_last_event_id(api, node, monkeypatch):
 @pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_stalled_reader_is_cut_off_and_blocks_no_other_reader(api, node, monkeypatch):
-    monkeypatch.setattr(job_progress_stream, "LATE_SECONDS", 0.1)
-    cut_off, run = asyncio.Event(), job_progress_stream.EventWriter.run
+    monkeypatch.setattr(progress, "LATE_SECONDS", 0.1)
+    cut_off, run = asyncio.Event(), progress.EventWriter.run
 
     async def observed_run(self, view):
         try:
@@ -83,7 +83,7 @@ async def test_a_stalled_reader_is_cut_off_and_blocks_no_other_reader(api, node,
             if self.limit.expired():
                 cut_off.set()
 
-    monkeypatch.setattr(job_progress_stream.EventWriter, "run", observed_run)
+    monkeypatch.setattr(progress.EventWriter, "run", observed_run)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     path, text = f"/v1/jobs/{job_id}/events", b'"%b"' % (b"x" * 200_000)
@@ -93,7 +93,7 @@ async def test_a_stalled_reader_is_cut_off_and_blocks_no_other_reader(api, node,
     async with api.client.get(path) as answer:
         for number in range(1, 101):
             item = PiecesItem(job_id, 1, number, [text])
-            node.services.live.streams.add_chunks(worker.id, [item])
+            node.parts.live.streams.add_chunks(worker.id, [item])
             raw = b""
             while b"id: p1.%d\n" % number not in raw:
                 raw = raw[-100:] + await answer.content.readany()
@@ -109,7 +109,7 @@ async def test_evicted_chunks_are_reported_as_a_gap(api, node, monkeypatch):
     await worker.take()
     for number in range(1, 101):
         item = PiecesItem(job_id, 1, number, [b"%d" % number])
-        node.services.live.streams.add_chunks(worker.id, [item])
+        node.parts.live.streams.add_chunks(worker.id, [item])
     await node.registry.complete(worker.id, [job_id], [1], None, None)
     path = f"/v1/jobs/{job_id}/events"
     gap, first, *rest = told((await api("GET", path)).raw)
@@ -123,7 +123,7 @@ async def test_chunks_of_a_finished_job_are_accepted_only_from_its_worker(api, n
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     await node.registry.complete(worker.id, [job_id], [1], None, None)
-    path, board = f"/v1/jobs/{job_id}/events", node.services.live.streams
+    path, board = f"/v1/jobs/{job_id}/events", node.parts.live.streams
     board.add_chunks(worker.id + 1, [PiecesItem(job_id, 1, 1, [b'"forged"'])])
     assert told((await api("GET", path)).raw) == ["END"]
     item = PiecesItem(job_id, 1, 3, [b'"late"'])
@@ -157,9 +157,9 @@ async def second_attempt(api, node) -> tuple[int, Any]:
     """Starts a job's second attempt, on a leader that has no chunks of the first attempt."""
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
-    await node.services.proposer.propose(ReleaseJobs(worker.id, [job_id], [1]))
+    await node.parts.proposer.propose(ReleaseJobs(worker.id, [job_id], [1]))
     await worker.take()
-    node.services.live.streams._leads_since_ms = float("inf")
+    node.parts.live.streams._leads_since_ms = float("inf")
     return job_id, worker
 
 
@@ -170,7 +170,7 @@ async def test_a_new_leader_reports_a_gap_only_if_the_earlier_attempt_sent_more(
 ):
     monkeypatch.setattr(pieces, "YOUNG_S", float("inf"))
     job_id, worker = await second_attempt(api, node)
-    board = node.services.live.streams
+    board = node.parts.live.streams
     board.add_chunks(
         worker.id, [PiecesItem(job_id, 2, 1, [b"7"]), PiecesItem(job_id, 2, 2, [], is_last=True)]
     )
@@ -192,7 +192,7 @@ async def test_a_last_attempt_that_sends_nothing_leaves_no_gap(api, node, monkey
     job_id, worker = await second_attempt(api, node)
     await node.registry.complete(worker.id, [job_id], [2], None, None)
     if has_sent:
-        node.services.live.streams.note_end(job_id, 2, 5)
+        node.parts.live.streams.note_end(job_id, 2, 5)
     raw = (await api("GET", f"/v1/jobs/{job_id}/events", **{"Last-Event-ID": "p2.0"})).raw
     assert told(raw) == [("gap", {"pieces": None})] * has_sent + ["END"]
 
@@ -204,7 +204,7 @@ async def run_attempts(api, node, *sent: list[bytes], new_leader_before: int = 0
     """Runs a job with one attempt for each list of chunks, and returns the path of its events."""
     job_id = int(await api.submit())
     worker = await api.worker(slots=len(sent))  # It has no credit left for the next job.
-    streams = node.services.live.streams
+    streams = node.parts.live.streams
     for attempt, texts in enumerate(sent, 1):
         if attempt == new_leader_before:
             streams._on_leadership(True)
@@ -213,7 +213,7 @@ async def run_attempts(api, node, *sent: list[bytes], new_leader_before: int = 0
         if texts:
             streams.add_chunks(worker.id, [PiecesItem(job_id, attempt, 1, texts)])
         if attempt < len(sent):
-            await node.services.proposer.propose(ReleaseJobs(worker.id, [job_id], [attempt]))
+            await node.parts.proposer.propose(ReleaseJobs(worker.id, [job_id], [attempt]))
     await node.registry.complete(worker.id, [job_id], [len(sent)], None, None)
     return f"/v1/jobs/{job_id}/events"
 
@@ -249,7 +249,7 @@ async def test_the_chunks_that_an_earlier_leader_had_are_a_gap(
 @pytest.mark.parametrize("kept", [[], [3]])
 async def test_an_evicted_attempt_is_a_gap(api, node, last_id, kept):
     path = await run_attempts(api, node, [b"1"], [b"2"], [b"3"])
-    (buffer,) = node.services.live.streams._streams.values()
+    (buffer,) = node.parts.live.streams._streams.values()
     buffer.trim(buffer.size // 3 * len(kept))
     assert told((await api("GET", path, **{"Last-Event-ID": last_id})).raw) == [GAP, *kept, "END"]
 
@@ -266,7 +266,7 @@ async def test_indented_json_stays_on_one_line(api, node):
 async def test_a_position_from_before_a_restore_gives_a_gap(api, node):
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
-    path, board = f"/v1/jobs/{job_id}/events", node.services.live.streams
+    path, board = f"/v1/jobs/{job_id}/events", node.parts.live.streams
     board.add_chunks(worker.id, [PiecesItem(job_id, 1, 1, [b"1", b"2", b"3"])])
     await node.registry.complete(worker.id, [job_id], [1], None, None)
     board.add_chunks(worker.id, [PiecesItem(job_id, 1, 4, [], is_last=True)])

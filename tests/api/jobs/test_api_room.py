@@ -50,7 +50,7 @@ async def say(api: Api, *moves: dict[str, Any]) -> list[str]:
 
 
 def pending(api: Api, queue: str) -> int:
-    assert not api.node.services.quota_reservations._counts
+    assert not api.node.parts.quota_reservations._counts
     return views.pending_in_queue(api.node.raft.state, queue)
 
 

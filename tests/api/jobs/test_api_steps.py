@@ -223,6 +223,6 @@ async def test_a_dry_run_counts_what_an_undo_cannot_restore(api: Api, cleans_up:
 async def test_the_counts_tell_a_waiting_function_from_one_that_runs(api: Api) -> None:
     steps = await started(api)
     await steps.say(steps.move("completed", name="a", value=1))
-    assert counts_of(api.node.services)["running_but_waiting"] == 0
+    assert counts_of(api.node.parts)["running_but_waiting"] == 0
     await steps.say(steps.move("wait", name="w", events=["paid"], wait=1))
-    assert counts_of(api.node.services)["running_but_waiting"] == 1
+    assert counts_of(api.node.parts)["running_but_waiting"] == 1

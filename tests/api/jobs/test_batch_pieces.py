@@ -8,11 +8,11 @@ import random
 import msgspec
 import pytest
 
-from cluster.api.errors import ProblemError
 from cluster.api.http import incremental_json_decoding as pieces
-from cluster.api.jobs.many import batch_body
-from cluster.api.jobs.many.batch_body import decode_batch
+from cluster.api.jobs import batch_body
+from cluster.api.jobs.batch_body import decode_batch
 from cluster.machine.base.yielding_generators import run_to_end
+from cluster.services.base.errors import ProblemError
 from quorate.wire.jobs import JobRequest
 
 JSON, LINES = "application/json", "application/x-ndjson"

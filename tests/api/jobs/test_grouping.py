@@ -9,18 +9,19 @@ from typing import Any
 
 import pytest
 
-from cluster.api.access.principals import ANYBODY, PRINCIPAL
-from cluster.api.errors import ProblemError
-from cluster.api.http.request_body_decoding import BodyDecoder
-from cluster.api.jobs import request_to_job_groups
-from cluster.api.jobs.description_and_metadata import KeysAndNotes, encode_notes, notes_of
-from cluster.api.jobs.keys_and_worker_requirements import job_keys_of, keys_of
-from cluster.api.jobs.many import batch_body as alike
-from cluster.api.jobs.many.batch_body import GroupedBatch, decode_batch
-from cluster.api.jobs.many.batch_submission import accepted_response
+from cluster.api.jobs.batch_body import decode_batch
+from cluster.api.jobs.batch_submission import accepted_response
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Submitted
 from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.services.access.principals import ANYBODY, PRINCIPAL
+from cluster.services.base.decoding import BodyDecoder
+from cluster.services.base.errors import ProblemError
+from cluster.services.jobs import batches as alike
+from cluster.services.jobs import request_to_job_groups
+from cluster.services.jobs.batches import GroupedBatch
+from cluster.services.jobs.description_and_metadata import KeysAndNotes, encode_notes, notes_of
+from cluster.services.jobs.keys_and_worker_requirements import job_keys_of, keys_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 

@@ -37,8 +37,8 @@ def knows(follower: Api, leader: Api) -> None:
 async def fetched(follower: Api, source: PeerHistoryClient) -> HistoryGapFetcher:
     """Runs the follower's fetcher until its history is complete, and returns the fetcher."""
     node = follower.node
-    raft = node.services.raft
-    fetcher = node.services.fetcher = HistoryGapFetcher(raft, node.history, source, None, 1e9)
+    raft = node.parts.raft
+    fetcher = node.parts.fetcher = HistoryGapFetcher(raft, node.history, source, None, 1e9)
     task = asyncio.create_task(fetcher.run())
     async with asyncio.timeout(20):
         while not node.history.is_complete:  # noqa: ASYNC110  (nobody signals it)

@@ -66,7 +66,7 @@ async def index(api: Api, tmp_path: Path) -> int:
     source = BackupSource(
         cast(Any, Snapshots(api, tmp_path / "a.snap")), api.node.history, "a", "1"
     )
-    api.node.services.backups = source
+    api.node.parts.backups = source
     job_id = int(await api.submit())
     worker = await api.worker()
     (job,) = await worker.take()

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from api_fakes import Api, ScriptedNode, serving
 
-from cluster.api.nodes import debug
+from cluster.services.nodes import debug
 from cluster.settings import HIDDEN, Settings
 from cluster.settings.file_env_and_flags import is_secret
 from cluster.startup.consensus_settings import release
@@ -20,7 +20,7 @@ SECRET = 'quote" and \\ slash and ümlaut'
 
 @pytest.mark.slow
 async def test_a_node_reports_its_diagnostics(api: Api, node: ScriptedNode) -> None:
-    node.services.vitals.queues = lambda: {"dispatcher.mailbox": 3}
+    node.parts.vitals.queues = lambda: {"dispatcher.mailbox": 3}
     (node.settings.data / "journal").mkdir()
     (node.settings.data / "journal" / "00000001.seg").write_bytes(b"x" * 70)
     told = await api.get("/v1/debug")
@@ -43,16 +43,16 @@ async def test_a_node_reports_its_diagnostics(api: Api, node: ScriptedNode) -> N
 @pytest.mark.slow
 async def test_debug_works_while_leaderless_and_draining(api: Api, node: ScriptedNode) -> None:
     node.follow(None)
-    node.services.draining = True
+    node.parts.draining = True
     told = await api.get("/v1/debug")
     assert told["readiness"]["leader_known"] and told["readiness"]["not_draining"]
 
 
 async def test_the_last_log_lines_are_included(api: Api, node: ScriptedNode) -> None:
-    node.services.vitals.start()
+    node.parts.vitals.start()
     logging.getLogger("quorate.anything").warning("something happened")
     told = await api.get("/v1/debug")
-    node.services.vitals.stop()
+    node.parts.vitals.stop()
     assert told["log"][-1].endswith("quorate.anything something happened")
 
 
@@ -67,7 +67,7 @@ async def test_secrets_are_redacted_in_every_field(tmp_path: Path) -> None:
     assert "cluster_secret" in secrets
     async with serving(tmp_path, **secrets) as api:
         node = api.node
-        vitals = node.services.vitals
+        vitals = node.parts.vitals
         vitals.start()
         for name, value in secrets.items():
             logging.getLogger("quorate.careless").warning("starting with --%s %s", name, value)

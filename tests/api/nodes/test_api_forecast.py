@@ -11,13 +11,13 @@ from api_fakes import Api
 from msgspec.structs import replace
 from tenants_rig import Tenants
 
-from cluster.api.forecast import _queue_forecast
 from cluster.history import pruning_and_merging as upkeep
 from cluster.insight.forecast.results_and_slot_search import (
     UNKNOWN_ARRIVALS_NOTE,
     UNKNOWN_WORKERS_NOTE,
     QueueResult,
 )
+from cluster.services.forecast import _queue_forecast
 from quorate import Client, Scheduler, Worker
 from quorate.cli.cluster.forecast import lines
 from quorate.testing import local_node

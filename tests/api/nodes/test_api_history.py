@@ -21,7 +21,7 @@ from msgspec import msgpack
 
 from cluster.actors.history.cluster_reads import HistoryRead, read_history
 from cluster.actors.history.gap_fetcher import PeerBusyError, PeerRequestError
-from cluster.api.endpoint_framework import HISTORY_HEADER
+from cluster.api.http.errors import HISTORY_HEADER
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH, PeerHistoryClient
 from cluster.history import HistoryError
 from cluster.history.transfer.gaps import LogCursor
@@ -163,11 +163,11 @@ async def test_steps_that_cannot_be_copied_do_not_look_like_no_steps(
         add_journal(sender, 20)
         monkeypatch.setattr("cluster.actors.history.cluster_reads._may_lack_dropped", Mock())
         read = HistoryRead("steps", 1)
-        assert (await read_history(receiver.node.services, read)).steps
+        assert (await read_history(receiver.node.parts, read)).steps
         budgets = (sender if full == "sender" else receiver).node.history.pruner.retention.budgets
         monkeypatch.setattr(budgets, "free_bytes", lambda: 0)
         with pytest.raises(HistoryError, match="free space"):
-            await read_history(receiver.node.services, read)
+            await read_history(receiver.node.parts, read)
     finally:
         await source.close()
 

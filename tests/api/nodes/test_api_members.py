@@ -6,7 +6,7 @@ import pytest
 from api_fakes import serving, until
 from worker_stream_link import linked
 
-from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
+from cluster.api.workers.member_change_notifications import MEMBER_CHANGES
 from cluster.consensus import ConsensusStartError, MembershipError
 
 NEW = "10.0.0.4:7001"
@@ -112,7 +112,7 @@ async def test_bodies_are_checked(api, node, body):
 
 
 async def test_a_client_can_long_poll_for_membership_changes(api, node, monkeypatch):
-    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("cluster.api.workers.member_change_notifications.POLL_SECONDS", 0.01)
     path = "/v1/cluster/members?consistency=stale"
     assert (await api.get(f"{path}&epoch=5&wait=60"))["epoch"] == 0  # the epoch differs already
     assert (await api.get(f"{path}&epoch=0&wait=0.03"))["epoch"] == 0
@@ -135,7 +135,7 @@ async def test_a_node_that_stops_keeps_nobody_waiting(api, node):
 
 @pytest.mark.slow
 async def test_workers_that_opt_in_get_membership_changes_on_their_stream(api, node, monkeypatch):
-    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("cluster.api.workers.member_change_notifications.POLL_SECONDS", 0.01)
     own = [node.raft.node_id, node.raft.own_url]
     async with linked(api) as link, linked(api) as old:
         await link.register(speaks=["members"])

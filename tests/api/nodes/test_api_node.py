@@ -8,10 +8,8 @@ import pytest
 from aiohttp import web
 from msgspec import Struct
 
-from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.api.app import build_app
-from cluster.api.nodes.health import readiness_checks
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.api.swagger_ui import FILES, STATIC
 from cluster.consensus import PeerStatus, ReadFailure, Role
 from cluster.consensus.read_only_views import RaftHealth
@@ -26,6 +24,8 @@ from cluster.machine.feature_level_support import (
 from cluster.machine.feature_level_support import HIGHEST_LEVEL as TOP
 from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL as OLDEST
 from cluster.raft_state import RaftState
+from cluster.services.access.principals import PRINCIPAL, UNAUTHENTICATED
+from cluster.services.nodes.health import readiness_checks
 
 JOB_OF_LAB = {"job_type": "t", "execution_time_ms": 1}
 
@@ -88,7 +88,7 @@ def installing(node):
             "disk_takes_writes: the disk has not answered for 3.1 s",
         ),
         (
-            lambda node: setattr(node.services, "draining", True),
+            lambda node: setattr(node.parts, "draining", True),
             "not_draining: this node is stopping",
         ),
     ],
@@ -113,8 +113,8 @@ async def test_harmless_transient_conditions_keep_a_node_ready(api, node, health
 
 
 async def test_a_node_warns_before_its_memory_runs_out(api, node):
-    node.services.vitals.memory.limit = 1000 << 20
-    node.services.vitals.memory.note(850 << 20)
+    node.parts.vitals.memory.limit = 1000 << 20
+    node.parts.vitals.memory.note(850 << 20)
     ready = await api.get("/readyz?verbose")
     assert ready["warnings"] == ["850 of 1,000 MiB of memory are in use"]
     assert (await api.get("/v1/cluster"))["warnings"] == ready["warnings"]
@@ -123,7 +123,7 @@ async def test_a_node_warns_before_its_memory_runs_out(api, node):
 
 async def test_without_memory_new_work_is_refused_and_old_work_goes_on(api, node):
     first = await api.submit(max_retries=0)
-    memory = node.services.vitals.memory
+    memory = node.parts.vitals.memory
     memory.limit = 1000 << 20
     memory.note(910 << 20)
     one = {"name": "t"}
@@ -145,7 +145,7 @@ async def test_the_largest_backlog_is_refused_first_and_the_rest_goes_on(api, no
     await api("POST", "/v1/jobs/batch", [{"name": "t", "queue": "big", "payload": payload}] * 10)
     for queue in ("a", "b", "c"):
         await api.submit(queue=queue)
-    memory = node.services.vitals.memory
+    memory = node.parts.vitals.memory
     memory.limit = 1000 << 20
     memory.note(850 << 20)
     await api.submit(queue="big")  # triggers the search for the largest queue
@@ -161,7 +161,7 @@ async def test_the_largest_backlog_is_refused_first_and_the_rest_goes_on(api, no
 
 
 async def test_a_large_batch_is_refused_before_it_is_read(api, node):
-    memory = node.services.vitals.memory
+    memory = node.parts.vitals.memory
     memory.limit = 100 << 20
     memory.note(60 << 20)
     broken = b"[" * (7 << 20)
@@ -344,7 +344,7 @@ def test_inherited_struct_fields_keep_their_order():
     move to the front unless the subclass also sets `kw_only`."""
     compared = 0
     for heir in set(heirs(Struct)):
-        if heir.__module__.startswith(("cluster.api", "quorate.wire")):
+        if heir.__module__.startswith(("cluster.api", "cluster.services", "quorate.wire")):
             for kind in heir.__mro__[1:]:
                 if issubclass(kind, Struct) and kind is not Struct:
                     own = kind.__struct_fields__
@@ -395,7 +395,7 @@ async def test_nothing_else_is_served(api, name):
 @pytest.fixture
 async def address(node):
     """Serves the app as a node does and yields its address. Test servers would cancel handlers."""
-    runner = web.AppRunner(build_app(node.services), access_log=None)
+    runner = web.AppRunner(build_app(node.parts), access_log=None)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     yield runner.addresses[0]
@@ -436,19 +436,19 @@ async def test_a_state_of_an_older_level_is_not_served(api, node, consistency):
     answer = await api("GET", f"/v1/jobs?consistency={consistency}")
     assert (answer.status, answer.code) == (503, "not_ready")
     assert STOPPED_UPGRADE in answer.json["detail"]
-    assert "feature level" in readiness_checks(node.services)["epoch_open"]
+    assert "feature level" in readiness_checks(node.parts)["epoch_open"]
     assert (await api.get("/v1/cluster"))["feature_level"]["level"] == OLDEST - 1
     node.set_level(OLDEST)
     assert (await api("GET", f"/v1/jobs?consistency={consistency}")).status == 200
-    assert not readiness_checks(node.services)["epoch_open"]
+    assert not readiness_checks(node.parts)["epoch_open"]
 
 
 async def test_readiness_names_the_members_that_run_an_earlier_release(node):
     node.set_level(OLDEST - 1)
     node.log.add_peer("old-member", **LevelSupport(OLDEST, lowest=BASE_LEVEL).meta())
-    reason = readiness_checks(node.services)["epoch_open"]
+    reason = readiness_checks(node.parts)["epoch_open"]
     assert "old-member" in reason
     assert STOPPED_UPGRADE in reason
     token = PRINCIPAL.set(UNAUTHENTICATED)
-    assert "old-member" not in readiness_checks(node.services)["epoch_open"]
+    assert "old-member" not in readiness_checks(node.parts)["epoch_open"]
     PRINCIPAL.reset(token)

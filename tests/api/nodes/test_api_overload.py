@@ -38,7 +38,7 @@ async def test_an_invalid_stage_is_refused(api: Api, body: object) -> None:
 
 
 async def test_a_saturated_loop_is_reported_and_refuses_nothing(api: Api) -> None:
-    api.node.services.vitals.loop.busy.share = 0.97
+    api.node.parts.vitals.loop.busy.share = 0.97
     status = await api.get("/v1/cluster")
     assert status["loop_busy_ratio"] == 0.97
     assert status["ready"]
@@ -49,13 +49,13 @@ async def test_a_saturated_loop_is_reported_and_refuses_nothing(api: Api) -> Non
 
 
 async def test_a_crowd_shares_the_clusters_status_until_it_changes(api: Api) -> None:
-    busy = api.node.services.vitals.loop.busy
+    busy = api.node.parts.vitals.loop.busy
 
     async def is_fresh(query: str = "") -> bool:
         busy.share += 0.001
         return bool((await api.get(f"/v1/cluster{query}"))["loop_busy_ratio"] == busy.share)
 
-    with patch.object(api.node.services.clock, "monotonic_ms", return_value=0) as clock:
+    with patch.object(api.node.parts.clock, "monotonic_ms", return_value=0) as clock:
         for _ in range(FRESH_PER_WINDOW):
             assert await is_fresh()
         assert not await is_fresh()

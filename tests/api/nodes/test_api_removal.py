@@ -29,7 +29,7 @@ async def heir(
     pair: tuple[Api, Api], source: PeerHistoryClient, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[Api, Api]:
     """Returns `(old, new)`. The new leader has the state but no history. Removals do not wait."""
-    monkeypatch.setattr("cluster.api.nodes.members.HISTORY_WAIT_S", 0.0)
+    monkeypatch.setattr("cluster.services.nodes.members.HISTORY_WAIT_S", 0.0)
     old, new = pair
     await finish(old, 5)
     knows(new, old)
@@ -40,7 +40,7 @@ async def heir(
 
 def asks(api: Api, source: PeerHistoryClient) -> None:
     """Gives the node a history fetcher and a removal check, which query its peers."""
-    node, services = api.node, api.node.services
+    node, services = api.node, api.node.parts
     services.fetcher = HistoryGapFetcher(services.raft, node.history, source, None, 0)
     services.holders = RemovalCheck(services.raft, node.history, services.fetcher)
 
@@ -68,7 +68,7 @@ async def test_a_member_is_removed_once_its_history_is_fetched(
 async def test_a_removal_waits_for_a_history_that_is_almost_there(
     heir: tuple[Api, Api], source: PeerHistoryClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.nodes.members.HISTORY_WAIT_S", 60.0)
+    monkeypatch.setattr("cluster.services.nodes.members.HISTORY_WAIT_S", 60.0)
     _, new = heir
     removal = asyncio.create_task(new("DELETE", f"{MEMBERS}/a"))
     await fetched(new, source)
@@ -99,15 +99,15 @@ async def test_a_dead_member_that_had_the_same_gap_can_be_removed(
     old.node.history.skip_to(old.node.raft.applied_index, 0)
     knows(new, old)
     asks(new, source)
-    assert await new.node.services.holders.risk_without("a") is None
+    assert await new.node.parts.holders.risk_without("a") is None
     log = new.node.log
     log.others = [replace(log.others[0], connected=False)]
-    assert await new.node.services.holders.risk_without("a") is None
+    assert await new.node.parts.holders.risk_without("a") is None
     log.others = [replace(log.others[0], id="c"), *log.others]
-    assert await new.node.services.holders.risk_without("a") is None
+    assert await new.node.parts.holders.risk_without("a") is None
     log.others = log.others[1:]
     asks(new, source)  # a restarted node has forgotten what its peers lacked
-    risk = await new.node.services.holders.risk_without("a")
+    risk = await new.node.parts.holders.risk_without("a")
     assert risk is not None
     assert (risk.entries, risk.answers) == (log.applied_index, False)
 
@@ -121,9 +121,9 @@ async def test_what_a_dead_member_fetched_from_one_that_has_left_counts(
     asks(new, source)
     log = new.node.log
     log.others.append(replace(log.others[0], id="c", connected=False))
-    assert await new.node.services.holders.risk_without("a") is None
+    assert await new.node.parts.holders.risk_without("a") is None
     log.others = [replace(log.others[0], connected=False)]
-    assert await new.node.services.holders.risk_without("a") is not None
+    assert await new.node.parts.holders.risk_without("a") is not None
 
 
 @pytest.mark.parametrize("standing", ["joining", "voter"])

@@ -10,12 +10,12 @@ import pytest
 
 from cluster.actors.storage import space_duties
 from cluster.actors.storage.command_growth import GROWTH
-from cluster.api.errors import ProblemError
 from cluster.machine.commands import COMMANDS, CancelJobs
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.jobs import checkpoints
 from cluster.machine.jobs.storage.memory_per_queue import JOB_BYTES
 from cluster.machine.workflows.commands import LimitFanOuts
+from cluster.services.base.errors import ProblemError
 from cluster.vitals import memory as kernel
 from cluster.vitals.budgets import MIB, DiskUse
 from quorate.wire.frames.from_worker import PiecesItem
@@ -36,7 +36,7 @@ WRITES = {
 @pytest.fixture
 def use(node, monkeypatch):
     """Gives the node a limit of 100 MiB. Returns a function that sets the MiB in use."""
-    vitals = node.services.vitals
+    vitals = node.parts.vitals
     vitals.memory.limit = 100 * MIB
 
     def set_use(mib: float) -> None:
@@ -56,10 +56,10 @@ def test_every_command_declares_what_it_can_add():
 async def test_a_full_node_refuses_every_write_that_adds_state(api, node, use, write):
     await api.submit()
     use(98)
-    before = node.services.raft.state.digest
+    before = node.parts.raft.state.digest
     refused = await api(*WRITES[write])
     assert (refused.status, refused.code) == (503, "memory_full")
-    assert node.services.raft.state.digest == before
+    assert node.parts.raft.state.digest == before
     use(50)
     assert (await api(*WRITES[write])).status < 300
 
@@ -71,7 +71,7 @@ async def test_the_kind_that_fills_the_node_is_refused_first(api, node, use):
     for _ in range(20):
         await api(method, path, schedule | {"payload": TEXT})
     use(92)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     assert (await api(method, path, schedule)).code == "memory_full"
     assert (await api(*WRITES["message"])).status < 300
 
@@ -88,7 +88,7 @@ async def test_a_node_over_its_limit_runs_jobs_and_serves_an_operator(api, node,
     worker = await api.worker()
     (job,) = await worker.take()
     assert await node.registry.complete(worker.id, [job.job_id], [job.attempt], None, None) == []
-    tables = node.services.raft.state.tables
+    tables = node.parts.raft.state.tables
     assert (len(tables.jobs), len(tables.dead)) == (0, 0)
 
 
@@ -99,9 +99,9 @@ async def test_jobs_with_keys_are_charged_for_their_failure_in_concurrent_reques
     answers = await asyncio.gather(*(api("POST", "/v1/jobs/batch", jobs) for _ in range(8)))
     assert Counter(answer.status for answer in answers) == {201: 3, 503: 5}
     assert "more if they fail" in answers[-1].json["detail"]
-    await node.services.storage.measure()
-    assert node.services.vitals.memory.charged == 3 * len(SMALL) * JOB_BYTES
-    await node.services.proposer.propose(CancelJobs([*range(1, 3 * len(SMALL) + 1)]))
+    await node.parts.storage.measure()
+    assert node.parts.vitals.memory.charged == 3 * len(SMALL) * JOB_BYTES
+    await node.parts.proposer.propose(CancelJobs([*range(1, 3 * len(SMALL) + 1)]))
     use(84)
     await api.submit()
 
@@ -118,17 +118,17 @@ async def test_a_full_node_replays_a_few_dead_letters_but_not_a_backlog(api, nod
 async def test_a_node_that_dead_letters_have_filled_replays_them_in_parts(api, node, use):
     await api("POST", "/v1/jobs/batch", [{"name": "t", "queue_timeout_seconds": 1}] * 2_000)
     node.wall.advance(2_000)
-    await node.services.proposer.propose(CancelJobs([]))
+    await node.parts.proposer.propose(CancelJobs([]))
     use(98)
-    tables = node.services.raft.state.tables
+    tables = node.parts.raft.state.tables
     assert (await api("POST", "/v1/dlq/replay", {"all": True})).code == "memory_full"
     assert (len(tables.jobs), len(tables.dead)) == (1_000, 1_000)
-    await node.services.proposer.propose(CancelJobs([*range(1_001, 2_001)]))
+    await node.parts.proposer.propose(CancelJobs([*range(1_001, 2_001)]))
     assert (await api("POST", "/v1/dlq/replay", {"all": True})).json["count"] == 1_000
 
 
 async def test_a_batch_that_cannot_fit_is_refused_by_a_node_that_does_not_warn(api, node, use):
-    node.services.vitals.memory.limit = 40 * MIB
+    node.parts.vitals.memory.limit = 40 * MIB
     use(31)
     refused = await api("POST", "/v1/jobs/batch", SMALL * 5)
     assert refused.code == "memory_full" and "send fewer at a time" in refused.json["detail"]
@@ -139,10 +139,10 @@ async def test_memory_that_the_process_keeps_is_available_to_new_work(api, node,
     jobs = [{"name": "t", "payload": f"{n}" + TEXT * 5} for n in range(70)]
     await api("POST", "/v1/jobs/batch", jobs)
     use(90)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
-    await node.services.proposer.propose(CancelJobs([*range(1, 71)]))
-    await node.services.storage.measure()
+    await node.parts.proposer.propose(CancelJobs([*range(1, 71)]))
+    await node.parts.storage.measure()
     await api.submit()
     use(97)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
@@ -152,18 +152,18 @@ async def test_functions_wait_for_the_account_and_not_for_a_full_history(api, no
     job_id = int(await api.submit())
     await (await api.worker()).take()
     save = Save(job_id, 1, 1, Record(b'"s"', COMPLETED, b'"%b"' % (b"x" * 2 * MIB)))
-    await node.services.proposer.propose(AdvanceFunctions(0, [save]))
-    new_id, capacity = int(await api.submit()), node.services.step_capacity
+    await node.parts.proposer.propose(AdvanceFunctions(0, [save]))
+    new_id, capacity = int(await api.submit()), node.parts.step_capacity
     node.budgets.disk = DiskUse(volume=100 * MIB, free=MIB, history=99 * MIB)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     assert capacity.pause_seconds(new_id) == 0
     node.budgets.disk = DiskUse(volume=20 * MIB, free=20 * MIB)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     assert capacity.pause_seconds(new_id) > 0 == capacity.pause_seconds(job_id)
 
 
 async def test_the_account_is_measured_again_when_the_memory_grows(api, node, use):
-    account = node.services.storage
+    account = node.parts.storage
     use(50)
     await account.measure()
     await api("POST", "/v1/jobs/batch", BIG)
@@ -181,7 +181,7 @@ async def test_a_full_node_evicts_its_oldest_finished_workflows(api, node, use, 
     for each in ids[:-1]:
         await api("POST", f"/v1/workflows/{each}/cancel")
         node.wall.advance(1)
-    services = node.services
+    services = node.parts
     evictor = space_duties.ItemResultEvictor(
         services.raft, services.proposer, services.clock, services.vitals
     )
@@ -193,7 +193,7 @@ async def test_a_full_node_evicts_its_oldest_finished_workflows(api, node, use, 
 
 @pytest.mark.parametrize(("window", "cause"), [(0, "wait for a retry"), (1, "retries start first")])
 async def test_why_names_the_memory_if_a_new_job_is_held(api, node, window, cause):
-    ids, ready = [await api.submit() for _ in range(3)], node.services.ready
+    ids, ready = [await api.submit() for _ in range(3)], node.parts.ready
 
     async def held() -> dict[str, str]:
         ready.begin_pass(0)
@@ -216,19 +216,19 @@ async def test_why_names_the_memory_if_a_new_job_is_held(api, node, window, caus
 @pytest.mark.parametrize(("max_parallel", "is_throttled"), [(None, True), (10, False)])
 async def test_a_fan_out_names_the_memory_if_it_is_throttled(api, node, max_parallel, is_throttled):
     step = {"id": "a", "name": "t", "each": [*range(30)], "max_parallel": max_parallel}
-    await node.services.proposer.propose(LimitFanOuts(0))
+    await node.parts.proposer.propose(LimitFanOuts(0))
     flow = (await api("POST", "/v1/workflows", {"name": "w", "steps": [step]})).json
 
     async def reason() -> str:
         return (await api.get(f"/v1/workflows/{flow['id']}"))["steps"][0]["reason"] or ""
 
     assert await reason() == ("memory_full" if is_throttled else "")
-    await node.services.proposer.propose(LimitFanOuts(1_000))
+    await node.parts.proposer.propose(LimitFanOuts(1_000))
     assert await reason() == ""
 
 
 async def test_eviction_and_compaction_wait_for_the_snapshot_of_a_full_node(node):
-    services, brake = node.services, node.services.storage.fork_brake
+    services, brake = node.parts, node.parts.storage.fork_brake
     evictor = space_duties.ItemResultEvictor(
         services.raft, services.proposer, services.clock, services.vitals
     )
@@ -244,10 +244,10 @@ async def test_eviction_and_compaction_wait_for_the_snapshot_of_a_full_node(node
 async def fork(node, use):
     """Runs the brake of a snapshot in 200 MiB, of which 100 are in use. It acts at 140 MiB.
     Cancel the task to end the snapshot."""
-    vitals = node.services.vitals
+    vitals = node.parts.vitals
     vitals.memory.limit = vitals.budgets.memory_limit = 200 * MIB
     use(100)
-    watch = asyncio.create_task(node.services.storage.fork_brake.watch(lambda pause: None))
+    watch = asyncio.create_task(node.parts.storage.fork_brake.watch(lambda pause: None))
     yield watch
     watch.cancel()
 
@@ -256,14 +256,14 @@ async def test_a_large_batch_waits_for_a_snapshot_that_needs_the_memory(api, nod
     use(137)
     batch = asyncio.create_task(api("POST", "/v1/jobs/batch", BIG[:10]))
     await asyncio.sleep(2)
-    assert not batch.done() and not node.services.storage.fork_brake.is_on
+    assert not batch.done() and not node.parts.storage.fork_brake.is_on
     assert (await api("POST", "/v1/jobs/batch", SMALL[:10])).status == 201
     fork.cancel()
     assert (await batch).status == 201
 
 
 async def test_large_batches_share_the_memory_that_a_snapshot_leaves(api, node, fork):
-    with node.services.vitals.reserve_memory(6 * MIB):
+    with node.parts.vitals.reserve_memory(6 * MIB):
         batch = asyncio.create_task(api("POST", "/v1/jobs/batch", BIG[:10]))
         await asyncio.sleep(2)
         assert not batch.done()
@@ -281,14 +281,14 @@ async def test_a_large_batch_is_not_read_while_writes_wait_for_a_snapshot(api, u
 async def test_small_steps_stop_before_the_memory_runs_out(api, node, use):
     job_id = int(await api.submit())
     await (await api.worker()).take()
-    node.services.vitals.memory.limit = MIB
+    node.parts.vitals.memory.limit = MIB
     use(0.5)
     saves = [Save(job_id, 1, n, Record(b'"%d"' % n, COMPLETED, b"1")) for n in range(1, 300)]
-    await node.services.proposer.propose(AdvanceFunctions(0, saves))
+    await node.parts.proposer.propose(AdvanceFunctions(0, saves))
     jobs, waits = (int(await api.submit()), job_id), []
     for used in (0.5, 0.91, 0.95, 0.98):
         use(used)
-        waits.append([node.services.step_capacity.pause_seconds(each) > 0 for each in jobs])
+        waits.append([node.parts.step_capacity.pause_seconds(each) > 0 for each in jobs])
     assert waits == [[False, False], [True, False], [True, False], [True, True]]
 
 
@@ -335,31 +335,31 @@ async def test_a_full_node_saves_checkpoints_up_to_their_own_limit(api, use, mon
 
 async def test_a_node_over_its_limit_accepts_what_workers_need_to_drain_it(api, node, use):
     use(98)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
 
     def version(release: str) -> dict[str, object]:
         return {"manifest": {"release": release}, "queues": ["default"], "starts_worker": True}
 
     assert (await api("POST", "/v1/apps/shop/versions", version("1"))).json["is_current"]
     assert (await api("POST", "/v1/locks/db", {"owner": "job"})).status < 300
-    node.services.vitals.memory.limit = 10_000
-    await node.services.storage.measure()
+    node.parts.vitals.memory.limit = 10_000
+    await node.parts.storage.measure()
     assert (await api("POST", "/v1/apps/shop/versions", version("2"))).code == "memory_full"
 
 
 async def test_a_full_node_follows_a_larger_limit(api, node, use, monkeypatch):
     use(98)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
-    monkeypatch.setattr(node.services.vitals, "_read_limit", lambda: kernel.MemoryLimit(400 * MIB))
-    node.services.vitals._check_all()
+    monkeypatch.setattr(node.parts.vitals, "_read_limit", lambda: kernel.MemoryLimit(400 * MIB))
+    node.parts.vitals._check_all()
     await api.submit()
     assert node.budgets.memory_limit == 400 * MIB
 
 
 async def test_a_refusal_and_the_status_name_what_holds_the_memory(api, node):
     await api("POST", "/v1/jobs/batch", BIG)
-    await node.services.storage.measure()
-    memory = node.services.vitals.memory
+    await node.parts.storage.measure()
+    memory = node.parts.vitals.memory
     memory.limit, memory.reserved = 100 * MIB, 10 * MIB
     memory.note(81 * MIB)
     refused = await api("POST", "/v1/jobs", BIG[0] | {"payload": 1})
@@ -369,36 +369,36 @@ async def test_a_refusal_and_the_status_name_what_holds_the_memory(api, node):
         assert "10 are reserved" in text and "unfinished jobs: 2 MiB); start more workers" in text
     shown = status["storage"]["memory"]
     assert (sum(shown["kinds"].values()), shown["full_in_seconds"]) == (81 * MIB, 0)
-    assert b'quorate_storage_fill_ratio{resource="memory"} 1.011' in node.services.metrics.render()
+    assert b'quorate_storage_fill_ratio{resource="memory"} 1.011' in node.parts.metrics.render()
 
 
 async def test_a_backlog_is_refused_while_its_snapshots_would_not_fit(api, node):
     await api("POST", "/v1/jobs/batch", BIG)
     await api.submit(queue="small")
     node.budgets.disk = DiskUse(volume=29 * MIB, free=29 * MIB)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     refused = await api("POST", "/v1/jobs", BIG[0])
     assert refused.code == "disk_full" and "unfinished jobs: 15 MiB" in refused.json["detail"]
     await api.submit(queue="small")
-    await node.services.proposer.propose(CancelJobs([*range(1, 31)]))
-    await node.services.storage.measure()
+    await node.parts.proposer.propose(CancelJobs([*range(1, 31)]))
+    await node.parts.storage.measure()
     await api.submit(queue="big")
 
 
 async def test_a_history_that_is_full_of_kept_jobs_refuses_work(api, node):
     node.budgets.disk = DiskUse(volume=2048 * MIB, free=1900 * MIB, history=100 * MIB)
     node.budgets.is_history_full = True
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     refused = await api("POST", "/v1/jobs", {"name": "t"})
     assert refused.code == "disk_full" and "kept forever" in refused.json["detail"]
     node.budgets.is_history_full = False
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     await api.submit()
 
 
 async def test_running_jobs_get_their_children_in_the_room_of_snapshots(api, node, use):
     """Otherwise no job of a backlog that waits for children could ever end."""
-    node.services.vitals.memory.reserved = 24 * MIB
+    node.parts.vitals.memory.reserved = 24 * MIB
     use(90)
     from_job = {"X-Quorate-From-Job": "true"}
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "memory_full"
@@ -411,10 +411,10 @@ async def test_running_jobs_get_their_children_in_the_room_of_snapshots(api, nod
 
 async def test_a_full_history_refuses_jobs_only_if_it_must_not_yield(api, node):
     node.budgets.disk = DiskUse(volume=2048 * MIB, free=48 * MIB, history=2000 * MIB)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     await api.submit()
     node.budgets.history_yields = False
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     refused = await api("POST", "/v1/jobs", {"name": "t"})
     assert refused.code == "disk_full" and "(history: 2,000 MiB)" in refused.json["detail"]
 
@@ -423,7 +423,7 @@ async def test_a_history_that_must_not_yield_refuses_small_queues_too(api, node)
     await api("POST", "/v1/jobs/batch", BIG)
     node.budgets.history_yields, node.budgets.history_bytes_max = False, 100 * MIB
     node.budgets.disk = DiskUse(volume=2048 * MIB, free=1947 * MIB, history=101 * MIB)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     for queue in ("big", "small"):
         refused = await api("POST", "/v1/jobs", {"name": "t", "queue": queue})
         assert refused.code == "disk_full" and "raise history_max_mb" in refused.json["detail"]
@@ -431,16 +431,16 @@ async def test_a_history_that_must_not_yield_refuses_small_queues_too(api, node)
 
 async def test_a_volume_without_free_space_shows_as_full(api, node):
     node.budgets.disk = DiskUse(volume=2048 * MIB, history=2048 * MIB, reserve=300 * MIB)
-    await node.services.storage.measure()
+    await node.parts.storage.measure()
     assert (await api.get("/v1/cluster"))["storage"]["disk"]["fill_ratio"] == 1
 
 
 @pytest.mark.parametrize(("used", "kept"), [(1.6, 20), (3.0, 6)])
 async def test_live_logs_and_streams_shrink_while_the_memory_is_short(api, node, use, used, kept):
     await api("POST", "/v1/jobs/batch", SMALL[:20])
-    worker, live = await api.worker(slots=20), node.services.live
+    worker, live = await api.worker(slots=20), node.parts.live
     await worker.take()
-    node.services.vitals.memory.limit = round(3.2 * MIB)
+    node.parts.vitals.memory.limit = round(3.2 * MIB)
     use(used)
     for job_id in range(1, 21):
         live.add_log(job_id, 1, "x" * 16_000)
@@ -452,9 +452,9 @@ async def test_live_logs_and_streams_shrink_while_the_memory_is_short(api, node,
 async def test_a_node_whose_disk_dead_letters_have_filled_replays_them(api, node, use):
     await api("POST", "/v1/jobs/batch", [{"name": "t", "queue_timeout_seconds": 1}] * 600)
     node.wall.advance(2_000)
-    await node.services.proposer.propose(CancelJobs([]))
+    await node.parts.proposer.propose(CancelJobs([]))
     use(10)
-    node.services.storage.disk_share = 1.1
+    node.parts.storage.disk_share = 1.1
     assert (await api("POST", "/v1/jobs/batch", SMALL)).code == "disk_full"
     assert (await api("POST", "/v1/dlq/replay", {"all": True})).json["count"] == 600
 
@@ -473,22 +473,22 @@ async def test_a_replay_counts_the_steps_of_the_workflows_that_it_resumes(
     for _ in range(30):
         assert (await api("POST", "/v1/workflows", {"name": "w", "steps": steps})).status < 300
     node.wall.advance(2_000)
-    await node.services.proposer.propose(CancelJobs([]))
-    await node.services.storage.measure()
-    node.services.vitals.memory.reserved = 0
+    await node.parts.proposer.propose(CancelJobs([]))
+    await node.parts.storage.measure()
+    node.parts.vitals.memory.reserved = 0
     use(used)
-    tables = node.services.raft.state.tables
+    tables = node.parts.raft.state.tables
     assert len(tables.dead) == 30
     for _ in range(2):
         assert (await api("POST", "/v1/dlq/replay", {"all": True} | changes)).code == "memory_full"
         assert len(tables.jobs) == 10
-        await node.services.storage.measure()
-        node.services.vitals.memory.reserved = 0
+        await node.parts.storage.measure()
+        node.parts.vitals.memory.reserved = 0
 
 
 async def test_a_snapshot_refuses_the_large_backlog_before_it_pauses(api, node, use, fork):
     await api("POST", "/v1/jobs/batch", SMALL)
-    brake, small = node.services.storage.fork_brake, {"name": "t", "queue": "small"}
+    brake, small = node.parts.storage.fork_brake, {"name": "t", "queue": "small"}
     use(130)
     await asyncio.sleep(1)
     assert not brake.is_on

@@ -9,8 +9,8 @@ import pytest
 from api_fakes import Api, continuing, serving
 from tenants_rig import Tenants
 
-from cluster.api.schedules import inherited_task_options as omissions
-from cluster.api.schedules.task_defaults_sync import TaskDefaultsSyncer
+from cluster.services.schedules import inherited_task_options as omissions
+from cluster.services.schedules.task_defaults_sync import TaskDefaultsSyncer
 
 PATH = "/v1/schedules/s"
 HOURLY = {"name": "t", "every_seconds": 3600}
@@ -133,7 +133,7 @@ async def test_the_leader_updates_the_schedules_that_a_declaration_left_over(
     undo_id = (await api("DELETE", "/v1/schedules/deleted")).headers["X-Quorate-Undo"]
     await declare(api, MAIL)
     assert (await api("POST", f"/v1/undo/{undo_id}", {})).status == 200
-    follower = TaskDefaultsSyncer(lambda: api.node.services)
+    follower = TaskDefaultsSyncer(lambda: api.node.parts)
     await follower.receive(None)
     follower._cancel_timer()
     assert await options(api) == await options(api, "/v1/schedules/deleted") == ("mail", 20)
@@ -149,7 +149,7 @@ async def test_a_longer_chain_does_not_enlarge_the_record_of_options(api: Api, j
     for length in (20, 200):
         await api("PUT", PATH, {**HOURLY, "on_success": chain_of(job, length)})
         assert str(await api.get(PATH)).count("'on_success': {") == length
-        sizes.append(sum(map(len, omissions.omitted_options(api.node.services, "s").given)))
+        sizes.append(sum(map(len, omissions.omitted_options(api.node.parts, "s").given)))
     assert sizes[0] == sizes[1]
 
 

@@ -105,7 +105,7 @@ async def test_resume_is_refused_when_no_next_run_is_found(api, node, monkeypatc
     async def give_up(*_args):
         raise GaveUp("none of the next 100000 instants runs")
 
-    monkeypatch.setattr(node.services.planner, "resume", give_up)
+    monkeypatch.setattr(node.parts.planner, "resume", give_up)
     refused = await api("POST", "/v1/schedules/x/resume")
     assert refused.status == 422 and "change the schedule first" in refused.json["detail"]
     assert (await api.get("/v1/schedules/x"))["paused"]

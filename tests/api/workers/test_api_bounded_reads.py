@@ -13,12 +13,12 @@ from worker_stream_link import linked
 
 from cluster.actors.dispatch import assignment_delivery
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.api.jobs.many import replay_payload_patch
-from cluster.api.jobs.write_route_helpers import propose
 from cluster.history.record_types import row_bytes
 from cluster.machine import views
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.lifecycle import CANCELLED
+from cluster.services.access.proposing import propose
+from cluster.services.jobs import replay_payload_patch
 from cluster.state_memory.spilling import RESIDENT_BYTES, Spiller
 from cluster.utils import scratch_files
 
@@ -54,8 +54,9 @@ def disk(api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
 
     monkeypatch.setattr(scratch_files._File, "read", counted)
     for limit in (
-        "cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX",
-        "cluster.api.jobs.many.replay_payload_patch.PART_BYTES_MAX",
+        "cluster.services.jobs.lookup_and_listing.PAGE_BYTES_MAX",
+        "cluster.services.base.pagination.PAGE_BYTES_MAX",
+        "cluster.services.jobs.replay_payload_patch.PART_BYTES_MAX",
         "cluster.actors.workers.long_polls.POLL_BYTES_MAX",
         "cluster.actors.dispatch.assignment_delivery.PART_BYTES_MAX",
         "cluster.api.workers.stream_websocket.PART_BYTES_MAX",
@@ -93,14 +94,14 @@ async def test_a_list_of_dead_letters_reads_one_page(api: Api, disk: Disk, path:
     worker = await api.worker()
     errors = [AttemptError(job.job_id, 1, "E", "no good") for job in await worker.take()]
     await api.node.registry.fail(worker.id, errors)
-    await api.node.services.history.flushed(api.node.raft.applied_index)
+    await api.node.parts.history.flushed(api.node.raft.applied_index)
     disk.spill()
     assert await listed_ids(api, disk, path) == [*range(JOBS, 0, -1)]
 
 
 @pytest.mark.parametrize("is_written", [False, True])
 async def test_the_history_returns_rows_up_to_a_size(api: Api, is_written: bool) -> None:
-    history = api.node.services.history
+    history = api.node.parts.history
     await api("POST", "/v1/jobs/cancel", {"ids": [str(n) for n in range(2, JOBS)]})
     if is_written:
         await history.flushed(api.node.raft.applied_index)
@@ -114,7 +115,7 @@ async def test_the_history_returns_rows_up_to_a_size(api: Api, is_written: bool)
 async def test_a_lagging_history_keeps_the_jobs_whose_payloads_are_on_disk(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    history, jobs = api.node.services.history, api.node.raft.state.tables.jobs
+    history, jobs = api.node.parts.history, api.node.raft.state.tables.jobs
     monkeypatch.setattr("cluster.history.background_writer.BUFFER_BYTES_MAX", PAGE_BYTES)
     history._is_behind = True
     for job in map(jobs.get, range(1, JOBS + 1)):
@@ -133,7 +134,7 @@ async def test_the_runs_of_a_schedule_are_read_in_parts(
 
     await trigger_runs(api, 10)
     monkeypatch.setattr(views, "schedule_runs", counted)
-    monkeypatch.setattr("cluster.api.schedules.run_history.RUNS_AT_ONCE", 3, raising=False)
+    monkeypatch.setattr("cluster.services.schedules.run_history.RUNS_AT_ONCE", 3, raising=False)
     first = await api.get("/v1/schedules/s/runs")
     second = await api.get(f"/v1/schedules/s/runs?limit=3&cursor={first['next_cursor']}")
     ids = [int(run["job_id"]) for run in first["items"] + second["items"]]
@@ -161,7 +162,7 @@ async def test_a_list_of_dates_reads_no_payloads_of_waiting_runs(api: Api, disk:
 
 @pytest.mark.parametrize("is_written", [False, True])
 async def test_the_history_lists_runs_by_date_without_payloads(api: Api, is_written: bool) -> None:
-    history, job_ids = api.node.services.history, await trigger_runs(api, 10)
+    history, job_ids = api.node.parts.history, await trigger_runs(api, 10)
     await api("POST", "/v1/jobs/cancel", {"ids": job_ids})
     if is_written:
         await history.flushed(api.node.raft.applied_index)

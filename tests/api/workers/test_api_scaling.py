@@ -39,7 +39,7 @@ async def test_jobs_that_take_longer_than_they_used_to_ask_for_more(api: Api) ->
     """A month of history does not outweigh the run times that are observed now."""
     worker = await api.worker(slots=60)
     await scaling(api)  # reads the history, which is empty
-    times = api.node.services.scaling.times
+    times = api.node.parts.scaling.times
     times._mean_by_lane, times._mean_by_task = {("default", "t"): 0.1}, {"t": 0.1}
     await submit(api, 600)
     jobs = await worker.take()

@@ -4,7 +4,8 @@ import pytest
 from api_fakes import serving, until
 from worker_stream_link import linked
 
-from cluster.api.workers import result_commits, stream_websocket
+from cluster.api.workers import stream_websocket
+from cluster.services.workers import result_commits
 
 
 async def test_similar_jobs_come_as_columns_and_the_rest_as_rows(api):

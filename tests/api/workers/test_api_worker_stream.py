@@ -12,9 +12,11 @@ from worker_stream_link import OFFER, linked
 
 from cluster.actors.errors import Overloaded
 from cluster.api.http.forwarding import RELAY_HEADER
-from cluster.api.workers import result_commits, stream_websocket
-from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, BadFrame, decode
+from cluster.api.workers import stream_websocket
+from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, decode
 from cluster.consensus import ProposalOutcome
+from cluster.services.workers import result_commits
+from cluster.services.workers.reports import BadFrame
 from quorate.wire.frames.from_worker import Done
 
 

@@ -393,9 +393,9 @@ async def test_a_failure_without_a_type_keeps_its_message(api):
 async def test_a_job_cancelled_before_it_was_fetched_is_released(api):
     worker_id = await enlist(api)
     job_id = await api.submit()
-    api.node.services.registry.grant(int(worker_id[1:]), 1)  # as by a poll that has just ended
+    api.node.parts.registry.grant(int(worker_id[1:]), 1)  # as by a poll that has just ended
     tables = api.node.raft.state.tables
-    await until(lambda: api.node.services.registry.sessions[int(worker_id[1:])].sink.jobs)
+    await until(lambda: api.node.parts.registry.sessions[int(worker_id[1:])].sink.jobs)
     assert (await api("POST", f"/v1/jobs/{job_id}/cancel", {})).status == 200
     assert await poll(api, worker_id, wait=0) == []
     assert not tables.stopping.by_job

@@ -15,7 +15,7 @@ from api_fakes import Api, ScriptedNode, serving, until
 from worker_stream_link import Link, linked
 
 from cluster.actors.proposals import proposer
-from cluster.api.http.fast_result_waits import JobLongPolls
+from cluster.api.fast_connections.fast_result_waits import JobLongPolls
 from cluster.api.http.minimal_http import WaitRequest
 from cluster.api.workers.stream_websocket import KEYRING
 from cluster.machine.commands import CompleteJobs, decode_batch
@@ -183,7 +183,7 @@ async def test_a_reader_of_the_events_gets_the_end(api: Api, link: Link) -> None
 async def test_a_read_of_the_job_shows_its_deferred_success(
     api: Api, link: Link, query: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.DEFERRED_COMMIT_S", 60)
+    monkeypatch.setattr("cluster.services.jobs.lookup_and_listing.DEFERRED_COMMIT_S", 60)
     job_id = await start(api, link)
     await defer(api, link, job_id)
     assert (await api.get(f"/v1/jobs/{job_id}{query}"))["status"] == "completed"
@@ -193,10 +193,10 @@ async def test_a_read_of_the_job_shows_its_deferred_success(
 async def test_a_read_on_a_fast_connection_shows_it_too(
     api: Api, link: Link, seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.http.fast_result_waits.DEFERRED_COMMIT_S", 60)
+    monkeypatch.setattr("cluster.api.fast_connections.fast_result_waits.DEFERRED_COMMIT_S", 60)
     job_id = await start(api, link)
     await defer(api, link, job_id)
-    polls = JobLongPolls(api.node.services, api.node.app[KEYRING])
+    polls = JobLongPolls(api.node.parts, api.node.app[KEYRING])
     answer = asyncio.get_running_loop().create_future()
     assert polls.try_wait(WaitRequest(job_id, seconds, "here", ""), answer.set_result)
     assert b'"status":"completed"' in await answer

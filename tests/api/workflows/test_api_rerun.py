@@ -48,7 +48,7 @@ async def test_a_rerun_is_refused_when_the_history_has_lost_the_items_results(
     flow = await fanned_out(api)
     path, dry = f"/v1/workflows/{flow}/rerun", {"steps": ["report"], "dry_run": True}
     assert (await api("POST", path, dry)).json["warnings"] == []
-    monkeypatch.setattr(api.node.services.history, "list", AsyncMock(return_value=[]))
+    monkeypatch.setattr(api.node.parts.history, "list", AsyncMock(return_value=[]))
     refused = await api("POST", path, {"steps": ["report"]})
     assert refused.code == "conflict"
     assert "item results of step shrink" in refused.json["detail"]
@@ -108,7 +108,7 @@ async def test_a_tenant_marks_its_own_step_encrypted_and_audited(tenants: Tenant
 async def require_complete_or_refused(api: Api, flow: str, monkeypatch: pytest.MonkeyPatch) -> None:
     path = f"/v1/jobs?tag=workflow:{flow}/shrink"
     assert len((await api.get(f"{path}&status=completed"))["items"]) == 1
-    monkeypatch.setattr(api.node.services.history, "list", AsyncMock(return_value=[]))
+    monkeypatch.setattr(api.node.parts.history, "list", AsyncMock(return_value=[]))
     for filters in ("&status=completed", "&status=completed&name=shrink"):
         assert "--from shrink" in (await api("GET", path + filters)).json["detail"]
     assert (await api.get(path))["items"] == []
@@ -155,7 +155,7 @@ async def test_item_results_are_encrypted_and_need_no_history(
     _, item, fan_in = [await work() for _ in steps]
     assert (item, fan_in["list"], fan_in["stream"]["count"]) == (["top secret"], [item], 1)
     assert b"top secret" not in b"".join(snapshot.dump(tenants.api.node.raft.state))
-    monkeypatch.setattr(tenants.api.node.services.history, "list", AsyncMock(return_value=[]))
+    monkeypatch.setattr(tenants.api.node.parts.history, "list", AsyncMock(return_value=[]))
     path = f"/v1/workflows/{flow}"
     assert (await tenants("red", "POST", f"{path}/rerun", {"steps": ["c"], "graph": steps})).json[
         "runs"

@@ -9,8 +9,8 @@ from api_fakes import Api, until
 from workflow_helpers import NAMES, anybody, begin, end, statuses
 
 from cluster.actors.history.needed_results import is_result_needed
-from cluster.api.workflows.validate_and_plan_steps import flatten_steps
 from cluster.machine.jobs import lifecycle
+from cluster.services.workflows.validate_and_plan_steps import flatten_steps
 from quorate.wire.workflows import StepRequest, WorkflowRequest
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from cluster.api.jobs import declared_task_defaults
 from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.services.jobs import declared_task_defaults
 from quorate import Context, Scheduler
 from tests.quorate.application import application_site
 from tests.quorate.application.application_site import Site, site

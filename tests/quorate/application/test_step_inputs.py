@@ -85,7 +85,8 @@ async def test_results_arrive_once_and_in_item_order_after_a_retry(rig: Rig, cou
 async def test_items_that_exceed_a_page_arrive_in_order(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 3_500)
+    monkeypatch.setattr("cluster.services.jobs.lookup_and_listing.PAGE_BYTES_MAX", 3_500)
+    monkeypatch.setattr("cluster.services.base.pagination.PAGE_BYTES_MAX", 3_500)
     rig.broken = {1}
 
     @rig.flow.task(each=range(9), max_retries=0)

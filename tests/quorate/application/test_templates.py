@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.api.templates import job_migration as following
+from cluster.services.templates import job_migration as following
 from quorate import Client, Conflict, Handle, Scheduler, SyncClient, Worker
 from quorate.clients.resources.workflows import Run
 from quorate.testing import local_node

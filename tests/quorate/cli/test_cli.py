@@ -201,8 +201,8 @@ def at_risk(observed: ObservedNode, monkeypatch: pytest.MonkeyPatch) -> list[His
     async def risk_without(member_id: str) -> HistoryAtRisk | None:
         return risks.pop(0) if risks else None
 
-    monkeypatch.setattr(node.services.holders, "risk_without", risk_without)
-    monkeypatch.setattr("cluster.api.nodes.members.HISTORY_WAIT_S", 0.0)
+    monkeypatch.setattr(node.parts.holders, "risk_without", risk_without)
+    monkeypatch.setattr("cluster.services.nodes.members.HISTORY_WAIT_S", 0.0)
     return risks
 
 

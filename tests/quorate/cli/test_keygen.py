@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.access.bootstrap_admin_key import WORKER_KEY_SETTING, read_first_key
+from cluster.services.access.bootstrap_admin_key import WORKER_KEY_SETTING, read_first_key
 from cluster.settings import Settings
 from quorate.cli import main
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from observed_nodes import ObservedNode
 
-from cluster.api.access.bootstrap_admin_key import read_first_key
+from cluster.services.access.bootstrap_admin_key import read_first_key
 from quorate.cli import main
 from quorate.cli.toml_json_yaml_reader import read_document
 from quorate.clients.connection.credentials import _read_key_file

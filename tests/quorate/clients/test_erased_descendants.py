@@ -12,12 +12,12 @@ from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
 from msgspec import UNSET, Raw, json
 from observed_nodes import ObservedCluster, simulation
 
-from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.sending_job import NAMED_PARENTS
-from cluster.api.erasures import job_search
-from cluster.api.hooks.triggered_jobs import triggered_job_request
-from cluster.api.jobs.submitting_job import with_parent
 from cluster.machine.jobs.description_and_metadata import decode_notes
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.sending_job import NAMED_PARENTS
+from cluster.services.erasures import job_search
+from cluster.services.hooks.triggered_jobs import triggered_job_request
+from cluster.services.jobs.submitting_job import with_parent
 from quorate import Batch, Context, NonRetryable
 from quorate.cli.triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 from quorate.errors import NotFound, ValidationError
@@ -257,7 +257,7 @@ async def test_a_key_cannot_name_a_parent_that_it_does_not_see(cluster: Observed
     named = NAMED_PARENTS.set(f"{tag} {job.id}")
     for queue, parent in (("red", int(job.id)), ("blue", 0)):
         token = PRINCIPAL.set(PRINCIPAL.get()._replace(queues=frozenset([queue])))
-        assert decode_notes(with_parent(cluster.leader.services, b"")).parent == parent
+        assert decode_notes(with_parent(cluster.leader.parts, b"")).parent == parent
         PRINCIPAL.reset(token)
     NAMED_PARENTS.reset(named)
 

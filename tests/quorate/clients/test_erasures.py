@@ -14,9 +14,10 @@ from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.actors.payloads.referenced_file_scan import _scan
-from cluster.api import payload_store_cleanup, payload_store_name_prefixes
-from cluster.api.erasures import large_files
 from cluster.machine.erasures.table import erasures
+from cluster.services.erasures import large_files
+from cluster.services.store import cleanup as payload_store_cleanup
+from cluster.services.store import name_prefixes
 from quorate import Context, NonRetryable, OutcomeUnknown, SyncClient
 from quorate.clients.large_outputs import LargeOutputStore
 from quorate.clients.transport import Transport
@@ -139,7 +140,7 @@ async def test_workers_delete_the_files_that_nobody_shares(
     cluster: ObservedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A simulated cluster has no incarnation, from which the names of its files would come.
-    monkeypatch.setattr(payload_store_name_prefixes, "is_incarnation_id", lambda _: True)
+    monkeypatch.setattr(name_prefixes, "is_incarnation_id", lambda _: True)
     # Virtual time does not wait for the worker's own threads.
     monkeypatch.setattr(erased_files, "run_in_thread", AsyncMock(side_effect=lambda work: work()))
     for module in (large_files, payload_store_cleanup):
@@ -375,7 +376,7 @@ async def test_a_removed_run_spares_the_second_person(cluster: ObservedCluster) 
 async def test_a_large_removed_run_is_erased_in_parts(
     cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.erasures.decision.IDS_MAX", 1)
+    monkeypatch.setattr("cluster.services.erasures.decision.IDS_MAX", 1)
     _, job_ids = await removed_run(cluster, "alice")
     for job_id, left in zip(job_ids, (["has_copy"], []), strict=True):
         answer = await cluster.app.client.jobs.erase([job_id])

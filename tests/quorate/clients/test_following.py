@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from observed_nodes import ObservedCluster, simulation
 
-from cluster.api.endpoint_framework import SERVICES
+from cluster.api.http.endpoint_framework import NODE_PARTS
 from quorate import Client, Unavailable
 from quorate.clients.connection.member_discovery import HOLD_MAX_SECONDS
 from quorate.worker.connection_failure_logging import OutageLog
@@ -152,7 +152,7 @@ async def test_a_worker_finds_members_that_it_was_not_given(
     cluster: ObservedCluster, protocol: str
 ) -> None:
     async def without_members(request: web.Request) -> web.Response:
-        raft = request.app[SERVICES].raft
+        raft = request.app[NODE_PARTS].raft
         return web.json_response({"node_id": raft.node_id, "leader": raft.leader_http})
 
     # The worker must learn of members that join after it has looked for the leader.

@@ -277,7 +277,7 @@ async def test_files_that_cannot_be_removed_are_removed_by_the_next_sweep(
 async def test_only_the_largest_fields_of_a_payload_go_to_the_store(
     observed: ObservedNode, tmp_path: Path
 ) -> None:
-    limit = observed.leader.services.settings.payload_max_bytes
+    limit = observed.leader.parts.settings.payload_max_bytes
     large = {"small": 1, "medium": "m" * 5_000, "large": "x" * limit}
     async with Client(observed.urls, large_outputs=f"file://{tmp_path}/store") as client:
         payloads = [large, "x" * (limit - 2), "x" * (limit - 1)]

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.insight.forecast.forked_forecast_runner import TIME_S
 from quorate.cli import main
 from quorate.clients.client import Client

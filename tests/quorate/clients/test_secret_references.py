@@ -23,9 +23,9 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from cluster.actors.payloads.encryption_envelopes import TEXT, TenantCipher
-from cluster.api.http import request_body_decoding
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
+from cluster.services.base import decoding
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker, outside_tenant
 from quorate.cli.options import UsageError
 from quorate.cli.payload_secret_references import with_secrets
@@ -141,7 +141,7 @@ def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TenantCipher, "text", text)
     for module in (
         "cluster.actors.payloads.command_encryption",
-        "cluster.api.workflows.send_event_route",
+        "cluster.services.hooks.events",
     ):
         monkeypatch.setattr(f"{module}.escape_secret_refs", lambda text: text)
 
@@ -322,7 +322,7 @@ async def test_the_setting_decides_for_payloads_that_were_stored_earlier(
     async with rigged(text_references=text_references) as rig, rig.worker():
         send = rig.client.transport.json
         with monkeypatch.context() as last_release:
-            last_release.setattr(request_body_decoding, "escape_text_refs", bytes)
+            last_release.setattr(decoding, "escape_text_refs", bytes)
             await send(
                 "PUT", "/v1/schedules/s", {"name": "see", "payload": [text], "every_seconds": 3600}
             )

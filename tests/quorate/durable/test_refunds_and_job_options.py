@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from shop_releases import Shop, check, open_shop, start
 
-from cluster.api.repairs.refusals import KEPT_RANDOM_VALUE, MESSAGES
+from cluster.services.repairs.refusals import KEPT_RANDOM_VALUE, MESSAGES
 from quorate import Context, EndedJob, NonRetryable, current
 from quorate.cli.command_line import build_parser
 from quorate.errors import Conflict

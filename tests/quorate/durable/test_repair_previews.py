@@ -14,11 +14,11 @@ import pytest
 from repair_commands import advice, begin_order, command, fail_once, keys, start_billing
 from shop_releases import Shop, check, open_shop, start
 
-from cluster.api.repairs import undo_plans
-from cluster.api.repairs.job_repairs import JobRepairs
-from cluster.api.repairs.workflow_plans import WorkflowPlan
 from cluster.machine.durable.step_journal import Trim
 from cluster.machine.undo.job_restoration import plan_restoration
+from cluster.services.repairs import undo_plans
+from cluster.services.repairs.job_repairs import JobRepairs
+from cluster.services.repairs.workflow_plans import WorkflowPlan
 from quorate import Context, EndedJob, SyncContext, current
 from quorate.errors import Conflict
 

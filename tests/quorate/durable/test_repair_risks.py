@@ -14,7 +14,7 @@ import pytest
 from repair_commands import advice, begin_order, command, fail_once, keys, start_billing
 from shop_releases import Shop, check, open_shop, start
 
-from cluster.api.repairs import new_jobs
+from cluster.services.repairs import new_jobs
 from quorate import BeginAgain, Context, EndedJob, Scheduler
 from quorate.cli.repairs import repair
 from quorate.errors import Conflict
@@ -493,7 +493,7 @@ async def test_a_key_that_sees_no_steps_is_told_what_from_needs(shop: Shop) -> N
 
     await shop.begin(order)
     with (
-        patch("cluster.api.access.principals.Principal.sees_payloads", False),
+        patch("cluster.services.access.principals.Principal.sees_payloads", False),
         pytest.raises(Conflict, match=r"--from STEP.*may read payloads"),
     ):
         await shop.retry()
@@ -537,7 +537,7 @@ async def test_an_accepted_repair_precedes_advice_that_charges_again(shop: Shop)
 async def test_the_preview_of_a_clone_counts_all_pages(shop: Shop) -> None:
     await begin_order(shop)
     await command(shop, f"jobs clone {shop.job.id} --yes")
-    with patch("cluster.api.jobs.many.clones.AT_ONCE", 1):
+    with patch("cluster.services.bulk.clones.AT_ONCE", 1):
         _, text = await command(shop, "jobs clone --status failed --dry-run")
     (answer,) = [json.loads(each) for each in text.splitlines() if each.startswith("{")]
     preview = answer["preview"]

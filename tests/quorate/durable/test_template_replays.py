@@ -10,7 +10,7 @@ import pytest
 from repair_commands import command
 from shop_releases import Shop, check, open_shop
 
-from cluster.api.templates.job_migration import TemplateMigration
+from cluster.services.templates.job_migration import TemplateMigration
 from quorate import Context
 from quorate.errors import Conflict
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.route_table import TABLE
+from cluster.api.http.route_table import TABLE
 from cluster.settings import Settings
 from quorate.cli.command_line import build_parser
 

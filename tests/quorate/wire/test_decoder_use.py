@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 # These parts of an embedded node decode the client's types.
-FOLDERS = ("quorate", "cluster/api", "cluster/cells", "cluster/actors")
+FOLDERS = ("quorate", "cluster/api", "cluster/services", "cluster/cells", "cluster/actors")
 CALL = re.compile(r"(msgspec\.)?(json|msgpack)\.(Decoder|decode)|msgspec\.convert")
 WITHOUT_FIELDS = {
     *("dict", "list", "tuple", "str", "bytes", "int", "float", "datetime"),

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from cluster.api.erasures.large_files import REFERENCE
+from cluster.services.erasures.large_files import REFERENCE
 from quorate import Client, Conflict, Context, JobRequest, QuorateError, Scheduler, Worker
 from quorate.clients.large_outputs import LargeOutputStore, OutputMissing, files_in
 from quorate.testing import local_node

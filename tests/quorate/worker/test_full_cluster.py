@@ -23,7 +23,7 @@ def fill(cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Returns a function that sets how many percent of a resource the leader needs."""
 
     def set_fill(resource: str, percent: int) -> None:
-        services = cluster.leader.services
+        services = cluster.leader.parts
         monkeypatch.setattr(services.storage, "share_of", lambda *kinds: "jobs" in kinds)
         if resource == "disk":
             services.storage.disk_share = percent / 100

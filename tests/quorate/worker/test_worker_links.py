@@ -10,7 +10,7 @@ from msgspec.msgpack import decode as unpack
 from msgspec.msgpack import encode as pack
 from observed_nodes import ObservedCluster, simulation
 
-from cluster.api.errors import ProblemError
+from cluster.services.base.errors import ProblemError
 from quorate import Context, QuorateError, RetryLater, Scheduler, WorkerRefused
 from quorate.executors.http import HttpFailed
 from quorate.wire.frames import from_node

@@ -1,0 +1,1 @@
+"""The routes for alerts, incidents, channels and check-ins."""

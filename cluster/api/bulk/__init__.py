@@ -1,0 +1,1 @@
+"""The routes that cancel, retry, clone, count or search many jobs at once."""

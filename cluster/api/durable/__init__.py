@@ -1,0 +1,1 @@
+"""The routes for the steps and questions of durable functions."""

@@ -1,0 +1,1 @@
+"""The routes for the limits of keys, and for circuit breakers."""

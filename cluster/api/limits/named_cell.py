@@ -1,0 +1,14 @@
+"""Tells whether a request that sets a limit has chosen its cell."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.api.http.endpoint_framework import ApiRequest
+from cluster.services.access.principals import request_api_key
+from quorate.wire.cluster import CELL_HEADER
+
+
+def names_cell(call: ApiRequest[Any, Any]) -> bool:
+    headers = call.request.headers
+    return "@" in request_api_key(headers) or CELL_HEADER in headers

@@ -1,7 +1,0 @@
-"""The complete route table, for the OpenAPI document. Importing it loads every handler."""
-
-from pathlib import Path
-
-from cluster.api.endpoint_framework import all_endpoints
-
-TABLE = all_endpoints("cluster.api", Path(__file__).parent, "cluster.cells")

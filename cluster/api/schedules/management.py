@@ -1,0 +1,243 @@
+"""/v1/schedules: creates, lists, changes, pauses and deletes schedules (recurring work)."""
+
+from __future__ import annotations
+
+from aiohttp import web
+from msgspec import UNSET, Raw
+from msgspec.structs import replace
+
+from cluster.actors.node_parts import NodeParts
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import (
+    ApiRequest,
+    Empty,
+    ExtraResponse,
+    Header,
+    Routes,
+    respond,
+)
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, request_key
+from cluster.api.schedules.create_and_update import ETAG, IF_MATCH, checked_version, precondition_of
+from cluster.api.undo import UNDO, undo_headers
+from cluster.machine.views import ScheduleView
+from cluster.services.access.payload_redaction import require_readable_payloads
+from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
+from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.base.decoding import SentBodyDecoder
+from cluster.services.base.parameters import Query
+from cluster.services.jobs.submission import IdempotencyKey
+from cluster.services.jobs.submission_warnings import schedule_warnings
+from cluster.services.schedules import management as service
+from cluster.services.schedules.create_and_update import (
+    RequestedSchedule,
+    UpdateResult,
+    find,
+    patched_request,
+    resume,
+    update,
+    with_default_failure_rule,
+)
+from cluster.services.schedules.query_parameters import SchedulesQuery
+from cluster.services.schedules.render import render_changed, render_resumed, render_schedule
+from cluster.services.schedules.request_to_plan import schedule_request
+from quorate.wire import schedules as wire
+from quorate.wire.base import Page
+from quorate.wire.jobs import JobRequest
+
+routes = Routes("schedules", cells=Cells.NAMED)
+
+
+IF_NONE_MATCH = Header(
+    "If-None-Match", "With `*`, the request succeeds only if no schedule has this id."
+)
+
+PAYLOAD_FIELDS = ("payload", "command", "parameters", "workflow")  # Each replaces stored payloads.
+_decode_fields: SentBodyDecoder[dict[str, Raw]] = SentBodyDecoder(
+    dict[str, Raw], False, wire.ScheduleRequest
+)
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules",
+    "Create a schedule",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleView,
+    status=201,
+    headers=(IDEMPOTENCY_KEY,),
+    response_headers=(ETAG,),
+    problems=("conflict", "idempotency_mismatch"),
+)
+async def create_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Response:
+    return await create_as_given(call, with_default_failure_rule(call.body))
+
+
+async def create_as_given(
+    call: ApiRequest[wire.ScheduleRequest, Query], request: wire.ScheduleRequest
+) -> web.Response:
+    key = request_key(call.request, call.raw, call.node)
+    return await create_once(call.node, request, key)
+
+
+async def create_from_job(
+    call: ApiRequest[JobRequest, Query], request: JobRequest, key: IdempotencyKey
+) -> web.Response:
+    """Handles POST /v1/jobs with a `schedule` field by creating a schedule."""
+    return await create_once(call.node, schedule_request(request), key)
+
+
+async def create_once(
+    node: NodeParts, request: wire.ScheduleRequest, key: IdempotencyKey
+) -> web.Response:
+    view, replayed = await service.create_idempotently(node, request, key)
+    headers = {"Location": f"/v1/schedules/{without_tenant(view.id)}", **service.etag(view)}
+    answer = replace(
+        render_schedule(node.raft.state, view),
+        warnings=schedule_warnings(node, view) or UNSET,
+    )
+    return respond(answer, 201, {**headers, **(REPLAYED if replayed else {})})
+
+
+@routes.add(
+    "GET", "/v1/schedules", "List schedules in order of id, or those that run next", need=READ_QUEUE
+)
+async def list_schedules(call: ApiRequest[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
+    return await service.list_schedules(call.node, call.query)
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}",
+    "Show a schedule",
+    need=READ_QUEUE,
+    response_headers=(ETAG,),
+    answer=wire.ScheduleView,
+)
+async def get_schedule(call: ApiRequest[None, Query]) -> web.Response:
+    view = find(call.node, call.path("schedule_id"))
+    return respond(render_schedule(call.node.raft.state, view), 200, service.etag(view))
+
+
+@routes.add(
+    "PUT",
+    "/v1/schedules/{schedule_id}",
+    "Create a schedule or replace its definition",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleChange,
+    other_responses=(ExtraResponse(201, wire.ScheduleChange, "The schedule was created"),),
+    headers=(IF_MATCH, IF_NONE_MATCH),
+    response_headers=(ETAG,),
+    path_parameters={"schedule_id": wire.ScheduleId},
+    problems=("conflict", "version_mismatch"),
+)
+async def put_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Response:
+    """Returns 201 for a new schedule. An existing schedule keeps its history and counts, and stays
+    paused unless `paused` is given. Sending the stored definition again changes nothing."""
+    schedule_id = call.path("schedule_id")
+    requested = service.requested_with_id(call.node, call.body, schedule_id)
+    condition = precondition_of(call.request)
+    return _change_response(
+        call.node, await update(call.node, schedule_id, lambda _: requested, condition)
+    )
+
+
+@routes.add(
+    "PATCH",
+    "/v1/schedules/{schedule_id}",
+    "Change fields of a schedule",
+    need=SUBMIT_QUEUE,
+    body=wire.ScheduleRequest,
+    decodes=False,
+    is_partial_update=True,
+    answer=wire.ScheduleChange,
+    headers=(IF_MATCH,),
+    response_headers=(ETAG,),
+    problems=("version_mismatch",),
+    needs_idempotency=True,
+)
+async def change_schedule(call: ApiRequest[None, Query]) -> web.Response:
+    """All fields are optional, and null resets a field to its default. A new `schedule`,
+    `every_seconds`, `at` or `any_of` replaces the previous trigger."""
+    schedule_id = call.path("schedule_id")
+    content_type = call.request.headers.get("Content-Type")
+    fields = await _decode_fields.read(call.raw, content_type, call.node.clock)
+    for name in PAYLOAD_FIELDS:
+        if name in fields:
+            require_readable_payloads(f"/{name}")
+
+    def build(before: ScheduleView | None) -> RequestedSchedule:
+        view = before or find(call.node, schedule_id)
+        return patched_request(call.node, view, fields)
+
+    return _change_response(
+        call.node,
+        await update(call.node, schedule_id, build, precondition_of(call.request)),
+    )
+
+
+def _change_response(node: NodeParts, stored: UpdateResult) -> web.Response:
+    headers = service.etag(stored.view)
+    if stored.outcome == "created":
+        headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
+    answer: wire.ScheduleChange = render_changed(
+        node.raft.state, stored.outcome, stored.view, stored.before
+    )
+    answer = replace(answer, warnings=schedule_warnings(node, stored.view) or UNSET)
+    if answer.changes:
+        answer = replace(answer, warning=service.revert_warning(node, stored))
+    return respond(answer, 201 if stored.outcome == "created" else 200, headers)
+
+
+@routes.add(
+    "DELETE",
+    "/v1/schedules/{schedule_id}",
+    "Delete a schedule; the jobs that it started are kept",
+    need=SUBMIT_QUEUE,
+    headers=(IF_MATCH,),
+    response_headers=(UNDO,),
+    status=204,
+    problems=("version_mismatch",),
+    needs_idempotency=True,
+)
+async def delete_schedule(call: ApiRequest[None, Query]) -> web.Response:
+    schedule_id = call.path("schedule_id")
+    version = checked_version(call.node, call.request, schedule_id)
+    undo = await service.delete(call.node, schedule_id, version)
+    return web.Response(status=204, headers=undo_headers(undo))
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/pause",
+    "Pause a schedule, so that it starts no runs until it is resumed",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleView,
+    headers=(IF_MATCH,),
+    response_headers=(ETAG,),
+    problems=("version_mismatch",),
+)
+async def pause_schedule(call: ApiRequest[wire.PauseRequest, Query]) -> web.Response:
+    schedule_id = call.path("schedule_id")
+    version = checked_version(call.node, call.request, schedule_id)
+    view = await service.pause(call.node, call.body, schedule_id, version)
+    return respond(render_schedule(call.node.raft.state, view), 200, service.etag(view))
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/resume",
+    "Resume a schedule with its next occurrence after now",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleResumed,
+    headers=(IF_MATCH,),
+    response_headers=(ETAG,),
+    problems=("version_mismatch",),
+)
+async def resume_schedule(call: ApiRequest[Empty, Query]) -> web.Response:
+    """The response says which occurrences the pause skipped. To run them, backfill that period."""
+    node, schedule_id = call.node, call.path("schedule_id")
+    version = checked_version(node, call.request, schedule_id)
+    missed = await resume(node, find(node, schedule_id), version)
+    view = find(node, schedule_id)
+    return respond(render_resumed(node.raft.state, view, missed), 200, service.etag(view))

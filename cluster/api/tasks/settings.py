@@ -1,0 +1,89 @@
+"""/v1/tasks: the declared options of a task, and the pauses and limits of all its jobs."""
+
+from __future__ import annotations
+
+from cluster.api.http.cell_coverage import Cells
+from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
+from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates
+from cluster.api.limits.named_cell import names_cell
+from cluster.services.access.role_permissions import OPERATE_TENANT, READ_TENANT
+from cluster.services.base.parameters import Query
+from cluster.services.queues import pause_note, set_control
+from cluster.services.tasks import settings as service
+from cluster.services.tasks.settings import TasksQuery
+from quorate.wire import tasks as wire
+from quorate.wire.base import Page
+from quorate.wire.parsing.job_fields import Label
+from quorate.wire.queues import QueuePauseRequest, TaskChange
+
+routes = Routes("queues", {"name": Label}, cells=Cells.EACH)
+
+
+@routes.add(
+    "GET", "/v1/tasks", "List the tasks that are paused, limited or declared", need=READ_TENANT
+)
+async def list_tasks(call: ApiRequest[None, TasksQuery]) -> Page[wire.TaskNameView]:
+    return await service.list_tasks(call.node, call.query)
+
+
+@routes.add(
+    "GET",
+    "/v1/tasks/{name}",
+    "Show the pause state, limits and declared options of a task",
+    need=READ_TENANT,
+)
+async def get_task(call: ApiRequest[None, Query]) -> wire.TaskNameView:
+    return service.render_task(call.node, service.stored_task_name(call.node, call.path("name")))
+
+
+@routes.add(
+    "DELETE",
+    "/v1/tasks/{name}/options",
+    "Delete the options that workers have declared for a task",
+    need=OPERATE_TENANT,
+    problems=("unknown_declaration",),
+)
+async def forget_task_options(call: ApiRequest[None, Query]) -> None:
+    """The next worker that starts with the task declares them again."""
+    await service.forget_task_options(call.node, call.path("name"))
+
+
+@routes.add(
+    "PATCH",
+    "/v1/tasks/{name}",
+    "Pause, resume or limit all jobs of this name, whatever their queue",
+    need=OPERATE_TENANT,
+    problems=("spans_shards", "version_mismatch"),
+    headers=(IF_NONE_MATCH,),
+    needs_idempotency=True,
+)
+async def change_task(call: ApiRequest[wire.NameChange, Query]) -> wire.TaskNameView:
+    return await service.change_task(
+        call.node, call.path("name"), call.body, names_cell(call), only_creates(call)
+    )
+
+
+@routes.add(
+    "POST",
+    "/v1/tasks/{name}/pause",
+    "Pause a task in all queues; running jobs continue",
+    cells=Cells.ALL,
+    need=OPERATE_TENANT,
+)
+async def pause_task(call: ApiRequest[QueuePauseRequest, Query]) -> wire.TaskNameView:
+    name = service.stored_task_name(call.node, call.path("name"))
+    await set_control(call.node, "task", name, TaskChange(paused=True, note=pause_note(call.body)))
+    return service.render_task(call.node, name)
+
+
+@routes.add(
+    "POST",
+    "/v1/tasks/{name}/resume",
+    "Resume a paused task",
+    cells=Cells.ALL,
+    need=OPERATE_TENANT,
+)
+async def resume_task(call: ApiRequest[Empty, Query]) -> wire.TaskNameView:
+    name = service.stored_task_name(call.node, call.path("name"))
+    await set_control(call.node, "task", name, TaskChange(paused=False))
+    return service.render_task(call.node, name)

@@ -1,0 +1,1 @@
+"""/v1/tenants: the routes for a tenant's quotas, its encryption and its deletion."""

@@ -1,0 +1,57 @@
+"""/v1/workers: the routes that list, show, drain and deregister workers."""
+
+from __future__ import annotations
+
+from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
+from cluster.services.access.role_permissions import LEAVE, READ_QUEUE
+from cluster.services.base.parameters import Query, WorkersQuery
+from cluster.services.workers import management as service
+from quorate.wire import workers as wire
+from quorate.wire.workers import ReleasesAnswer
+
+routes = Routes("workers")
+
+
+@routes.add("GET", "/v1/workers", "List workers in order of registration", need=READ_QUEUE)
+async def list_workers(call: ApiRequest[None, WorkersQuery]) -> wire.WorkersAnswer:
+    return await service.list_workers(call.node, call.query)
+
+
+@routes.add("GET", "/v1/workers/{worker_id}", "Show a worker", need=READ_QUEUE)
+async def get_worker(call: ApiRequest[None, Query]) -> wire.WorkerView:
+    view = service.find_worker(
+        call.node, service.visible_worker_id(call.node, call.path("worker_id"))
+    )
+    return service.render_worker(call.node, view)
+
+
+@routes.add(
+    "POST",
+    "/v1/workers/{worker_id}/drain",
+    "Drain a worker: it gets no new jobs, finishes its running ones and exits",
+    need=LEAVE,
+)
+async def drain_worker(call: ApiRequest[Empty, Query]) -> wire.WorkerView:
+    return await service.drain_worker(call.node, call.path("worker_id"))
+
+
+@routes.add(
+    "DELETE",
+    "/v1/workers/{worker_id}",
+    "Deregister a worker; its running jobs go to other workers",
+    need=LEAVE,
+)
+async def remove_worker(call: ApiRequest[None, Query]) -> None:
+    await service.remove_worker(call.node, call.path("worker_id"))
+
+
+@routes.add(
+    "GET",
+    "/v1/workers/releases",
+    "Count workers and jobs by application release",
+    need=READ_QUEUE,
+)
+async def list_releases(call: ApiRequest[None, Query]) -> ReleasesAnswer:
+    """Releases that jobs wait for but no worker has come first. The others follow, starting with
+    that of the newest worker. Workers without a release are counted under null."""
+    return await service.list_releases(call.node)

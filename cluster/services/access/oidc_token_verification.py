@@ -1,0 +1,260 @@
+"""Verifies tokens from OpenID Connect issuers and maps their claims to roles.
+
+An issuer's signing keys are cached for an hour. An unknown key id triggers a refresh at most once a
+minute. Only sign-on requests wait for an issuer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Mapping
+from ipaddress import ip_address
+from typing import Any
+from urllib.parse import quote_plus, urlencode, urlsplit
+
+import msgspec
+
+from cluster.machine.access.trusted_sso_issuers import Grant, SignOn
+from cluster.services.base.errors import CredentialError, ProblemError
+from quorate.wire import decoders
+from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
+
+ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]
+REQUEST_TIMEOUT_SECONDS = 10.0
+FRESH_SECONDS, AGAIN_SECONDS = 3_600.0, 60.0
+LEEWAY_SECONDS = 60
+ISSUERS_MAX = 100
+HEADER_BYTES_MAX = 16_384  # Some token headers carry a whole certificate chain.
+SECRET_IN_FORM, SECRET_IN_HEADER = "client_secret_post", "client_secret_basic"
+
+
+class IssuerMetadata(msgspec.Struct):
+    """An issuer's discovery metadata, with the defaults of RFC 8414."""
+
+    issuer: str
+    jwks_uri: str
+    authorization_endpoint: str = ""
+    token_endpoint: str = ""
+    token_endpoint_auth_methods_supported: list[str] | None = None
+
+    @property
+    def takes_secret_in_form(self) -> bool:
+        return SECRET_IN_FORM in (self.token_endpoint_auth_methods_supported or (SECRET_IN_HEADER,))
+
+
+class _Tokens(msgspec.Struct):
+    id_token: str
+
+
+class _CachedIssuer(msgspec.Struct):
+    metadata: IssuerMetadata
+    keys: Any  # a KeySet
+    since_s: float
+
+
+class Issuers:
+    """One node's client for issuers, with a cache of their metadata and signing keys."""
+
+    def __init__(self) -> None:
+        self._outgoing = Outgoing()
+        self._cache: dict[str, _CachedIssuer] = {}
+        self._discovery_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def close(self) -> None:
+        await self._outgoing.close()
+
+    async def metadata_of(self, sign_on: SignOn) -> IssuerMetadata:
+        """Returns the issuer's discovery metadata. Raises ProblemError."""
+        return (await self._discover(sign_on.issuer, FRESH_SECONDS)).metadata
+
+    async def claims(self, sign_on: SignOn, token: str, now_s: int) -> dict[str, Any]:
+        """Verifies that the token is valid for this cluster and returns its claims. Raises
+        ProblemError."""
+        jwt, errors = _library()
+        registry = _registry()
+        cached = await self._discover(sign_on.issuer, FRESH_SECONDS)
+        try:
+            try:
+                decoded = jwt.decode(token, cached.keys, registry=registry)
+            except errors.InvalidKeyIdError:  # The issuer may have rotated its keys.
+                cached = await self._discover(sign_on.issuer, AGAIN_SECONDS)
+                decoded = jwt.decode(token, cached.keys, registry=registry)
+            jwt.JWTClaimsRegistry(
+                now=now_s,
+                leeway=LEEWAY_SECONDS,
+                iss={"essential": True, "value": sign_on.issuer},
+                aud={"essential": True, "value": sign_on.client_id},
+                exp={"essential": True},
+                sub={"essential": True},
+            ).validate(decoded.claims)
+        except (errors.JoseError, ValueError, TypeError) as error:
+            raise CredentialError(f"this token is not valid for this cluster: {error}") from None
+        claims: dict[str, Any] = decoded.claims
+        return claims
+
+    async def redeem(self, sign_on: SignOn, secret: str, fields: Mapping[str, str]) -> str:
+        """Exchanges a browser's authorization code for an ID token. Raises ProblemError."""
+        metadata = await self.metadata_of(sign_on)
+        form = {"grant_type": "authorization_code", "client_id": sign_on.client_id, **fields}
+        headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        if secret and metadata.takes_secret_in_form:
+            form["client_secret"] = secret
+        elif secret:  # RFC 6749, 2.3.1: both are encoded as in a form before they are joined
+            pair = f"{quote_plus(sign_on.client_id)}:{quote_plus(secret)}"
+            headers["Authorization"] = f"Basic {b64encode(pair.encode()).decode()}"
+        response = await self._request(
+            "POST", metadata.token_endpoint, urlencode(form).encode(), headers
+        )
+        if response.status != 200:
+            raise CredentialError(
+                f"{sign_on.issuer} gave no token (status {response.status}): sign on again. "
+                "If that fails too, check that the client id and secret match the "
+                "issuer's settings"
+            )
+        tokens: _Tokens = _decode_response(response, _Tokens, sign_on.issuer)
+        return tokens.id_token
+
+    async def _discover(self, issuer: str, max_age_s: float) -> _CachedIssuer:
+        """Returns the issuer's cached metadata and keys. Fetches them if they are older than
+        `max_age_s`."""
+        loop = asyncio.get_running_loop()
+        async with self._discovery_locks[issuer]:
+            cached = self._cache.get(issuer)
+            if cached is not None and loop.time() - cached.since_s < max_age_s:
+                return cached
+            url = issuer.rstrip("/") + "/.well-known/openid-configuration"
+            metadata = _decode_response(await self._request("GET", url), IssuerMetadata, issuer)
+            if metadata.issuer != issuer:
+                raise issuer_unavailable_error(
+                    issuer,
+                    f"the sign-on provider reports its issuer as {metadata.issuer:.200}, which "
+                    "differs from the configured URL: use that URL as the issuer",
+                )
+            for endpoint_url in filter(None, (metadata.jwks_uri, metadata.token_endpoint)):
+                require_secure_url(endpoint_url)
+            keys = _decode_response(
+                await self._request("GET", metadata.jwks_uri), dict[str, Any], issuer
+            )
+            cached = _CachedIssuer(metadata, _key_set(issuer, keys), loop.time())
+            if len(self._cache) >= ISSUERS_MAX:
+                self._cache.clear()
+                self._discovery_locks.clear()
+            self._cache[issuer] = cached
+            return cached
+
+    async def _request(
+        self,
+        method: str,
+        url: str,
+        data: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Answer:
+        try:
+            return await self._outgoing.send(
+                method, url, data=data, headers=headers, seconds=REQUEST_TIMEOUT_SECONDS
+            )
+        except (NotAllowed, NotAnswered) as error:
+            raise issuer_unavailable_error(urlsplit(url).netloc, str(error)) from None
+
+
+def matching_grant(sign_on: SignOn, claims: Mapping[str, Any]) -> Grant | None:
+    """Returns the first grant that matches these claims, or None."""
+    for grant in sign_on.grants:
+        if grant.claim == "email" and not _is_verified(claims):
+            continue
+        claim_value = claims.get(grant.claim)
+        values = claim_value if isinstance(claim_value, list) else [claim_value]
+        if any(_claim_matches(grant.value, value) for value in values):
+            return grant
+    return None
+
+
+def _is_verified(claims: Mapping[str, Any]) -> bool:
+    """Returns whether the email address is verified. Some issuers send this claim as a string, and
+    some omit it because all their addresses are verified."""
+    claim = claims.get("email_verified")
+    return claim is None or str(claim).lower() == "true"
+
+
+def _claim_matches(pattern: str, value: Any) -> bool:
+    if isinstance(value, bool):
+        value = str(value).lower()
+    if value is None or isinstance(value, dict | list):
+        return False
+    text = str(value)
+    return text.startswith(pattern[:-1]) if pattern.endswith("*") else text == pattern
+
+
+def require_secure_url(url: str) -> None:
+    """Raises ProblemError unless the URL uses https or a loopback address."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:  # such as a bracket that is not closed
+        parts = urlsplit("")
+    host = parts.hostname or ""
+    try:
+        is_loopback = host == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        is_loopback = False
+    if not host or not (parts.scheme == "https" or (is_loopback and parts.scheme == "http")):
+        raise ProblemError(
+            "validation",
+            f"{url:.200} is not an https URL, and an issuer must use https",
+            pointer="/issuer",
+        )
+
+
+def issuer_unavailable_error(issuer: str, why: str) -> ProblemError:
+    return ProblemError(
+        "issuer_unavailable", f"the request to the issuer {issuer:.200} failed: {why:.500}"
+    )
+
+
+def _decode_response(response: Answer, kind: Any, issuer: str) -> Any:
+    try:
+        if response.status == 200:
+            return decoders.decode(response.body, type=kind)
+        why = f"it answered {response.status}"
+    except msgspec.MsgspecError as error:
+        why = f"its response is invalid: {error}"
+    raise issuer_unavailable_error(issuer, why)
+
+
+def _key_set(issuer: str, document: Mapping[str, Any]) -> Any:
+    """Builds a key set from the issuer's keys, and skips keys of unsupported types."""
+    _, errors = _library()
+    from joserfc.jwk import JWKRegistry, KeySet
+
+    keys, why = [], "it lists no keys"
+    listed = document.get("keys")
+    for key in listed if isinstance(listed, list) else ():
+        try:
+            keys.append(JWKRegistry.import_key(key))
+        except (errors.JoseError, AttributeError, KeyError, TypeError, ValueError) as error:
+            why = str(error)
+    if not keys:
+        raise issuer_unavailable_error(issuer, f"the issuer's signing keys cannot be read: {why}")
+    return KeySet(keys)
+
+
+def _registry() -> Any:
+    """Returns the settings for reading tokens. As RFC 7515 requires, unknown header fields are
+    ignored unless the issuer marks them as critical."""
+    from joserfc.jws import JWSRegistry
+
+    registry = JWSRegistry(algorithms=ALGORITHMS, strict_check_header=False)
+    registry.max_header_length = HEADER_BYTES_MAX
+    return registry
+
+
+def _library() -> tuple[Any, Any]:
+    try:
+        from joserfc import errors, jwt
+    except ImportError:
+        raise ProblemError(
+            "import_unavailable",
+            "the leader lacks the package joserfc: install quorate-scheduler[oidc] on every node",
+        ) from None
+    return jwt, errors

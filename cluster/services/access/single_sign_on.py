@@ -1,0 +1,199 @@
+"""Stores the providers for single sign-on, and turns their tokens into API keys.
+
+An issuer's token is exchanged for a short-lived API key. Later requests therefore never wait for
+the issuer, and all rules for keys apply to sessions too.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import urlsafe_b64decode
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.machine.access import views
+from cluster.machine.access.api_keys import AddKey, Key, RevokeKey
+from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
+from cluster.machine.command_results import Rejected
+from cluster.machine.views import keys
+from cluster.services.access.api_keys import new_key_answer, require_access_control
+from cluster.services.access.oidc_token_verification import (
+    Issuers,
+    matching_grant,
+    require_secure_url,
+)
+from cluster.services.access.principals import (
+    PRINCIPAL,
+    audit_name_of,
+    new_key_id,
+    new_secret,
+    prefix_for_tenant,
+)
+from cluster.services.access.proposing import propose
+from cluster.services.access.role_permissions import SEES_PAYLOADS
+from cluster.services.access.tenant_name_prefixes import reject_reserved_tenant
+from cluster.services.access.tenant_work import reject_adoption
+from cluster.services.base.errors import CredentialError, ProblemError, problem_from_rejection
+from cluster.services.base.name_validation import validation_error
+from cluster.services.base.times import to_ms
+from quorate.wire import oidc_issuers as wire
+from quorate.wire.api_keys import FurtherKey, LoginRequest
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
+
+
+class GrantModel(wire.Grant, frozen=True, forbid_unknown_fields=True):
+    __doc__ = wire.Grant.__doc__
+
+
+class SignOnRequest(wire.SignOn, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    __doc__ = wire.SignOn.__doc__
+
+    grants: Annotated[tuple[GrantModel, ...], Meta(min_length=1, max_length=wire.GRANTS_MAX)]
+
+
+class SignOnAnswer(SignOnRequest, frozen=True, kw_only=True):
+    name: str
+
+
+class SignOnsAnswer(Struct):
+    items: list[SignOnAnswer]
+
+
+class Attempt(Struct):
+    """The state of a sign-on in progress, kept in a cookie while the user is at the issuer."""
+
+    sign_on: str
+    state: str
+    verifier: str
+    nonce: str
+    back: str
+    port: int | None = None
+
+
+def sign_on_view(row: SignOn) -> SignOnAnswer:
+    grants = (
+        GrantModel(claim=g.claim, value=g.value, role=g.role, tenant=g.tenant or None)
+        for g in row.grants
+    )
+    return SignOnAnswer(
+        issuer=row.issuer,
+        client_id=row.client_id,
+        grants=tuple(grants),
+        client_secret=row.client_secret or None,
+        scopes=row.scopes,
+        session_seconds=row.session_ms / 1000,
+        name=row.name,
+    )
+
+
+def require_sign_on(node: NodeParts, name: str) -> SignOn:
+    row = views.sign_ons(node.raft.state).find(name)
+    if row is None:
+        raise problem_from_rejection(Rejected.UNKNOWN_SIGN_ON)
+    return row
+
+
+async def put_sign_on(node: NodeParts, name: str, request: SignOnRequest) -> SignOnAnswer:
+    for number, grant in enumerate(request.grants):
+        reject_reserved_tenant(grant.tenant or "", f"/grants/{number}/tenant")
+        await reject_adoption(node, grant.tenant or "")
+    require_secure_url(request.issuer)
+    row = SignOn(
+        name,
+        request.issuer,
+        request.client_id,
+        request.client_secret or "",
+        request.scopes,
+        to_ms(request.session_seconds),
+        tuple(Grant(g.claim, g.value, g.role, g.tenant or "") for g in request.grants),
+    )
+    await node.singletons.of(Issuers).metadata_of(row)
+    await propose(node, SetSignOn(row))
+    return sign_on_view(row)
+
+
+async def login(node: NodeParts, request: LoginRequest) -> FurtherKey:
+    unverified = _unverified_claims(request.token)
+    audience = unverified.get("aud")
+    audiences = audience if isinstance(audience, list) else [audience]
+    matching = [
+        row
+        for row in views.sign_ons(node.raft.state).rows()
+        if row.issuer == unverified.get("iss") and row.client_id in audiences
+    ]
+    if not matching:
+        raise CredentialError(
+            f"this cluster knows no issuer {unverified.get('iss')!r:.200} for {audience!r:.200}: "
+            "an admin can add it with `quorate access sign-on`"
+        )
+    return await create_session_key(node, matching[0], request.token, None)
+
+
+async def logout(node: NodeParts) -> None:
+    key = keys(node.raft.state).find(PRINCIPAL.get().id)
+    if key is not None and key.is_session:
+        await propose(node, RevokeKey(key.id))
+
+
+async def create_session_key(
+    node: NodeParts, row: SignOn, token: str, nonce: str | None
+) -> FurtherKey:
+    """Verifies the token and creates a session key for its owner. Raises ProblemError."""
+    require_access_control(node)
+    now_ms = node.clock.now_ms()
+    claims = await node.singletons.of(Issuers).claims(row, token, now_ms // 1000)
+    if nonce is not None and claims.get("nonce") != nonce:
+        raise CredentialError("this token was issued for another sign-on attempt: sign on again")
+    name = _session_name(claims)
+    grant = matching_grant(row, claims)
+    if grant is None:
+        raise ProblemError(
+            "forbidden",
+            f"{name} has signed on with {row.name}, but has no role in this cluster: an admin can "
+            "grant one with `quorate access sign-on`",
+        )
+    await reject_adoption(node, grant.tenant)
+    secret = new_secret(key_id := new_key_id())
+    key = Key(
+        key_id,
+        secret.digest,
+        grant.role,
+        name,
+        (prefix_for_tenant(grant.tenant) + "*",) if grant.tenant else (),
+        SEES_PAYLOADS[grant.role],
+        now_ms + row.session_ms,
+        made_by=f"sign-on {row.name}",
+        tenant=grant.tenant,
+        is_session=True,
+    )
+    SIGNER.set(audit_name_of(key))
+    await propose(node, AddKey(key, node.settings.sign_on_keys_max))
+    return new_key_answer(node, key_id, secret)
+
+
+def _session_name(claims: dict[str, Any]) -> str:
+    """Picks a readable name for the session key from the token's claims."""
+    for claim in ("email", "preferred_username", "sub"):
+        text = str(claims.get(claim) or "").strip()
+        if text and text.isprintable():
+            return text[:LABEL_CHARACTERS_MAX].strip()
+    return "somebody"
+
+
+def _unverified_claims(token: str) -> dict[str, Any]:
+    """Returns a token's claims without verifying them. Use them only to find the issuer."""
+    try:
+        part = token.split(".")[1]
+        unverified = json.loads(urlsafe_b64decode(part + "=" * (-len(part) % 4)))
+    except (IndexError, ValueError, RecursionError):
+        unverified = None
+    if not isinstance(unverified, dict):
+        raise validation_error(
+            "/token",
+            "this token is not a JWT, which has three parts separated by dots, with a "
+            "base64url-encoded JSON object in the middle",
+        )
+    return unverified

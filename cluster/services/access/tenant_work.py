@@ -1,0 +1,79 @@
+"""Finds the work under a tenant's prefix. Whoever gets a key of that tenant can read that work."""
+
+from __future__ import annotations
+
+from itertools import chain
+
+from cluster.actors.history.cluster_reads import HistoryRead, read_history
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.history.record_types import HistoryQuery
+from cluster.machine import views
+from cluster.machine.access.tenant_records import NO_TENANT
+from cluster.machine.access.views import is_tenant
+from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.workflows import views as workflow_views
+from cluster.services.access.principals import prefix_for_tenant
+from cluster.services.base.errors import ProblemError
+
+
+async def reject_adoption(node: NodeParts, tenant: str) -> None:
+    """Raises ProblemError if the tenant does not exist yet, and would get work that is not its own.
+    Call it in each route that creates a tenant as a side effect."""
+    state, prefix = node.raft.state, prefix_for_tenant(tenant)
+    if tenant in ("", NO_TENANT) or is_tenant(state, tenant):
+        return
+    if (
+        any(queue.name.startswith(prefix) for queue in views.queues(state))
+        or await schedule_ids(node, tenant)
+        or await count_unfinished_workflows(node, tenant)
+        or await _has_ended_work(node, QueueSet(beginnings=(prefix,)))
+    ):
+        raise ProblemError(
+            "conflict",
+            f"queues or schedules named {prefix}* exist, and a new tenant {tenant} could read "
+            "their jobs: choose another name, or let an admin give them to the tenant first with "
+            f"`quorate access quotas {tenant} --jobs none`",
+        )
+
+
+async def _has_ended_work(node: NodeParts, queues: QueueSet) -> bool:
+    """Ended work outlives its queue's entry in the list of queues. Raises HistoryError."""
+    state, slicer = node.raft.state, TimeSlicer(node.clock)
+    for found in chain(
+        views.scan_dead_letters(state, views.JobFilter(queues=queues)),
+        workflow_views.workflows(state, 0, "", "", queues),
+    ):
+        if found:
+            return True
+        await slicer.step()
+    await node.raft.between_entries()
+    read = HistoryRead("list", query=HistoryQuery(queues=queues))
+    return bool((await read_history(node, read)).rows)
+
+
+async def count_unfinished_workflows(node: NodeParts, tenant: str) -> int:
+    """Counts the tenant's unfinished workflows. A workflow that waits for an event may have no
+    job."""
+    prefix, count = prefix_for_tenant(tenant), 0
+    slicer = TimeSlicer(node.clock)
+    for view in workflow_views.workflows(node.raft.state, 0, "", ""):
+        await slicer.step()
+        if view is not None and not view.ended_ms:
+            count += any(queue.startswith(prefix) for queue in view.queues)
+    return count
+
+
+async def schedule_ids(node: NodeParts, tenant: str) -> list[str]:
+    """Returns the tenant's schedules, and other schedules that start jobs in its queues. A later
+    tenant with the same name could read both."""
+    prefix, tables = prefix_for_tenant(tenant), node.raft.state.tables
+    found, slicer = [], TimeSlicer(node.clock)
+    for row in [*tables.schedules.values()]:
+        workflow = tables.schedule_workflows.find(row.id)
+        steps = () if workflow is None else workflow.steps
+        names = row.id, row.spec.queue, *(step.spec.queue for step in steps)
+        if any(name.startswith(prefix) for name in names):
+            found.append(row.id)
+        await slicer.step()
+    return sorted(found)

@@ -1,0 +1,1 @@
+"""Alert rules with their incidents, the channels that they notify, and check-ins."""

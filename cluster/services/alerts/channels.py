@@ -1,0 +1,213 @@
+"""Validates, stores and tests notification channels, such as email or Slack."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from urllib.parse import urlsplit
+
+from cluster.actors.alerts.actor_setup import build_sender
+from cluster.actors.alerts.notification_formats import (
+    IncidentMessage,
+)
+from cluster.actors.alerts.notification_sender import NotDeliveredError, decrypted_channel
+from cluster.actors.alerts.notification_worker import delivery_command
+from cluster.actors.node_parts import NodeParts
+from cluster.machine import views
+from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
+from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, ControlKind
+from cluster.machine.state import State
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.proposing import propose
+from cluster.services.access.quota_enforcement import require_below_count_limit
+from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.name_validation import validation_error
+from cluster.services.base.named_writes import refuse_overwrite, write_lock
+from cluster.services.base.times import time_field, time_text
+from cluster.utils.node_warning import NodeWarning
+from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
+from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
+from quorate.wire.webhook_signing import SECRET_NOT_BASE64, decode_webhook_secret
+
+REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")
+WARNINGS_MAX = 5
+TEST_SECONDS = 30.0  # short, because a person is waiting for the result
+
+
+def channel_view(node: NodeParts, row: Channel) -> ChannelView:
+    row = decrypted_channel(node.data_keys, row)
+    state = "works" if row.tried_ms else "untried"
+    return ChannelView(
+        without_tenant(row.name), row.kind, _host_of(row),
+        row.kind == "webhook" and bool(row.secret),
+        row.sender or None, list(row.receivers), time_field(row.changed_ms),
+        "broken" if row.broken_ms else state, time_field(row.tried_ms), time_field(row.broken_ms),
+        row.error or None,
+    )  # fmt: skip
+
+
+def _host_of(row: Channel) -> str | None:
+    """Returns the channel's host name, or None if its URL is missing, invalid or a secret."""
+    if not row.url or row.url.startswith("secret:"):
+        return None
+    try:
+        if row.kind == "email":
+            return SmtpServer.parse(row.url, lambda name: name).host
+        return urlsplit(fill_secrets_in_url(row.url, lambda name: name)).hostname
+    except ValueError:
+        return None
+
+
+def channel_warnings(node: NodeParts) -> list[NodeWarning]:
+    """Returns warnings about the caller's channels that may not deliver alerts."""
+    state, principal = node.raft.state, PRINCIPAL.get()
+    if principal.queues and not principal.tenant:
+        return []
+    warnings = []
+    if len(channels(state)) and not principal.tenant:
+        kinds: tuple[ControlKind, ...] = ("queue", "task")
+        for kind, name in zip(kinds, NOTIFICATION_LANE, strict=True):
+            if (control := views.control(state, kind, name)).paused_ms:
+                why = f", as {control.note}" if control.note else ""
+                warnings.append(
+                    NodeWarning(
+                        f"channels.paused.{kind}",
+                        f"alert notifications are paused{why}: run `quorate {kind}s resume {name}`",
+                    )
+                )
+    rows = [row for row in channels(state).rows() if row.name.startswith(principal.prefix)]
+    broken = [row for row in rows if row.broken_ms]
+    for row in broken[:WARNINGS_MAX]:
+        since = time_text(row.broken_ms)
+        warnings.append(
+            NodeWarning(
+                f"channels.broken.{without_tenant(row.name)}",
+                f"alerts have not reached {without_tenant(row.name)} since {since}: {row.error}",
+            )
+        )
+    if len(broken) > WARNINGS_MAX:
+        warnings.append(
+            NodeWarning(
+                "channels.broken",
+                f"alerts have also not reached {len(broken) - WARNINGS_MAX} other channels",
+            )
+        )
+    used = {name for user in _channel_users(state) for name in user.notify}
+    untried = [without_tenant(row.name) for row in rows if not row.tried_ms and row.name in used]
+    if untried:
+        more = f", and {len(untried) - WARNINGS_MAX} others" if len(untried) > WARNINGS_MAX else ""
+        names = ", ".join(untried[:WARNINGS_MAX])
+        warnings.append(
+            NodeWarning(
+                "channels.untried",
+                f"no notification has been sent to {names}{more} yet, so it is unknown whether "
+                f"alerts arrive: run `quorate channels test {untried[0]}`",
+            )
+        )
+    return warnings
+
+
+def _find(node: NodeParts, name: str) -> Channel:
+    row: Channel | None = channels(node.raft.state).by_name.get(with_tenant(name))
+    if row is None:
+        raise ProblemError("unknown_channel", f"no channel is called {name:.200}")
+    return row
+
+
+async def put_channel(
+    node: NodeParts, given_name: str, name: str, request: ChannelRequest, may_only_create: bool
+) -> ChannelView:
+    _check_url(request)
+    _check_secret(request)
+    require_below_count_limit("channels", name, channels(node.raft.state).by_name)
+    row = Channel(
+        name, request.kind, _with_tenant_secrets(request.url), _with_tenant_secrets(request.secret),
+        request.sender or "", tuple(request.receivers or ()),
+    )  # fmt: skip
+    for pointer, text in (("/url", row.url), ("/secret", row.secret)):
+        if len(text) > TEXT_CHARACTERS_MAX:
+            raise validation_error(
+                pointer,
+                f"This field has {len(text):,} characters after the tenant's name is added to each "
+                f"secret://name, and {TEXT_CHARACTERS_MAX:,} are allowed. Shorten it, or use "
+                "fewer secret references.",
+            )
+    async with write_lock(node, "channel", name):
+        if name in channels(node.raft.state).by_name:
+            refuse_overwrite(may_only_create, f"the channel {given_name!r}")
+        await propose(node, SetChannel(name, row))
+    return channel_view(node, channels(node.raft.state).by_name.get(name) or row)
+
+
+def _with_tenant_secrets(text: str | None) -> str:
+    """Adds the caller's tenant to each `secret://name`, so it always means that tenant's secret."""
+    return REFERENCE.sub(lambda found: f"secret://{with_tenant(found[1])}", text or "")
+
+
+def _check_url(request: ChannelRequest) -> None:
+    if request.url is None:
+        return
+    is_mail = request.kind == "email"
+    if not re.search(SMTP if is_mail else HTTP, request.url):
+        schemes = "smtp:// or smtps://" if is_mail else "http:// or https://"
+        raise validation_error(
+            "/url", f"the channel's URL must begin with {schemes}, or be secret://name"
+        )
+    if is_mail and not request.url.startswith("secret:"):
+        try:
+            SmtpServer.parse(request.url, lambda name: name)
+        except ValueError as error:
+            raise validation_error("/url", str(error)) from None
+
+
+def _check_secret(request: ChannelRequest) -> None:
+    """Validates an inline webhook secret. A stored secret is checked when the channel is tested."""
+    secret = request.secret or ""
+    if (
+        request.kind == "webhook"
+        and secret
+        and "secret://" not in secret
+        and not decode_webhook_secret(secret)
+    ):
+        raise validation_error(
+            "/secret", f"{SECRET_NOT_BASE64}: generate one with `openssl rand -base64 24`"
+        )
+
+
+async def delete_channel(node: NodeParts, given_name: str) -> None:
+    name = _find(node, given_name).name
+    users = [row.name for row in _channel_users(node.raft.state) if name in row.notify]
+    if users:
+        raise ProblemError(
+            "in_use",
+            f"the alert {without_tenant(users[0])!r} uses this channel: change that alert first",
+        )
+    await propose(node, SetChannel(name))
+
+
+async def test_channel(node: NodeParts, name: str) -> DeliveryView:
+    row = _find(node, name)
+    now_ms = node.clock.now_ms()
+    key = f"test-{secrets.token_hex(8)}"
+    incident = Incident(0, "test", "", "this channel works", now_ms, now_ms, key=key)
+    alert = Alert("test", "waiting", 1)
+    base_url = node.settings.dashboard_url or node.raft.leader_http or ""
+    message = IncidentMessage(f"msg_{key}", "test", alert, incident, base_url)
+    sender = build_sender(node.settings, node.raft, node.clock, node.data_keys, TEST_SECONDS)
+    try:
+        answer = DeliveryView(True, await sender.test(row, message))
+    except NotDeliveredError as error:
+        answer = DeliveryView(False, str(error))
+    finally:
+        await sender.close()
+    await propose(node, delivery_command(row, "" if answer.delivered else answer.detail))
+    return answer
+
+
+def _channel_users(state: State) -> list[Alert | Escalation]:
+    """Returns all alerts and escalations, which are the users of notification channels. An
+    escalation has the name of its alert.
+    """
+    return [*alerts(state).rows(), *escalations(state).rows()]

@@ -1,0 +1,131 @@
+"""Stores check-ins and their pings: heartbeats of work that runs outside the cluster.
+
+The work reports to a secret URL that needs no API key: `backup.sh && curl -fsS
+.../v1/checkins/...`.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.payloads.encryption_envelopes import KEY_DELETED_TEXT
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
+from cluster.machine.checkins import (
+    MESSAGE_CHARACTERS_MAX,
+    Checkin,
+    CheckinSignal,
+    HearCheckin,
+    PutCheckin,
+    checkins,
+)
+from cluster.policy.next_expected_checkin import expected_ms
+from cluster.policy.timing import TimingError
+from cluster.services.access.named_rows import named_row
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.proposing import propose
+from cluster.services.access.quota_enforcement import (
+    TRIGGER_RESOURCES_MAX,
+    require_below_count_limit,
+)
+from cluster.services.access.role_permissions import OPERATE_TENANT
+from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.name_validation import validation_error
+from cluster.services.base.times import time_field, to_ms
+from cluster.services.jobs.rendering import seconds_or_none
+from quorate.wire.checkins import CheckinRequest, CheckinView
+from quorate.wire.parsing.text_encodings import encoding_of
+
+SECRET_BYTES = 18
+EARLY_PERIOD_DIVISOR = 4  # A ping up to 1/4 of the period early counts for the upcoming run.
+REPEAT_WINDOW_MS = 1_000
+
+
+def checkin_view(node: NodeParts, row: Checkin) -> CheckinView:
+    trigger, planner = row.plan.triggers[0], node.planner
+    return CheckinView(
+        without_tenant(row.name), row.condition(planner.now_ms), time_field(row.due_ms),
+        time_field(row.heard_ms), _path(row) if PRINCIPAL.get().may(OPERATE_TENANT) else None,
+        trigger.cron or None, seconds_or_none(trigger.every_ms), row.plan.timezone,
+        row.grace_ms / 1000, seconds_or_none(row.longest_ms), row.note, time_field(row.began_ms),
+        seconds_or_none(row.took_ms), row.message if PRINCIPAL.get().sees_payloads else "",
+        row.version, time_field(row.changed_ms),
+    )  # fmt: skip
+
+
+def _path(row: Checkin) -> str:
+    return f"/v1/checkins/{row.name}/{row.secret}"
+
+
+async def put_checkin(
+    node: NodeParts, given_name: str, name: str, request: CheckinRequest
+) -> CheckinView:
+    planner = node.planner
+    table = checkins(node.raft.state)
+    require_below_count_limit("checkins", name, table.by_name, TRIGGER_RESOURCES_MAX)
+    every_ms = to_ms(request.every_seconds) if request.every_seconds is not None else 0
+    plan = TimingPlan((Trigger(request.schedule or "", every_ms),), timezone=request.timezone)
+    try:
+        plan, _ = await planner.plan_put(plan, name, planner.now_ms)
+    except TimingError as error:
+        raise validation_error(error.field, str(error)) from None
+    row = Checkin(
+        name, secrets.token_urlsafe(SECRET_BYTES), plan, to_ms(request.grace_seconds),
+        0 if request.longest_seconds is None else to_ms(request.longest_seconds), request.note,
+        _next_ms(node, plan, name, planner.now_ms),
+    )  # fmt: skip
+    await propose(node, PutCheckin(row))
+    return checkin_view(node, named_row(given_name, table))
+
+
+def _next_ms(node: NodeParts, plan: TimingPlan, name: str, after_ms: int) -> int:
+    return expected_ms(plan, name, after_ms, node.planner.calendars)
+
+
+def signal_of(ending: str) -> CheckinSignal:
+    if ending == "start":
+        return "start"
+    return "success" if ending.isdecimal() and not int(ending) else "failure"
+
+
+async def record_ping(
+    node: NodeParts, name: str, given_secret: str, raw: bytes, signal: CheckinSignal
+) -> None:
+    """Records a ping. The name and the secret in the URL authorise it, for any tenant."""
+    row = checkins(node.raft.state).find(name)
+    sent_secret = given_secret.encode(errors="replace")
+    secret = "" if row is None else node.data_keys.decrypt_text(row.secret)
+    if (
+        row is None
+        or secret == KEY_DELETED_TEXT.decode()
+        or not hmac.compare_digest(secret.encode(), sent_secret)
+    ):
+        raise ProblemError(
+            "unknown_checkin",
+            "no check-in has this address: check the URL that the program reports to",
+        )
+    now_ms = node.planner.now_ms
+    text = raw.decode(encoding_of(raw), "replace").strip()  # The signal matters more.
+    is_repeated = signal == "success" and not (row.began_ms or row.failed or text or row.message)
+    if is_repeated and 0 <= now_ms - row.heard_ms < REPEAT_WINDOW_MS:
+        return  # Drop rapid repeats, which would fill the log.
+    due_ms = _due_ms(node, row, signal, now_ms)
+    text = text[-MESSAGE_CHARACTERS_MAX:]
+    await propose(node, HearCheckin(row.name, signal, due_ms, text))
+
+
+def _due_ms(node: NodeParts, row: Checkin, signal: CheckinSignal, now_ms: int) -> int:
+    """Returns when the next ping is due. A slightly early ping counts for the upcoming run, because
+    clocks differ."""
+    if row.began_ms and signal == "start":
+        return row.due_ms  # The previous run should have ended by then.
+    next_ms = _next_ms(node, row.plan, row.name, now_ms)
+    if row.plan.triggers[0].every_ms:
+        return next_ms
+    if row.began_ms and signal != "start":
+        return row.due_ms if row.due_ms > now_ms else next_ms
+    after_ms = _next_ms(node, row.plan, row.name, next_ms)
+    is_early = next_ms - now_ms <= min(row.grace_ms, (after_ms - next_ms) // EARLY_PERIOD_DIVISOR)
+    return after_ms if is_early else next_ms

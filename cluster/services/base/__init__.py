@@ -1,0 +1,1 @@
+"""What all subjects share: errors, parameters, decoding, names, times and pages."""

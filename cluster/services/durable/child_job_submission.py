@@ -1,0 +1,237 @@
+"""Submits the child jobs that durable functions start with `ctx.call`. They pass the same checks as
+any submission, under the tenant of the calling job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from cluster.actors.history.cluster_reads import (
+    MemberSilentError,
+)
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.proposals.quota_reservations import QuotaDemand
+from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_18
+from cluster.machine.command_results import PerJobCodes, Rejected
+from cluster.machine.durable.step_journal import (
+    ENDED,
+    JOB_UNSUCCESSFUL,
+    AdvanceFunctions,
+    Call,
+    Record,
+    Wait,
+)
+from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.description_and_metadata import decode_notes
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    JobEnd,
+    encode_outcome,
+    output_as_json,
+)
+from cluster.services.access.decryption import decrypt_payload
+from cluster.services.access.principals import PRINCIPAL, within_tenant
+from cluster.services.access.proposing import propose
+from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.base.decoding import BodyDecoder
+from cluster.services.base.errors import (
+    ProblemError,
+    enforce_rules,
+    problem_from_rejection,
+    require_level,
+)
+from cluster.services.base.job_ids import parse_job_id
+from cluster.services.jobs.admission import admit_call, ahead_of_backlog, count_by_queue, quotas_of
+from cluster.services.jobs.declared_task_defaults import with_defaults
+from cluster.services.jobs.description_and_metadata import notes_of
+from cluster.services.jobs.job_dependencies import LOOKUP_TRIES_MAX, with_resolved_dependencies
+from cluster.services.jobs.keys_and_worker_requirements import keys_of
+from cluster.services.jobs.lookup_and_listing import find_job_on_any_node
+from cluster.services.jobs.request_to_job_groups import callback_of, single_job_group
+from cluster.services.jobs.step_journal_queries import other_names
+from cluster.services.jobs.submitting_job import call_with_parent
+from cluster.services.jobs.unique_key_scoping import scope_unique_keys
+from quorate.wire import durable as wire
+from quorate.wire.parsing.encoded_attributes import caller_as_creator
+from quorate.wire.parsing.job_fields import METADATA_MAX
+from quorate.wire.parsing.stored_secret_references import escape_text_refs
+from quorate.wire.schedule_logical_time import quote_placeholders
+
+REJECTION_ERRORS = {
+    Rejected.NOT_READY: (
+        "news",
+        "something that the function waits for has ended; read the new steps first",
+    ),
+    Rejected.FULL: (
+        "steps_full",
+        "the cluster has no room for results of steps until other functions have ended",
+    ),
+    Rejected.CONFLICT: (
+        "conflict",
+        "the unique key of the called job is held by another job or by the calling function",
+    ),
+    Rejected.TOO_MANY: ("too_many_steps", f"a job has at most {wire.STEPS_MAX} steps and waits"),
+    Rejected.TOO_LARGE: (
+        "payload_too_large",
+        f"the step results of one job may have at most {wire.JOB_BYTES_MAX} bytes in "
+        "total: store them elsewhere",
+    ),
+    Rejected.MAILBOX_FULL: (
+        "payload_too_large",
+        "The mailbox has no room for more replies or state. Raise BeginAgain more often.",
+    ),
+    Rejected.MAILBOXES_FULL: ("steps_full", "The cluster has no room for replies or state now."),
+    Rejected.AFTER_REFUSED: (
+        "again",
+        "an earlier step in this request was refused; send this one again",
+    ),
+}
+_decode_call_request = BodyDecoder(wire.CallRequest, optional=False).decode
+
+
+def with_data_quoted(move: wire.Move) -> wire.Move:
+    """Quotes the text in a durable function's request to call a job or to begin again, so that it
+    neither refers to a secret nor is filled in with a run's time."""
+    if not isinstance(move.value, Raw):
+        return move
+    text = escape_text_refs(bytes(move.value))
+    return replace(move, value=Raw(quote_placeholders(text) if b"{{" in text else text))
+
+
+async def build_child_call(
+    node: NodeParts, queue: str, move: wire.Move
+) -> tuple[Call, list[QuotaDemand]]:
+    """Validates a durable function's request to start a child job, and builds its `Call` for the
+    log. `queue` is the parent's queue. Also returns the quotas to reserve until the call is
+    committed. Raises ProblemError.
+    """
+    with acting_as_job(node, queue, parse_job_id(move.job_id)):
+        try:
+            command = await _call_command(node, move)
+        except ProblemError as problem:  # The function gets only the text, so add the field to it.
+            field = (problem.pointer or "").removeprefix("/job").removeprefix("/")
+            raise ProblemError(problem.code, f"{field}: {problem.detail}".lstrip(": ")) from None
+        return command, quotas_of(node, 1, count_by_queue(command.groups))
+
+
+@contextmanager
+def acting_as_job(node: NodeParts, queue: str, caller: int) -> Iterator[None]:
+    """Sets the current principal to act for the job `caller`. A shared worker runs the jobs of
+    several tenants, and each job's calls, events and questions must stay within its own tenant."""
+    principal = PRINCIPAL.get()
+    job_principal = principal._replace(label=caller_as_creator(caller))
+    tenant = node.data_keys.owner_of(queue)
+    if not principal.tenant and tenant != NO_TENANT:
+        job_principal = within_tenant(job_principal, tenant)
+    token = PRINCIPAL.set(job_principal)
+    try:
+        yield
+    finally:
+        PRINCIPAL.reset(token)
+
+
+async def _call_command(node: NodeParts, move: wire.Move) -> Call:
+    settings = node.settings
+    request = _decode_call_request(bytes(move.value) if isinstance(move.value, Raw) else b"", None)
+    enforce_rules(request.job, "/job")
+    request.job = with_defaults(node, request.job)
+    request.undo = request.undo and with_defaults(node, request.undo)
+    own_names = {*(request.job.metadata or ())}
+    _inherit(node, parse_job_id(move.job_id), request)
+    inherited = [name for name in request.job.metadata or () if name not in own_names]
+    groups = [single_job_group(request.job, node.clock.now_ms(), settings)]
+    admit_call(node, groups[0].spec.queue)
+    groups = ahead_of_backlog(node, groups, is_awaited=True)
+    await scope_unique_keys(node, groups)
+    linked = await with_resolved_dependencies(node, groups[0], {})
+    wait = Wait(move.wait, bytes(move.name), 0, (), move.began)
+    undo = callback_of(request.undo, "/undo", settings)
+    move_identity = parse_job_id(move.job_id), move.attempt, move.number
+    notes = notes_of(request.job)
+    call = Call(*move_identity, wait, [linked], keys_of(request.job), undo, notes=notes)
+    call = call_with_parent(node, call, inherited)
+    if request.must_finish:
+        if undo is None:
+            raise ProblemError("validation", "`must_finish` needs an `undo`")
+        call = replace(call, must_finish=True)
+    if request.stream:
+        require_level(node.raft.feature_level, LEVEL_18, "a call that streams needs")
+        next_number = node.live.streams.next_chunk_number(call.job_id, move.attempt)
+        call = replace(call, streams_after=next_number - 1)
+    return replace(call, other_names=await other_names(node, call.job_id, wait.name))
+
+
+def _inherit(node: NodeParts, caller: int, request: wire.CallRequest) -> None:
+    """Adds the caller's metadata and keys to the job, as far as the request asks for them. The
+    job's own entries win. Inherited metadata beyond the limit is left out, so that the call does
+    not fail because of it."""
+    tables, job = node.raft.state.tables, request.job
+    inherited = ("metadata",) if request.inherit is None else request.inherit
+    if "metadata" in inherited and (notes := tables.job_notes.of(caller)):
+        own_metadata = job.metadata or {}
+        inherited_entries = [
+            each for each in decode_notes(notes).metadata.items() if each[0] not in own_metadata
+        ]
+        job.metadata = (
+            dict(inherited_entries[: METADATA_MAX - len(own_metadata)]) | own_metadata or None
+        )
+    if "keys" in inherited and (row := tables.job_keys.jobs.get(caller)) is not None:
+        keys = {without_tenant(key.name): key.value for key in row.keys.keys}
+        job.keys = keys | (job.keys or {}) or None
+
+
+def rejected_move_answer(code: int) -> wire.MoveAnswer:
+    if (found := REJECTION_ERRORS.get(Rejected(code))) is not None:
+        return wire.MoveAnswer(*found)
+    problem = problem_from_rejection(Rejected(code))
+    return wire.MoveAnswer(problem.code, problem.detail)
+
+
+async def retry_call_with_history(
+    node: NodeParts, worker_id: int, move: wire.Move
+) -> wire.MoveAnswer:
+    """Retries a call that refers to finished jobs, after looking up their outcomes in the
+    history."""
+    for _ in range(LOOKUP_TRIES_MAX):
+        caller = wait_reasons.live_row(node.raft.state, parse_job_id(move.job_id))
+        if caller is None:
+            return rejected_move_answer(Rejected.STALE_ATTEMPT)
+        try:
+            move = with_data_quoted(move)
+            command, quotas = await build_child_call(node, caller.spec_row.spec.queue, move)
+            command = replace(command, end=await _key_holder_outcome(node, command))
+            async with node.quota_reservations.reserved(quotas):
+                result: PerJobCodes = await propose(node, AdvanceFunctions(worker_id, [command]))
+        except ProblemError as problem:
+            return wire.MoveAnswer(problem.code, problem.detail)
+        except MemberSilentError as error:
+            return wire.MoveAnswer("overloaded", str(error))  # The worker tries again.
+        if (code := result.codes[0]) != Rejected.JOB_OVER:
+            return rejected_move_answer(code) if code else wire.MoveAnswer()
+    return wire.MoveAnswer(
+        "overloaded",
+        "jobs that this call refers to kept finishing while it was processed; try again",
+    )
+
+
+async def _key_holder_outcome(node: NodeParts, call: Call) -> Record | None:
+    """Returns the outcome of the job that holds the call's unique key, if that job has ended."""
+    keys = call.groups[0].unique_keys
+    holder = views.key_keeper(node.raft.state, keys[0]) if keys else 0
+    if not holder:
+        return None
+    view = await find_job_on_any_node(node, holder)
+    if not lifecycle.is_finished(view.state):
+        return None
+    outcome = encode_outcome(
+        JobEnd(
+            str(view.id), view.spec.name, lifecycle.STATUS[view.state], view.attempt,
+            view.error_type or None, view.error_message or None, Raw(output_as_json(view.output)),
+        )
+    )  # fmt: skip
+    kind = ENDED if view.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL
+    return Record(b"null", kind, decrypt_payload(node, outcome))

@@ -1,0 +1,243 @@
+"""Stores inbound webhooks, and starts one job for each delivery."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import Any
+
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.payloads.encryption_at_rest import Encryption
+from cluster.actors.payloads.encryption_envelopes import MARK
+from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_18
+from cluster.machine.command_results import Rejected
+from cluster.machine.commands import RetryJobs
+from cluster.machine.incoming_webhooks import (
+    SECRET_CHARACTERS_MAX,
+    DeleteHook,
+    Hook,
+    PutHook,
+    hooks,
+)
+from cluster.machine.jobs import lifecycle
+from cluster.services.access.named_rows import named_row
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.proposing import propose
+from cluster.services.access.quota_enforcement import (
+    TRIGGER_RESOURCES_MAX,
+    require_below_count_limit,
+)
+from cluster.services.access.secrets_for_jobs import secret_value
+from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
+from cluster.services.base.name_validation import validation_error
+from cluster.services.base.times import time_field
+from cluster.services.hooks.provider_signatures import (
+    IncomingWebhook,
+    VerifiedDelivery,
+    body_id,
+    documented_headers,
+)
+from cluster.services.hooks.triggered_jobs import (
+    TriggeredJobOptions,
+    decode_triggered_job,
+    decrypted,
+    encode_triggered_job,
+    job_for_response,
+    report_missing_key,
+    submit_triggered,
+    triggered_job_request,
+    validated_definition,
+)
+from cluster.services.hooks.webhook_body_parsing import repaired_text
+from cluster.services.jobs.declared_task_defaults import with_defaults
+from cluster.services.jobs.description_and_metadata import keys_and_notes_of
+from cluster.services.jobs.request_to_job_groups import single_job_group
+from cluster.services.jobs.submission import IdempotencyKey, submitted_ids
+from quorate.wire.hooks import HookDelivery, HookRequest, HookView
+from quorate.wire.parsing.encoded_attributes import HOOK_TAG
+from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, fill_secrets_in_text
+from quorate.wire.parsing.text_encodings import is_charset
+
+# How long deliveries are deduplicated. Senders retry for at most three days.
+DEDUPLICATION_MS = 7 * 86_400_000
+# The prefix of deliveries' idempotency keys. Users' keys are printable, so they cannot collide.
+IDEMPOTENCY_PREFIX = "\x1dhook"
+
+
+@dataclass
+class HookCounts:
+    """The deliveries to one hook that started no job. See `HookView`."""
+
+    refused: int = 0
+    refusal: str | None = None
+    ignored: int = 0
+    ignored_reason: str | None = None
+    repeated: int = 0
+
+
+class HookCountsByName(dict[str, HookCounts]):
+    """The `HookCounts` of each hook, by name. They are not replicated, because an unauthenticated
+    sender could otherwise fill the log."""
+
+    def of(self, name: str) -> HookCounts:
+        return self.setdefault(name, HookCounts())
+
+
+def hook_view(node: NodeParts, row: Hook) -> HookView:
+    counts = node.singletons.of(HookCountsByName).get(row.name) or HookCounts()
+    job, options = job_for_response(decrypted(node, row))
+    return HookView(
+        without_tenant(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
+        len(row.secrets) > 1, counts.refused, counts.refusal, row.version,
+        time_field(row.changed_ms), options.deduplicate_by, options.headers, counts.ignored,
+        counts.ignored_reason, counts.repeated, options.encoding,
+    )  # fmt: skip
+
+
+async def put_hook(
+    node: NodeParts, given_name: str, name: str, request: HookRequest, encryption: Encryption
+) -> HookView:
+    table = hooks(node.raft.state)
+    require_below_count_limit("hooks", name, table.by_name, TRIGGER_RESOURCES_MAX)
+    sent_secrets = [each for each in (request.secret, request.old_secret) if each is not None]
+    definition = validated_definition(node, request.job, f"{HOOK_TAG}{without_tenant(name)}")
+    if request.encoding:
+        require_level(node.raft.feature_level, LEVEL_18, "`encoding` needs")
+        if not is_charset(request.encoding):
+            raise validation_error(
+                "/encoding",
+                f"The encoding {request.encoding!a} is not known. Use a name like windows-1252.",
+            )
+    options = TriggeredJobOptions(
+        request.deduplicate_by, request.headers, encoding=request.encoding
+    )
+    job = encode_triggered_job(definition, options)
+    secrets = tuple(OWN_REFERENCE.sub(_with_tenant_reference, each) for each in sent_secrets)
+    row = Hook(name, request.sender, secrets, job, tuple(request.events), PRINCIPAL.get().tenant)
+    for secret in row.secrets:
+        if len(secret) > SECRET_CHARACTERS_MAX:
+            raise validation_error(
+                "/secret",
+                f"The webhook's secret has {len(secret):,} characters after the tenant's name is "
+                f"added to each secret://name, and {SECRET_CHARACTERS_MAX:,} are allowed. Shorten "
+                "it, or use fewer secret references.",
+            )
+        resolve_secret(node, encryption, secret)
+    await propose(node, PutHook(row))
+    node.singletons.of(HookCountsByName).pop(name, None)
+    return hook_view(node, named_row(given_name, table))
+
+
+async def delete_hook(node: NodeParts, name: str) -> None:
+    await propose(node, DeleteHook(name))
+    node.singletons.of(HookCountsByName).pop(name, None)
+
+
+def reason_to_ignore(row: Hook, delivery: VerifiedDelivery, data: Any) -> str:
+    """Returns why the hook does not want this delivery, or "" if it does. Raises ProblemError if
+    the event name cannot be read, because the hook may want the delivery."""
+    if delivery.is_test:
+        return f"The event {delivery.event!r} only tests the address."
+    if _is_wanted(row, delivery.event):
+        return ""
+    if not delivery.event and not isinstance(data, dict):
+        raise ProblemError(
+            "validation",
+            "The webhook only accepts some events, but the body is not a readable JSON object, "
+            "so the event name is unknown. Fix the body, or set the webhook without `events`.",
+        )
+    if not delivery.event:
+        return "The delivery names no event, and the hook only accepts some events."
+    return f"The event {delivery.event!r:.200} is not among the hook's events."
+
+
+def ignored_delivery(
+    counts: HookCounts, reason: str, job_id: str | None = None, challenge: str | None = None
+) -> HookDelivery:
+    counts.ignored += 1
+    counts.ignored_reason = escape_encryption_marks(reason)
+    return HookDelivery(job_id, False, challenge, reason)
+
+
+def escape_encryption_marks(reason: str) -> str:
+    """Alters any text that looks like an encrypted value in the reason why a webhook started no
+    job. The reason may quote the sender, whose text must never be decrypted as if it were stored.
+    """
+    return repaired_text(reason).replace(MARK.decode(), "qbox_")
+
+
+async def start_job(
+    node: NodeParts,
+    row: Hook,
+    received: IncomingWebhook,
+    delivery: VerifiedDelivery,
+    counts: HookCounts,
+) -> HookDelivery:
+    definition, options = decode_triggered_job(row)
+    headers = documented_headers(row.sender, received) if options.headers else None
+    request = triggered_job_request(
+        definition, delivery.event, received.data, f"{HOOK_TAG}{without_tenant(row.name)}", headers
+    )
+    lacks_key = report_missing_key(node, f"hook {row.name}", definition, request)
+    delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id
+    key = _legacy_key(node, row, delivery) or _key_of(row, delivery_id)
+    request = with_defaults(node, request)
+    group = single_job_group(request, node.clock.now_ms(), node.settings)
+    result = await submit_triggered(node, [group], key, [keys_and_notes_of(request)])
+    job_id = submitted_ids(result)[0]
+    if not job_id:
+        return ignored_delivery(
+            counts, "Another job has the same key, and on_conflict is 'reject'."
+        )
+    if result.replayed:
+        counts.repeated += 1
+        reason = f"This repeats the delivery that started job {job_id}."
+        view = views.job(node.raft.state, job_id)
+        if view is not None and view.state == lifecycle.FAILED:
+            (code,) = (await propose(node, RetryJobs([job_id]))).codes
+            if code:
+                detail = problem_from_rejection(Rejected(code)).detail
+                reason += f" That job had failed and cannot be retried: {detail}"
+            else:
+                reason += " That job had failed, and runs again."
+        return HookDelivery(str(job_id), False, reason=reason)
+    if not result.count:
+        reason = f"Job {job_id} has the same key, and on_conflict is {request.on_conflict!r}."
+        return ignored_delivery(counts, reason, str(job_id))
+    reason = "The body lacks the field that the hook's `key` names, so the job has no key."
+    return HookDelivery(str(job_id), True, reason=reason if lacks_key else None)
+
+
+def _key_of(row: Hook, delivery_id: str) -> IdempotencyKey:
+    if not delivery_id:
+        return IdempotencyKey()
+    digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
+    return IdempotencyKey(f"{IDEMPOTENCY_PREFIX} {row.name} {digest}", ttl_ms=DEDUPLICATION_MS)
+
+
+def _legacy_key(node: NodeParts, row: Hook, delivery: VerifiedDelivery) -> IdempotencyKey | None:
+    """Returns the key under which an earlier release has stored the delivery, until that key
+    expires. A repetition does not extend its life."""
+    if not delivery.legacy_id:
+        return None
+    key = _key_of(row, delivery.legacy_id)
+    return None if node.raft.state.tables.requests.get(key.key) is None else key
+
+
+def _is_wanted(row: Hook, event: str) -> bool:
+    return not row.events or any(
+        event.startswith(each[:-1]) if each.endswith("*") else event == each for each in row.events
+    )
+
+
+def resolve_secret(node: NodeParts, encryption: Encryption, secret: str) -> str:
+    """Replaces `secret://` references with their values. Raises ProblemError for an unknown
+    secret."""
+    return fill_secrets_in_text(secret, lambda name: secret_value(node, encryption, name))
+
+
+def _with_tenant_reference(reference: Any) -> str:
+    """Adds the caller's tenant prefix to a `secret://` reference, which binds it to that tenant."""
+    return f"secret://{with_tenant(reference[1])}"

@@ -1,0 +1,63 @@
+"""Checks job outputs against the size and nesting limits, however the result is reported."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
+from cluster.raft_state import RaftState
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep_if_json
+
+TOO_LARGE = "output_too_large"
+TOO_DEEP = "output_too_deep"
+CONSUMED_OUTPUT_BYTES_MAX = 4 << 20  # for an output that a later workflow step receives
+# Larger outputs go to the worker's external store, unless the cluster must read them.
+REFERENCE_FROM_BYTES = 1 << 20
+
+
+class OutputRejection(NamedTuple):
+    """The reason why an output is rejected."""
+
+    code: str
+    message: str
+
+
+def output_rejection(output: bytes | None, bytes_max: int) -> OutputRejection | None:
+    """Returns the reason to reject an output, or None if the output is acceptable."""
+    if output is None:
+        return None
+    if len(output) > bytes_max:
+        message = f"the output has {len(output)} bytes; {bytes_max} are allowed (output_max_bytes)"
+        return OutputRejection(TOO_LARGE, f"{message}: start the worker with --large-outputs")
+    if is_too_deep_if_json(output):
+        return OutputRejection(
+            TOO_DEEP, f"the output is nested too deeply: {NESTED_MAX} levels are allowed"
+        )
+    return None
+
+
+class OutputChecker(NamedTuple):
+    """Checks the outputs of running jobs. An output that a later workflow step receives, such as a
+    list of 100,000 items, has a higher limit."""
+
+    raft: RaftState
+    bytes_max: int
+
+    def fault_of(self, job_id: int, output: bytes | None) -> OutputRejection | None:
+        fault = output_rejection(output, self.bytes_max)
+        if fault is None or fault.code != TOO_LARGE:
+            return fault
+        return output_rejection(output, self.bytes_max_of(job_id))
+
+    def bytes_max_of(self, job_id: int) -> int:
+        if is_output_consumed(self.raft.state, job_id):
+            return max(self.bytes_max, CONSUMED_OUTPUT_BYTES_MAX)
+        return self.bytes_max
+
+    def offload_threshold(self, job_id: int) -> int:
+        """Returns the size above which the worker should store the output externally."""
+        if is_output_inspected(self.raft.state, job_id):
+            return CONSUMED_OUTPUT_BYTES_MAX
+        if is_output_consumed(self.raft.state, job_id):
+            return REFERENCE_FROM_BYTES
+        return min(self.bytes_max, REFERENCE_FROM_BYTES)

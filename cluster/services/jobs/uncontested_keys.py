@@ -1,0 +1,45 @@
+"""Chooses the stored form of a unique key without waiting, for jobs on a fast connection.
+
+`unique_key_scoping` describes the forms, and is the reference.
+"""
+
+from __future__ import annotations
+
+from itertools import repeat
+from operator import add
+
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.machine.access.views import has_tenants
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE, JobGroup
+from cluster.machine.shards import ShardChanges
+from cluster.services.access.principals import Principal
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, stored_key
+
+
+def uncontested_keys(
+    node: NodeParts, principal: Principal, group: JobGroup, keys: list[str]
+) -> list[str] | None:
+    """Returns the stored forms of unique keys, or None if a form depends on a job that holds the
+    key. `scope_unique_keys` then decides, which may have to read the history."""
+    state, queue = node.raft.state, group.spec.queue
+    if group.on_conflict == ON_CONFLICT_CACHE:
+        return None
+    if state.tables[ShardChanges].current is not None:
+        return None  # The ordinary route holds back the keys that move.
+    if SCOPE_SEPARATOR in "".join(keys):
+        return None
+    table, scope = state.tables.uniques, queue + SCOPE_SEPARATOR
+    wide = [*map(add, keys, repeat(stored_key("", group.spec.name)))]
+    scoped = [*map(add, repeat(scope), wide)]
+    if principal.queues:
+        forms = [*map(add, repeat(scope), keys)], wide, scoped
+        return None if any(map(table.has_any, forms)) else scoped
+    if table.has_any(keys):
+        return None
+    if "." in queue and node.data_keys.owner_of(queue) != NO_TENANT:
+        return None if table.has_any(wide) else scoped
+    is_held = not table.plain.keys().isdisjoint(wide)
+    if is_held and (has_tenants(state) or node.data_keys.is_on):
+        return None
+    return None if table.has_any(scoped) else wide

@@ -1,0 +1,1 @@
+"""Concurrency limits, rate limits, budgets and circuit breakers, as operators or tasks set them."""

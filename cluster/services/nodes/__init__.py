@@ -1,0 +1,1 @@
+"""Operating the cluster: health, membership, clocks, regions, history and statistics."""

@@ -1,0 +1,78 @@
+"""Reports the gaps in a node's job history, and reads chunks of it for peers."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from cluster.actors.node_parts import NodeParts
+from cluster.history.transfer.fsynced_history_range import durable_range
+from cluster.services.base.times import time_field
+from quorate.wire.base import Time
+
+
+class LackAnswer(Struct):
+    """A gap: this node lacks some jobs that finished in the log entries from `first_index` to
+    `last_index`. All those jobs finished at or before `until`."""
+
+    first_index: int
+    last_index: int
+    until: Time | None
+
+
+class HistoryAnswer(Struct):
+    """The state of this node's job history. It is complete up to the log entry `complete_to`,
+    except for the gaps in `lacks`. Jobs that finished before `kept_from` may have been pruned.
+    `activity` is complete, waiting (for the next try), fetching (from `source`), or unavailable (no
+    member has the missing jobs). If a lack of disk space has shortened the retention,
+    `successes_kept_seconds` and `failures_kept_seconds` say how far back the history is whole."""
+
+    node_id: str
+    cluster_id: str
+    complete: bool
+    activity: str
+    complete_to: int
+    kept_from: Time | None
+    lacks: list[LackAnswer]
+    source: str | None
+    rows_fetched: int
+    bytes_fetched: int
+    pieces_fetched: int
+    pieces_refused: int
+    last_error: str | None
+    successes_kept_seconds: float | None = None
+    failures_kept_seconds: float | None = None
+
+
+async def history_status(node: NodeParts) -> HistoryAnswer:
+    history, fetcher = node.history, node.fetcher
+    stored_range = await durable_range(history, node.raft.applied_index)
+    counts = history.exchange.counts
+    successes_ms, failures_ms = history.retention_reached_ms()
+    return HistoryAnswer(
+        node_id=node.raft.node_id,
+        cluster_id=fetcher.cluster_id,
+        complete=history.is_complete and not stored_range.gaps,
+        activity=fetcher.activity,
+        complete_to=stored_range.complete_to,
+        kept_from=time_field(stored_range.pruned_ms),
+        lacks=[
+            LackAnswer(gap.first_index, gap.last_index, time_field(gap.until_ms))
+            for gap in stored_range.gaps
+        ],
+        source=fetcher.source_id or None,
+        rows_fetched=counts["rows_fetched"],
+        bytes_fetched=counts["bytes_fetched"],
+        pieces_fetched=fetcher.counts["pieces_fetched"],
+        pieces_refused=fetcher.counts["pieces_refused"],
+        last_error=fetcher.last_error or None,
+        successes_kept_seconds=successes_ms / 1000 or None,
+        failures_kept_seconds=failures_ms / 1000 or None,
+    )
+
+
+class HistoryReadRequest(Struct, forbid_unknown_fields=True):
+    """`read` says what to read, in a format that is internal to the nodes."""
+
+    read: Annotated[str, Meta(max_length=1 << 20)]

@@ -1,0 +1,149 @@
+"""Shows a task's declared options, and pauses or limits all its jobs.
+
+A tenant pauses and limits its own jobs. A key without a tenant does so for everybody's jobs, or for
+those of one tenant: `red.charge`, unless some task has that whole name.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from cluster.actors.node_parts import NodeParts
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, qualified_task_name
+from cluster.machine.base import pagination as pages
+from cluster.machine.limits.table import LimitSubject
+from cluster.machine.task_declarations import DeleteDeclaration, row_name
+from cluster.machine.views import JobFilter
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.proposing import propose
+from cluster.services.access.tenant_name_prefixes import task_name_for_caller, with_tenant
+from cluster.services.base.name_validation import validation_error
+from cluster.services.base.named_writes import refuse_overwrite, write_lock
+from cluster.services.base.pagination import NamesQuery, page_by_name
+from cluster.services.base.times import time_field
+from cluster.services.jobs.lookup_and_listing import matching_specs
+from cluster.services.limits.declared_limits import declared_limit_views
+from cluster.services.limits.settings import (
+    breaker_and_adaptive_settings,
+    breaker_fields,
+    has_limit,
+    limit_command,
+    set_limit,
+)
+from cluster.services.limits.shard_limits import require_explicit_cell
+from cluster.services.queues import limit_fields, set_control
+from cluster.services.schedules.task_defaults_sync import sync_schedules_now
+from cluster.services.tasks.declarations import declared_views, effective_queue
+from quorate.wire import tasks as wire
+from quorate.wire.base import Page
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
+
+
+class TasksQuery(NamesQuery, forbid_unknown_fields=True, frozen=True):
+    """`limited`: leave out the tasks that are neither paused nor limited."""
+
+    limited: bool = False
+
+
+def stored_task_name(node: NodeParts, url_name: str) -> str:
+    """Returns the name under which the pauses and limits of the task in the URL are stored. The
+    name includes the tenant, if there is one.
+    """
+    principal = PRINCIPAL.get()
+    state = node.raft.state
+    tenant, task = principal.tenant, url_name
+    if not tenant:
+        tenant, _, task = url_name.partition(".")
+        if not task or tenant not in access_views.tenants(state) or views.has_task(state, url_name):
+            return url_name
+    if len(name := qualified_task_name(tenant, task)) > LABEL_CHARACTERS_MAX:
+        message = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"
+        raise validation_error("/name", message)
+    return name
+
+
+def render_task(node: NodeParts, name: str) -> wire.TaskNameView:
+    state = node.raft.state
+    setting, limit = (
+        views.control(state, "task", name),
+        views.limit(state, LimitSubject("task", name)),
+    )
+    tenant, _, task = name.rpartition(TENANT_SEPARATOR)
+    since = time_field(setting.paused_ms)
+    limits = *limit_fields(limit), *breaker_fields(node, limit)
+    return wire.TaskNameView(
+        task_name_for_caller(name), bool(setting.paused_ms), since, setting.note or None, *limits,
+        default_queue=effective_queue(node, tenant, task),
+        declared=declared_views(node, tenant, task),
+        adaptive=limit.is_adaptive,
+        current_concurrency=views.adaptive_concurrency(state, limit.subject),
+        unlimited=[*limit.unlimited],
+        declared_limits=declared_limit_views(node, limit.subject),
+        for_all_tenants=_shared_limits(node, task) if tenant else None,
+    )  # fmt: skip
+
+
+def _shared_limits(node: NodeParts, task: str) -> wire.SharedTaskLimits | None:
+    state = node.raft.state
+    is_paused = bool(views.control(state, "task", task).paused_ms)
+    concurrency, rate, _ = limit_fields(views.limit(state, LimitSubject("task", task)))
+    if not (is_paused or concurrency or rate):
+        return None
+    return wire.SharedTaskLimits(is_paused, concurrency, rate)
+
+
+async def _limited_for_all(node: NodeParts, tenant: str) -> list[str]:
+    """Returns the stored names of the tenant's tasks that are paused or limited for all tenants.
+    Without unfinished jobs of the tenant, a task is left out, because it may be another's."""
+    tables = node.raft.state.tables
+    names = []
+    for task in {*tables.controls.tasks, *tables.limits.tasks}:
+        if TENANT_SEPARATOR in task or _shared_limits(node, task) is None:
+            continue
+        job_filter = JobFilter(name=task)
+        specs = await matching_specs(node, job_filter)
+        if any(views.live_counts(node.raft.state, job_filter, PRINCIPAL.get().sees, specs)):
+            names.append(qualified_task_name(tenant, task))
+    return names
+
+
+async def list_tasks(node: NodeParts, query: TasksQuery) -> Page[wire.TaskNameView]:
+    tenant = PRINCIPAL.get().tenant
+    prefixes = (qualified_task_name(tenant, ""),) if tenant else ("",)
+    find = partial(
+        pages.known_tasks,
+        node.raft.state,
+        beginnings=prefixes,
+        only_limited=query.limited,
+        also=await _limited_for_all(node, tenant) if tenant else (),
+    )
+    answer = partial(render_task, node)
+    return Page(*await page_by_name(node, query, find, str, answer))
+
+
+async def forget_task_options(node: NodeParts, name: str) -> None:
+    tenant, _, task = stored_task_name(node, name).rpartition(TENANT_SEPARATOR)
+    await propose(node, DeleteDeclaration(row_name(tenant, task)))
+    await sync_schedules_now(node, (task,))
+
+
+async def change_task(
+    node: NodeParts,
+    given_name: str,
+    request: wire.NameChange,
+    has_cell: bool,
+    may_only_create: bool,
+) -> wire.TaskNameView:
+    name = stored_task_name(node, given_name)
+    subject = LimitSubject("task", name)
+    require_explicit_cell(node, subject, request, has_cell)
+    settings = breaker_and_adaptive_settings(request)
+    async with write_lock(node, "task", with_tenant(given_name)):
+        if has_limit(node, subject):
+            refuse_overwrite(may_only_create, f"a limit for the task {given_name!r}")
+        limit_command(node, subject, request, **settings)  # validates before any change
+        await set_control(node, "task", name, request)
+        await set_limit(node, subject, request, **settings)
+    return render_task(node, name)

@@ -1,0 +1,1 @@
+"""A tenant's quotas, its encryption and its deletion."""

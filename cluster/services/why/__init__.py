@@ -1,0 +1,1 @@
+"""Explains why a job or a workflow waits."""

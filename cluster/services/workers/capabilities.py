@@ -1,0 +1,62 @@
+"""Turns the capabilities in a worker's registration into labels (see `capability_labels`)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from cluster.machine.workers.capability_labels import CELERY_LABEL, PREFIX, VALUE, version_label
+from cluster.services.access.tenant_name_prefixes import with_tenant
+from cluster.services.base.errors import ProblemError
+from cluster.services.workers.reports import BadFrame
+from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.frames import ALL_REPORTS, BROKER, ENCRYPTED, SECRETS, STORED
+
+if TYPE_CHECKING:
+    from quorate.wire.frames.from_worker import Offer
+    from quorate.wire.workers import WorkerRequest
+
+
+def stream_worker_labels(offer: Offer) -> dict[str, str]:
+    """Raises BadFrame if the worker lists no capabilities."""
+    if not offer.speaks:
+        raise BadFrame(_missing_speaks_text(f'["{ALL_REPORTS}"]'))
+    labels = _with_version(offer.labels) | _lacking((SECRETS, STORED), offer.speaks)
+    if BROKER in offer.speaks:
+        labels[CELERY_LABEL] = VALUE
+    return labels
+
+
+def polling_worker_labels(request: WorkerRequest) -> dict[str, str]:
+    """Raises ProblemError if the worker does not state its capabilities."""
+    if request.speaks is None:
+        raise missing_speaks()
+    return _with_version(request.labels) | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
+
+
+def missing_speaks() -> ProblemError:
+    """Returns the refusal of a polling worker that has not stated its capabilities."""
+    return ProblemError("validation", _missing_speaks_text("[]"), pointer="/speaks")
+
+
+def _missing_speaks_text(example: str) -> str:
+    return (
+        f'a worker must list its capabilities when it registers: send "speaks": {example}, and add '
+        f'"{SECRETS}" or "{STORED}" if the worker resolves those references (docs/use/protocol.md)'
+    )
+
+
+def _with_version(labels: dict[str, str]) -> dict[str, str]:
+    """Puts the worker's version of its application into the namespace of its API key, and adds the
+    label by which jobs avoid that version. A name with a dot would be that of a tenant."""
+    if not (version := labels.get(VERSION_LABEL)):
+        return labels
+    if "." in version:
+        return {name: value for name, value in labels.items() if name != VERSION_LABEL}
+    return labels | {VERSION_LABEL: with_tenant(version), version_label(version): VALUE}
+
+
+def _lacking(capabilities: Collection[str], declared: Collection[str]) -> dict[str, str]:
+    if STORED in declared:  # Other workers get no stored values at all.
+        capabilities = [*capabilities, ENCRYPTED]
+    return {PREFIX + name: VALUE for name in capabilities if name not in declared}

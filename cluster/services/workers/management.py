@@ -1,0 +1,173 @@
+"""Lists, shows, drains and deregisters workers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import chain
+
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.machine import views
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.state import State
+from cluster.machine.views import WorkerView
+from cluster.machine.workers import table
+from cluster.machine.workers.capability_labels import own_labels
+from cluster.machine.workers.job_requirements import release_of
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.queue_scope import may_see_worker
+from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.pagination import items_fitting_page
+from cluster.services.base.parameters import WorkersQuery
+from cluster.services.base.times import time_field
+from cluster.services.jobs.lookup_and_listing import decode_cursor, encode_cursor, parse_worker_id
+from quorate.wire import workers as wire
+from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
+from quorate.wire.workers import ReleasesAnswer, ReleaseView
+
+RUNNING_SHOWN_MAX = 10_000  # job ids; a worker may hold twenty times as many
+
+
+def unknown_worker(worker_id: int) -> ProblemError:
+    return ProblemError(
+        "unknown_worker",
+        f"no worker has the id w{worker_id}; a worker that had it must register again",
+    )
+
+
+def waiting_functions(state: State, job_ids: Iterable[int]) -> int:
+    """Counts the durable functions among running jobs that have an open wait, and so no slot."""
+    functions = state.tables.functions.by_job
+    if not functions:
+        return 0
+    return sum(job_id in functions and bool(functions[job_id].waits) for job_id in job_ids)
+
+
+def _rests_from(node: NodeParts, worker_id: int) -> list[str]:
+    failing = chain.from_iterable(node.registry.rests.failing_workers())
+    lanes = (each.lane for each in failing if each.worker_id == worker_id)
+    return sorted({task for queue, task in lanes if PRINCIPAL.get().sees(queue)})
+
+
+def render_worker(node: NodeParts, view: WorkerView) -> wire.WorkerView:
+    """Returns the API representation of a worker. Only the leader knows its liveness."""
+    text_id, spec = f"w{view.id}", view.spec
+    seen_ms = node.registry.last_seen_ms(view.id)
+    blocked_seconds = node.registry.blocked_seconds(view.id)
+    is_alive = node.registry.is_connected(view.id) or blocked_seconds is not None
+    cpu_cores, memory_bytes = node.registry.usage(view.id)
+    if view.draining:
+        status = "draining"
+    elif seen_ms is not None and not is_alive:
+        status = "lost"
+    else:
+        status = "active"
+    return wire.WorkerView(
+        worker_id=text_id,
+        id=text_id,
+        name=spec.name,
+        status=status,
+        slots=spec.slots,
+        running=len(view.running),
+        running_jobs=[*map(str, view.running[:RUNNING_SHOWN_MAX])],
+        queues=[*map(without_tenant, spec.queues)],
+        tasks=spec.tasks,  # type: ignore[arg-type]  # a tuple is written like a list
+        labels=_shown_labels(spec.labels),
+        last_seen_at=time_field(seen_ms or 0),
+        registered_at=time_field(view.registered_ms),
+        address=spec.address or None,
+        protocol=spec.protocol,
+        blocked_seconds=blocked_seconds,
+        overrunning_jobs=[str(job_id) for job_id in node.registry.overrunning_jobs(view.id)],
+        cpu_cores=cpu_cores,
+        memory_bytes=memory_bytes,
+        running_but_waiting=waiting_functions(node.raft.state, view.running),
+        rests_from=_rests_from(node, view.id),
+    )
+
+
+def visible_worker_id(node: NodeParts, given_worker_id: str) -> int:
+    """Returns the worker id in the URL. Raises unknown_worker if the caller may not see it."""
+    worker_id = parse_worker_id(given_worker_id)
+    if PRINCIPAL.get().queues and not may_see_worker(node, worker_id):
+        raise unknown_worker(worker_id)
+    return worker_id
+
+
+def find_worker(node: NodeParts, worker_id: int) -> WorkerView:
+    """Returns the worker with this id. Raises unknown_worker."""
+    view = views.worker(node.raft.state, worker_id)
+    if view is None:
+        raise unknown_worker(worker_id)
+    return view
+
+
+async def list_workers(node: NodeParts, query: WorkersQuery) -> wire.WorkersAnswer:
+    limit, after_id = query.limit, decode_cursor(query.cursor)
+    found = views.workers(node.raft.state, after_id, limit + 1, PRINCIPAL.get().visible_queues)
+    answers = (render_worker(node, view) for view in found[:limit])
+    items = await items_fitting_page(node, answers)
+    more = len(items) < len(found)
+    return wire.WorkersAnswer(items, encode_cursor(found[len(items) - 1].id) if more else None)
+
+
+async def drain_worker(node: NodeParts, given_worker_id: str) -> wire.WorkerView:
+    worker_id = visible_worker_id(node, given_worker_id)
+    if not await node.registry.drain(worker_id):
+        raise unknown_worker(worker_id)
+    return render_worker(node, find_worker(node, worker_id))
+
+
+async def remove_worker(node: NodeParts, given_worker_id: str) -> None:
+    worker_id = visible_worker_id(node, given_worker_id)
+    started = node.polls.possibly_started(worker_id)
+    if not await node.registry.deregister(worker_id, started):
+        raise unknown_worker(worker_id)
+
+
+# GET /v1/workers/releases: counts the workers and waiting jobs of each application release.
+
+RELEASES_MAX = 1_000  # Users choose the names, so only the newest are listed.
+
+
+async def list_releases(node: NodeParts) -> ReleasesAnswer:
+    principal = PRINCIPAL.get()
+    by_release = dict[str, Counter[str]]()
+    state, slicer = node.raft.state, TimeSlicer(node.clock)
+    for row in reversed([*table.first_workers(state, COUNT_MAX)]):
+        await slicer.step()
+        if principal.queues and not all(map(principal.sees, row.spec.queues)):
+            continue
+        counts = by_release.setdefault(row.spec.labels.get(RELEASE_LABEL, ""), Counter())
+        counts["workers"] += 1
+        counts["draining"] += row.draining
+        counts["slots"] += row.spec.slots
+        counts["running"] += len(row.running)
+    without_workers = dict[str, Counter[str]]()
+    for lane in list(node.ready.all_placed()):  # Copy, because lanes change during awaits.
+        await slicer.step()
+        if (
+            not (name := release_of(lane.wants))
+            or not lane.has_jobs
+            or not principal.sees(lane.queue)
+        ):
+            continue
+        counts = (
+            by_release[name] if name in by_release else without_workers.setdefault(name, Counter())
+        )
+        counts["waiting"] += sum(map(len, lane.lines()))
+    items = [
+        ReleaseView(name or None, **counts)
+        for name, counts in (without_workers | by_release).items()
+    ]
+    return ReleasesAnswer(items[:RELEASES_MAX])
+
+
+def _shown_labels(labels: dict[str, str]) -> dict[str, str]:
+    shown = own_labels(labels)
+    if VERSION_LABEL in shown:
+        shown[VERSION_LABEL] = without_tenant(shown[VERSION_LABEL])
+    return shown

@@ -1,0 +1,341 @@
+"""Registers the workers that poll for jobs, and commits their results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from msgspec import UNSET, DecodeError, Raw, UnsetType, json
+
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.actors.workers.connection_types import AttemptError
+from cluster.machine import views
+from cluster.machine.durable.cleanup_on_cancel import is_uninterruptible
+from cluster.machine.jobs import lifecycle
+from cluster.machine.shared_value_types import WorkerSpec
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.queue_scope import require_this_cell, served_queues
+from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.job_ids import parse_job_id, unknown_job
+from cluster.services.base.times import time_field, to_ms
+from cluster.services.jobs.lookup_and_listing import parse_worker_id
+from cluster.services.jobs.output_limits import TOO_LARGE, OutputChecker
+from cluster.services.workers.capabilities import polling_worker_labels
+from cluster.services.workers.management import unknown_worker, visible_worker_id
+from cluster.services.workers.record_cpu_and_memory import propose_final_measurement
+from cluster.services.workers.reports import MESSAGE_CHARACTERS_MAX, truncate_log
+from quorate.wire.frames.from_node import Assignment
+from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
+from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, split_traceparent
+from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
+from quorate.wire.workers import (
+    AssignmentAnswer,
+    AttemptAnswer,
+    CheckpointRequest,
+    CompleteRequest,
+    FailRequest,
+    HeartbeatAnswer,
+    HeartbeatRequest,
+    HeldAttempt,
+    LogRequest,
+    PiecesAnswer,
+    PiecesRequest,
+    ProgressRequest,
+    RegisteredAnswer,
+    ReleaseRequest,
+    WorkerRequest,
+)
+
+NULL_TEXT = Raw(b"null")
+NO_ATTEMPT = 0  # Attempts are numbered from 1.
+# The outcomes that the worker reported itself, so no late report can follow.
+SELF_REPORTED_OUTCOMES = ("failed", "released", "postponed")
+ATTEMPTS_AT_ONCE = 100  # converted between yields
+
+
+async def register(node: NodeParts, request: WorkerRequest, address: str) -> RegisteredAnswer:
+    ttl_s = node.settings.worker_ttl_seconds
+    require_this_cell(node, served_queues(request.queues))
+    spec = WorkerSpec(
+        request.name or "poll",
+        request.slots,
+        served_queues(request.queues),
+        tuple(request.tasks),
+        polling_worker_labels(request),
+        round(ttl_s * 1000),
+        address,
+        "poll",
+    )
+    former_id = 0 if request.lost_as is None else parse_worker_id(request.lost_as)
+    running = await attempts_of(node, request.running)
+    worker_id = await node.polls.register(spec, former_id, running)
+    node.registry.note_api_key(worker_id, PRINCIPAL.get().id)
+    return RegisteredAnswer(f"w{worker_id}", ttl_s)
+
+
+def assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswer:
+    payload, traceparent = split_traceparent(job.payload)
+    return AssignmentAnswer(
+        str(job.job_id),
+        job.attempt,
+        job.name,
+        without_tenant(job.queue),
+        Raw(payload),
+        job.timeout_ms / 1000,
+        time_field(job.deadline_ms),
+        job.failures,
+        job.max_retries,
+        payload != NO_PAYLOAD,
+        _checkpoint_of(job),
+        traceparent or UNSET,
+        _logical_time_of(job),
+        public_id or UNSET,
+        job.fit or UNSET,
+        job.has_locks or UNSET,
+        job.overtime_ms / 1000 or UNSET,
+    )
+
+
+def _logical_time_of(job: Assignment) -> dict[str, str] | UnsetType:
+    if job.logical is None:
+        return UNSET
+    names = job.logical.request() | {"schedule_id": without_tenant(job.logical.schedule_id)}
+    return job.logical.texts() | names
+
+
+def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
+    """Returns the job's checkpoint if it is JSON. A stream worker may have saved any bytes."""
+    try:
+        json.decode(job.checkpoint)
+    except DecodeError:
+        return UNSET
+    return Raw(job.checkpoint)
+
+
+async def heartbeat(
+    node: NodeParts, given_worker_id: str, body: HeartbeatRequest
+) -> HeartbeatAnswer:
+    worker_id = visible_worker_id(node, given_worker_id)
+    registry = node.registry
+    if body.has_exited:
+        registry.note_exit(worker_id)
+        return HeartbeatAnswer([], [], False)
+    if body.blocked_seconds is not None:
+        if not registry.blocked(worker_id, body.blocked_seconds):
+            raise unknown_worker(worker_id)
+        return HeartbeatAnswer([], [], False)
+    running, overrunning = [await attempts_of(node, each) for each in (body.running, body.over)]
+    try:
+        beat = await node.polls.heartbeat(worker_id, running)
+    except KeyError:
+        raise unknown_worker(worker_id) from None
+    registry.set_overrunning(worker_id, overrunning)
+    if body.cpu_cores is not None or body.memory_bytes is not None:
+        registry.report_usage(worker_id, (body.cpu_cores, body.memory_bytes))
+    registry.note_api_key(worker_id, PRINCIPAL.get().id)
+    may_finish_attempts = [
+        each for each in beat.stopping if is_uninterruptible(node.raft.state, each[0])
+    ]
+    return HeartbeatAnswer(
+        await attempt_answers(node, beat.to_cancel),
+        await attempt_answers(node, beat.stopping),
+        beat.drains,
+        beat.must_resend,
+        await attempt_answers(node, beat.woken),
+        await attempt_answers(node, may_finish_attempts),
+    )
+
+
+class _Report(NamedTuple):
+    """Identifies the attempt that a request reports on."""
+
+    worker_id: int  # 0: the worker that holds the attempt
+    job_id: int
+    attempt: int
+
+
+def identify_report(node: NodeParts, given_id: str, request: Any) -> _Report:
+    """Identifies the worker, job and attempt of a report. The request may omit the attempt if that
+    is unambiguous."""
+    job_id = parse_job_id(given_id)
+    view = views.job(node.raft.state, job_id)
+    if view is not None and not PRINCIPAL.get().sees(view.spec.queue):
+        raise unknown_job(job_id)
+    worker_id_text: str | None = request.worker_id
+    worker_id = 0 if worker_id_text is None else parse_worker_id(worker_id_text)
+    attempt = _reported_attempt(node, job_id, request.attempt, worker_id)
+    return _Report(worker_id, job_id, attempt)
+
+
+def _reported_attempt(node: NodeParts, job_id: int, attempt: int | None, worker_id: int) -> int:
+    """Returns the attempt that a report refers to, which defaults to the running one.
+
+    If a worker that was declared lost could still report on an earlier attempt, the request must
+    name its attempt or its worker.
+    """
+    if attempt is not None:
+        return attempt
+    view = views.job(node.raft.state, job_id)
+    if view is None or view.state != lifecycle.RUNNING:
+        return NO_ATTEMPT
+    reported = [
+        earlier for earlier in view.attempts or () if earlier.outcome in SELF_REPORTED_OUTCOMES
+    ]
+    if worker_id == view.worker_id or (not worker_id and len(reported) == view.attempt - 1):
+        return view.attempt
+    if worker_id:
+        return NO_ATTEMPT
+    raise ProblemError(
+        "validation",
+        f"job {job_id} was earlier assigned to a worker that may still report: give the "
+        "attempt's number in `attempt`",
+        pointer="/attempt",
+    )
+
+
+async def _reclaim(node: NodeParts, worker_id: int, job_id: int, attempt: int) -> None:
+    """Gives a worker back the attempt whose result it sends after a silence. A worker that has been
+    removed must register again instead."""
+    is_registered = worker_id in node.raft.state.tables.workers
+    if is_registered and not node.registry.runs(worker_id, job_id, attempt):
+        await node.registry.reclaim(worker_id, worker_id, [(job_id, attempt)])
+
+
+def require_current_attempt(node: NodeParts, job_id: int, refused: list[int]) -> None:
+    if not refused:
+        return
+    if not views.was_issued(node.raft.state, job_id):
+        raise unknown_job(job_id)
+    raise ProblemError(
+        "stale_attempt",
+        f"this is no longer the current attempt of job {job_id}; the report was ignored",
+    )
+
+
+async def complete(node: NodeParts, given_id: str, request: CompleteRequest) -> None:
+    output = None if request.output is UNSET else bytes(request.output)
+    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    fault = OutputChecker(node.raft, node.settings.output_max_bytes).fault_of(job_id, output)
+    if fault is not None:
+        code = "payload_too_large" if fault.code == TOO_LARGE else "validation"
+        raise ProblemError(code, fault.message, pointer="/output")
+    await _reclaim(node, worker_id, job_id, attempt)
+    propose_final_measurement(node, worker_id, job_id, attempt, request)
+    refused = await node.registry.complete(
+        worker_id, [job_id], [attempt], [output], [truncate_log(request.log)]
+    )
+    require_current_attempt(node, job_id, refused)
+
+
+async def fail(node: NodeParts, given_id: str, request: FailRequest) -> None:
+    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    error = AttemptError(
+        job_id,
+        attempt,
+        request.error_type[:LABEL_CHARACTERS_MAX],
+        request.error[:MESSAGE_CHARACTERS_MAX],
+        request.retryable,
+        truncate_log(request.log),
+        None if request.retry_after_seconds is None else to_ms(request.retry_after_seconds),
+        request.postpones,
+        request.is_outage,
+        request.shares_call,
+        request.keeps_backoff,
+    )
+    await _reclaim(node, worker_id, job_id, attempt)
+    propose_final_measurement(node, worker_id, job_id, attempt, request)
+    refused = await node.registry.fail(worker_id, [error])
+    require_current_attempt(node, job_id, refused)
+
+
+def progress(node: NodeParts, given_id: str, request: ProgressRequest) -> None:
+    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    item = (job_id, attempt, request.fraction, request.message)
+    require_current_attempt(node, job_id, node.registry.progress(worker_id, [item]))
+
+
+async def checkpoint(node: NodeParts, given_id: str, request: CheckpointRequest) -> None:
+    state = bytes(request.checkpoint)
+    if len(state) > CHECKPOINT_BYTES_MAX:
+        detail = f"the checkpoint has {len(state)} bytes; {CHECKPOINT_BYTES_MAX} are allowed"
+        raise ProblemError("payload_too_large", detail, pointer="/checkpoint")
+    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    item = (job_id, attempt, b"" if state == NULL_TEXT else state)
+    refused = await node.registry.checkpoint(worker_id, [item])
+    if refused and node.registry.runs(worker_id, job_id, attempt):
+        # After a 503, a worker would repeat the request and hold back the attempt's failure.
+        detail = (
+            "the checkpoint was not saved, because the cluster has no room for it. The attempt "
+            "continues, and the job keeps its previous checkpoint"
+        )
+        raise ProblemError("payload_too_large", detail, pointer="/checkpoint")
+    require_current_attempt(node, job_id, refused)
+
+
+def add_log(node: NodeParts, given_id: str, request: LogRequest) -> None:
+    text = truncate_log(request.text) or ""
+    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    refused = node.registry.log(worker_id, [(job_id, attempt, text, request.is_all)])
+    require_current_attempt(node, job_id, refused)
+
+
+def add_pieces(node: NodeParts, given_id: str, request_body: PiecesRequest) -> PiecesAnswer:
+    streams = node.live.streams
+    worker_id, job_id, attempt = identify_report(node, given_id, request_body)
+    if not node.registry.runs(worker_id, job_id, attempt):
+        if request_body.is_last:  # Readers who have all pieces of the ended attempt get no gap.
+            streams.note_end(job_id, attempt, request_body.number - 1)
+        require_current_attempt(node, job_id, [job_id])
+    next_expected = streams.next_chunk_number(job_id, attempt)
+    if (
+        next_expected < request_body.number
+        and (request_body.oldest or request_body.number) < request_body.number
+    ):
+        return PiecesAnswer(next_expected)
+    step = b"" if request_body.step is UNSET else json.format(request_body.step, indent=-1)
+    if len(step) > STEP_BYTES_MAX:
+        detail = f"the name of a step may have {STEP_BYTES_MAX} bytes at most"
+        raise ProblemError("validation", detail, pointer="/step")
+    texts = [json.format(chunk, indent=-1) for chunk in request_body.pieces]
+    item = PiecesItem(
+        job_id,
+        attempt,
+        request_body.number,
+        texts,
+        step,
+        request_body.restarts,
+        request_body.is_last,
+    )
+    streams.add_chunks(worker_id, [item], node.data_keys)
+    return PiecesAnswer(streams.next_chunk_number(job_id, attempt))
+
+
+async def release(node: NodeParts, given_id: str, request: ReleaseRequest) -> None:
+    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    propose_final_measurement(node, worker_id, job_id, attempt, request)
+    refused = await node.registry.release(worker_id, [job_id], [attempt])
+    require_current_attempt(node, job_id, refused)
+
+
+async def attempts_of(node: NodeParts, held: Sequence[HeldAttempt]) -> list[tuple[int, int]]:
+    """Parses attempts into (job id, attempt) pairs without blocking. Raises ProblemError."""
+    slicer, found = TimeSlicer(node.clock, is_urgent=True), list[tuple[int, int]]()
+    for start in range(0, len(held), ATTEMPTS_AT_ONCE):
+        part = held[start : start + ATTEMPTS_AT_ONCE]
+        found += [(parse_job_id(each.job_id), each.attempt) for each in part]
+        await slicer.step()
+    return found
+
+
+async def attempt_answers(
+    node: NodeParts, attempts: Sequence[tuple[int, int]]
+) -> list[AttemptAnswer]:
+    """Converts (job id, attempt) pairs to their API form without blocking the event loop."""
+    slicer, answers = TimeSlicer(node.clock, is_urgent=True), list[AttemptAnswer]()
+    for start in range(0, len(attempts), ATTEMPTS_AT_ONCE):
+        part = attempts[start : start + ATTEMPTS_AT_ONCE]
+        answers += [AttemptAnswer(str(job_id), attempt) for job_id, attempt in part]
+        await slicer.step()
+    return answers

@@ -1,0 +1,87 @@
+"""The results that workers report, and the limits on their logs and error messages."""
+
+from __future__ import annotations
+
+from cluster.actors.workers.connection_types import AttemptError
+from quorate.wire.frames.from_worker import (
+    LABEL_CHARACTERS_MAX,
+    Completed,
+    Failed,
+    FailedItem,
+    Released,
+)
+
+LOG_CHARACTERS_MAX = 16_384
+MESSAGE_CHARACTERS_MAX = 10_000
+
+ResultFrame = Completed | Failed | Released
+
+
+def merge_completed(parts: list[Completed]) -> Completed:
+    """Merges several `Completed` frames into one."""
+    if len(parts) == 1:
+        return parts[0]
+    combined = Completed(parts[0].seq, [], [])
+    if any(part.outputs for part in parts):
+        combined.outputs = []
+    if any(part.logs for part in parts):
+        combined.logs = []
+    for part in parts:
+        combined.job_ids += part.job_ids
+        combined.attempts += part.attempts
+        padding = [None] * len(part.job_ids)
+        if combined.outputs is not None:
+            combined.outputs += part.outputs or padding
+        if combined.logs is not None:
+            combined.logs += part.logs or padding
+    return combined
+
+
+PARTIAL_SEQ = (
+    1 << 64
+)  # the `seq` of every part of a split frame but the last; no worker can send it
+
+
+def split_frame(frame: ResultFrame, items_max: int) -> list[ResultFrame]:
+    """Splits a frame into parts of at most `items_max` results. Only the last keeps its `seq`."""
+    count = len(frame.job_ids if isinstance(frame, Completed) else frame.items)
+    if count <= items_max:
+        return [frame]
+    split_frames: list[ResultFrame] = []
+    for start in range(0, count, items_max):
+        stop = min(start + items_max, count)
+        if isinstance(frame, Completed):
+            split_frames.append(frame.only(list(range(start, stop))))
+        elif isinstance(frame, Failed):
+            split_frames.append(Failed(frame.seq, frame.items[start:stop]))
+        else:
+            split_frames.append(Released(frame.seq, frame.items[start:stop]))
+    for part in split_frames[:-1]:
+        part.seq = PARTIAL_SEQ
+    return split_frames
+
+
+class BadFrame(Exception):
+    """A frame violates the protocol. The exception's message is sent to the worker."""
+
+
+def to_attempt_error(item: FailedItem) -> AttemptError:
+    """Converts a reported failure to an `AttemptError`, with its texts truncated for storage."""
+    return AttemptError(
+        item.job_id,
+        item.attempt,
+        item.error_type[:LABEL_CHARACTERS_MAX],
+        item.error_message[:MESSAGE_CHARACTERS_MAX],
+        item.retryable,
+        truncate_log(item.log),
+        item.retry_after_ms,
+        item.postpones,
+        item.is_outage,
+        item.shares_call,
+        item.keeps_backoff,
+    )
+
+
+def truncate_log(text: str | None) -> str | None:
+    """Truncates a log to its last LOG_CHARACTERS_MAX characters."""
+    return text if text is None or len(text) <= LOG_CHARACTERS_MAX else text[-LOG_CHARACTERS_MAX:]
