@@ -127,6 +127,20 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
     if (limit := limits.queues.get(lane[0])) is not None:
         queue = tables.queues.get(lane[0])
         found.append(LimitCheck(limit, limit.subject, queue.running if queue is not None else 0))
+    if limits.tasks or limits.has_tasks_in_code or tables.breakers.open:
+        found += _task_checks(tables, lane)
+    if limits.tenants:
+        tenant, dot, _ = lane[0].partition(".")
+        if dot and (limit := limits.tenants.get(tenant)) is not None:
+            found.append(LimitCheck(limit, limit.subject, tables.tenants_running[tenant]))
+    if tables.lock_holders.by_place:
+        found += _retained_places(tables, found)
+    return found
+
+
+def _task_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
+    limits = tables.limits
+    found: list[LimitCheck] = []
     if (limit := limits.tasks.get(lane[1])) is not None:
         task = tables.task_names.get(lane[1])
         found.append(LimitCheck(limit, limit.subject, task.running if task is not None else 0))
@@ -141,11 +155,6 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
         if (limit := limits.tenant_tasks.get(tenant_task)) is not None:
             found.append(LimitCheck(limit, limit.subject, tables.tenants_running[tenant_task]))
         found += _probe_demands(tables, LimitSubject("breaker", tenant_task))
-    tenant, dot, _ = lane[0].partition(".") if limits.tenants else ("", "", "")
-    if dot and (limit := limits.tenants.get(tenant)) is not None:
-        found.append(LimitCheck(limit, limit.subject, tables.tenants_running[tenant]))
-    if tables.lock_holders.by_place:
-        found += _retained_places(tables, found)
     return found
 
 
@@ -233,7 +242,7 @@ class _Admission:
             or limits.has_tasks_in_code
             or tables.breakers.open
         )
-        self._gated_lanes: dict[tuple[str, str], bool] = {}
+        self._unlimited_lanes: set[Lane] = set()
         # Fast path: key limits restrict only concurrency, so comparing counters suffices.
         self._only_concurrency_limits = not tables.breakers.open and not limits.keys_need_checks
 
@@ -244,46 +253,49 @@ class _Admission:
         return any(check.limit.rate.count for check in checks)
 
     def admits(self, job: Job, worker_id: int) -> bool:
-        """Admit one job. Its lane is checked only once if no limit or pause concerns the lane."""
-        lane, row = job.spec_row.lane, self._key_rows.get(job.id)
-        is_gated = self._gated_lanes.get(lane)
-        if is_gated is None:
-            has_limit = self._has_lane_limits and bool(limit_checks(self._tables, lane))
-            is_gated = self._gated_lanes[lane] = has_limit or self._has_pauses
-        if is_gated:
-            return bool(self(job.spec_row, (job.id,), (worker_id,)))
-        if row is None:
-            return True
-        limits = self._tables.limits
-        if (
-            self._only_concurrency_limits
-            and type(row) is KeyUsage
-            and not limits.has_keys_in_code
-            and row.running < limits.key_concurrency.get(row.name, COUNT_MAX)
-        ):
-            row.running += 1
-            return True
-        return bool(self._admit_by_keys(lane, (job.id,), (worker_id,), 1))
+        """Admit one job."""
+        lane = job.spec_row.lane
+        if self._has_pauses and self._is_paused(lane):
+            return False
+        checks = self._lane_checks(lane, (job.id,)) if self._has_lane_limits else []
+        for check in checks:
+            if not check.headroom(self._tables, self._now_ns):
+                return False
+        row = self._key_rows.get(job.id)
+        if row is not None and not self._admit_keys(lane, row, job.id, worker_id):
+            return False
+        if checks:
+            self._record_starts(checks, (job.id,))
+        return True
 
     def __call__(
         self, spec_row: SpecRow, ids: Sequence[int], worker_ids: Sequence[int]
     ) -> Sequence[int]:
-        tables = self._tables
-        controls = tables.controls
-        if self._has_pauses and (
-            controls.holds(spec_row.lane)
-            or (self._can_stop_all and controls.is_globally_paused(spec_row.lane))
-        ):
+        lane = spec_row.lane
+        if self._has_pauses and self._is_paused(lane):
             return ()
-        limit_demands = limit_checks(tables, spec_row.lane) if self._has_lane_limits else []
-        if len(ids) > 1 and self._records_each_start and self.has_rate_limit(spec_row.lane):
-            return self._admit_as_rows(spec_row.lane, limit_demands, ids, worker_ids)
-        if limit_demands and ids[0] in tables.functions.by_job and len(ids) == 1:
-            limit_demands = exemptions_of(self._state, ids[0]).apply(limit_demands)
-        admitted = self._admit_together(spec_row.lane, limit_demands, ids, worker_ids)
-        if admitted and limit_demands:
-            self._record_starts(limit_demands, admitted)
+        checks = self._lane_checks(lane, ids) if self._has_lane_limits else []
+        if len(ids) > 1 and self._records_each_start and self.has_rate_limit(lane):
+            return self._admit_as_rows(lane, checks, ids, worker_ids)
+        admitted = self._admit_together(lane, checks, ids, worker_ids)
+        if admitted and checks:
+            self._record_starts(checks, admitted)
         return admitted
+
+    def _is_paused(self, lane: Lane) -> bool:
+        controls = self._tables.controls
+        return controls.holds(lane) or (self._can_stop_all and controls.is_globally_paused(lane))
+
+    def _lane_checks(self, lane: Lane, ids: Sequence[int]) -> list[LimitCheck]:
+        """Return the limits of a lane that apply to these jobs."""
+        if lane in self._unlimited_lanes:
+            return []
+        checks = limit_checks(self._tables, lane)
+        if not checks:
+            self._unlimited_lanes.add(lane)
+        elif ids[0] in self._tables.functions.by_job and len(ids) == 1:
+            return exemptions_of(self._state, ids[0]).apply(checks)
+        return checks
 
     def _admit_together(
         self, lane: Lane, checks: list[LimitCheck], ids: Sequence[int], worker_ids: Sequence[int]
@@ -335,47 +347,46 @@ class _Admission:
     ) -> Sequence[int]:
         """Admit up to `headroom` jobs under their key limits, count them as running and return
         their ids."""
-        keyed, admitted, is_counted = self._key_rows, list[int](), self._only_concurrency_limits
-        rows = list(map(keyed.get, ids))
-        scoped_names = self._tables.declared_limits.of_lane(lane).keys
-        has_one_counter = is_counted and not scoped_names  # for each key value
-        if has_one_counter and 1 < len(ids) <= headroom and self._all_have_room(rows):
+        rows = list(map(self._key_rows.get, ids))
+        if 1 < len(ids) <= headroom and self._all_have_room(lane, rows):
             for row in rows:
                 row.running += 1  # type: ignore[union-attr]
             return ids
-        count_start, try_admit, allows_one_more = (
-            self._tables.job_keys.begin_attempt,
-            self._try_admit,
-            self._tables.limits.allows_one_more,
-        )
-        concurrency_of = self._tables.limits.key_concurrency.get
+        admitted: list[int] = []
         for job_id, row, worker_id in zip(ids, rows, worker_ids, strict=True):
             if len(admitted) >= headroom:
                 break
-            if row is None:
-                pass
-            elif (
-                has_one_counter
-                and type(row) is KeyUsage
-                and row.running < concurrency_of(row.name, COUNT_MAX)
-            ):
-                row.running += 1  # the common case
-            elif is_counted and row.wants is None:
-                places = row.places_under(scoped_names)
-                if not allows_one_more(places):
-                    continue
-                for usage in places:
-                    usage.running += 1
-            elif try_admit(lane, row, job_id, worker_id):
-                count_start(row, worker_id)
-            else:
-                continue
-            admitted.append(job_id)
+            if row is None or self._admit_keys(lane, row, job_id, worker_id):
+                admitted.append(job_id)
         return admitted
 
-    def _all_have_room(self, rows: list[KeyRow | None]) -> bool:
+    def _admit_keys(self, lane: Lane, row: KeyRow, job_id: int, worker_id: int) -> bool:
+        """Admit one job under its key limits, and count it as running."""
+        tables = self._tables
+        if not self._only_concurrency_limits or row.wants is not None:
+            if is_admitted := self._try_admit(lane, row, job_id, worker_id):
+                tables.job_keys.begin_attempt(row, worker_id)
+            return is_admitted
+        limits = tables.limits
+        if (
+            type(row) is KeyUsage
+            and not limits.has_keys_in_code
+            and row.running < limits.key_concurrency.get(row.name, COUNT_MAX)
+        ):
+            row.running += 1  # the common case
+            return True
+        places = row.places_under(tables.declared_limits.of_lane(lane).keys)
+        if not limits.allows_one_more(places):
+            return False
+        for usage in places:
+            usage.running += 1
+        return True
+
+    def _all_have_room(self, lane: Lane, rows: list[KeyRow | None]) -> bool:
         """Return whether each job has one key, all values differ, and none is at its limit. This is
         the common case, and checking it in bulk is five times faster."""
+        if not self._only_concurrency_limits or self._tables.declared_limits.of_lane(lane).keys:
+            return False
         if set(map(type, rows)) != {KeyUsage} or len(set(rows)) < len(rows):
             return False
         concurrency_of = self._tables.limits.key_concurrency.get

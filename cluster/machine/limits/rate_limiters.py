@@ -78,7 +78,7 @@ class RateLimiterState(NamedTuple):
         next_ns = (
             self.free_ns - self.early_ns if self.matches_rate(rate) else self.free_ns_under(rate)
         )
-        if rate.is_single and len(self.recent) >= rate.count:
+        if len(self.recent) >= rate.count and rate.is_single:
             after_ms = rate.period_ms + LATENESS_MS  # a margin, because delivery times vary
             next_ns = max(next_ns, (self.recent[-rate.count] + after_ms) * MS_NS)
         return next_ns
@@ -155,7 +155,8 @@ class RateLimiters:
         new_debt = self._add_debt(subject, rate, units, now_ns)
         if self.catches_up and rate.is_single:
             new_debt = self._debts[subject] = new_debt.with_starts(previous, rate, units, now_ns)
-        self._prune_after(subject, now_ns)
+        if len(self._debts) > 1 or new_debt.free_ns <= now_ns:  # Otherwise nothing is paid off.
+            self._prune_after(subject, now_ns)
         if not new_debt.early_ns:
             return False
         expected_ns = now_ns + units * rate.interval_ns

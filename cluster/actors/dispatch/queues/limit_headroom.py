@@ -115,15 +115,18 @@ class Headroom:
             checks = key_limit_checks(tables, self.with_scoped(lane, asks))
         return self._for_all(exemptions.apply(checks))
 
-    def room_for_new(self, lane: LaneKey) -> int:
+    def room_for_new(self, lane: LaneKey, rooms: dict[LimitSubject, int]) -> int:
         """Return how many new jobs of this lane the limits let start now. Always 0 if the queue
-        uses a fair-share key or sticky routing."""
+        uses a fair-share key or sticky routing. `rooms` caches the room under each limit, for a
+        caller that asks about several lanes at once."""
         tables, room = self._state().tables, COUNT_MAX
         limit = tables.limits.queues.get(lane[0])
         if limit is not None and (limit.sticky_by or limit.fair_by):
             return 0
         for demand in limit_checks(tables, lane):
-            room = min(room, self.room_under(demand)[0])
+            if demand.subject not in rooms:
+                rooms[demand.subject] = self.room_under(demand)[0]
+            room = min(room, rooms[demand.subject])
         return room
 
     def for_lane(self, lane: LaneKey, *, is_entered: bool = False) -> Room:

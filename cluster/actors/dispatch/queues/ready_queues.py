@@ -55,7 +55,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     to_queue_entry,
 )
 from cluster.machine.limits.circuit_breakers import waits_to_probe
-from cluster.machine.limits.table import Limit
+from cluster.machine.limits.table import Limit, LimitSubject
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
 from cluster.machine.state import State
@@ -705,9 +705,9 @@ class ReadyQueues:
             self.blocked.note_start(line)
         return jobs
 
-    def room_for_new(self, spec: JobSpec) -> int:
+    def room_for_new(self, spec: JobSpec, rooms: dict[LimitSubject, int] | None = None) -> int:
         """Return how many new jobs would be first in their lane, with nothing blocking them. For a
-        job with limit keys, also ask `are_keys_free`."""
+        job with limit keys, also ask `are_keys_free`. For `rooms`, see `Headroom.room_for_new`."""
         key = spec.queue, spec.name
         lane = self._lanes.get(key)
         keyed = self._keyed.get(key) if self._keyed else None
@@ -724,7 +724,7 @@ class ReadyQueues:
             return 0
         if self.headroom is None:
             return COUNT_MAX
-        room = self.headroom.room_for_new(key)
+        room = self.headroom.room_for_new(key, {} if rooms is None else rooms)
         if room and self.claims.limits and self.claims.has_any(self.headroom.subjects(key, ())):
             return 0
         return room

@@ -159,7 +159,7 @@ class KeyTable(Generic[R]):
             return record
         if key in self._buffer:
             return self._buffer[key]
-        found = self._find(key)
+        found = self._find(key) if self.pages else None
         return None if found is None else found[2]
 
     def has_any(self, keys: list[str]) -> bool:
@@ -263,8 +263,7 @@ class KeyTable(Generic[R]):
 
     def pack(self, key: str, record: R) -> None:
         """Store a key that `expire` will remove."""
-        may_be_packed = key is not self._last_missing or key in self._buffer
-        if self.plain.pop(key, None) is None and may_be_packed:
+        if self.plain.pop(key, None) is None:
             self._discard_packed(key)
         self._add_to_buffer(key, record)
 
@@ -318,7 +317,7 @@ class KeyTable(Generic[R]):
         if (record := self._buffer.pop(key, None)) is not None:
             self._buffer_weight -= record.weight
             self.packed_count -= 1
-        elif (found := self._find(key)) is not None:
+        elif self.pages and key is not self._last_missing and (found := self._find(key)):
             self._remove_from(found[0], lambda other, _: other == key)
 
     def _add_to_buffer(self, key: str, record: R) -> None:
