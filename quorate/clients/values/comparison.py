@@ -259,7 +259,8 @@ class Comparison:
     def _of_records_as_dicts(self, sent: Column, got: Column, member: Any) -> _Found | None:
         if not isinstance(got[0], dict):
             return None
-        declared = fields_of(type(sent[0])).values()
+        cls: Any = type(sent[0])
+        declared = fields_of(cls).values()
         shared = [
             {each.key: getattr(record, each.name, UNSET) for each in declared if each.key in fields}
             for record, fields in zip(sent, got, strict=True)
