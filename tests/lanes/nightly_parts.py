@@ -121,7 +121,7 @@ def all_parts() -> list[Part]:
         Part("conformance", ["tests/conformance", "tests/contract", *_ignoring([inputs])]),
         Part("machine", ["tests/machine"]),
         Part("dispatch", ["tests/actors/dispatch"]),
-        Part("api", ["tests/api"]),
+        Part("api", ["tests/api", "tests/services"]),
         Part("functions", [durable, *_ignoring([structures, payments])]),
         Part("structures", [structures]),
         *in_shards(4, Part("payments", [payments])),

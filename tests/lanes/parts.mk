@@ -28,7 +28,7 @@ OTHER_VERSIONS = $(IN_SCOPE) and not (real and slow)
 # `rest` has every test that no other part names.
 TESTS_sdk = tests/quorate $(addprefix --ignore=,$(TESTS_features))
 TESTS_features = $(addprefix tests/quorate/,contrib delegation durable outbox schedule_files tables with_django)
-TESTS_api = tests/api tests/conformance tests/contract
+TESTS_api = tests/api tests/services tests/conformance tests/contract
 TESTS_cluster = tests/consensus tests/embedded tests/cells tests/backup tests/history
 TESTS_machine = tests/machine tests/actors tests/policy
 TESTS_sim = tests/sim
@@ -104,7 +104,7 @@ TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_v
 	tests/machine/test_golden_log.py tests/policy/timing/test_timing_zones.py tests/projections \
 	tests/test_fast_zlib.py tests/quorate/clients/test_values.py tests/quorate/application/test_tasks.py \
 	tests/quorate/clients/test_real_node.py tests/quorate/durable/test_event_loops.py \
-	tests/quorate/cli/test_tls_cli.py tests/api/access/test_api_encryption.py tests/broker
+	tests/quorate/cli/test_tls_cli.py tests/services/tenants/test_api_encryption.py tests/broker
 test-lowest: setup
 	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
 	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
