@@ -22,6 +22,7 @@ import itertools
 import logging
 import math
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -55,7 +56,7 @@ from cluster.history.record_types import (
 from cluster.history.retention.policy import Retention
 from cluster.history.retention.pruner import WRITE_BYTES
 from cluster.history.schedule_runs import index_of
-from cluster.history.sqlite_store import HistoryDatabase
+from cluster.history.sqlite_store import PAGE_SECONDS, HistoryDatabase
 from cluster.history.step_journals import JournalCopies, StepJournalHistory
 from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import HistoryGap, total_entries
@@ -429,6 +430,25 @@ class History:
             stored.setdefault(row.job_id, row)
         job_ids = sorted(stored, reverse=True)[:limit]
         return until_exceeding(map(stored.__getitem__, job_ids), bytes_max)
+
+    async def unmatched(self, queries: Sequence[HistoryQuery]) -> set[int]:
+        """Returns the positions of queries that certainly match no row. The search is limited in
+        time, so it may leave some out. Raises HistoryError."""
+        with self._changed:  # The buffer comes first, as in `list`.
+            buffered = self._writing.followed_by(self._buffer)
+
+        def search(store: HistoryDatabase) -> set[int]:
+            found = set()
+            deadline_s = time.monotonic() + PAGE_SECONDS
+            for position, query in enumerate(queries):
+                is_buffered = next(buffered.newest(query, ID_MAX), None) is not None
+                if not is_buffered and store.page(query, ID_MAX, 1) == ([], None):
+                    found.add(position)
+                if time.monotonic() > deadline_s:
+                    break
+            return found
+
+        return await self._readers.search(search)
 
     async def runs(
         self,

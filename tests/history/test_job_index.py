@@ -128,6 +128,9 @@ def test_the_index_finds_jobs_by_their_parent_and_ancestry(store: HistoryDatabas
         store.write(ended(rows), band, durable=False)
     assert maintain(store)
     assert search(store, HistoryQuery(notes=Search(parents=frozenset([307])))) == [3 << 12 | 7]
+    of_parents = Search(parents=frozenset([307, 308, 4099, 9999]))
+    children = [40 << 12 | 99, 3 << 12 | 8, 3 << 12 | 7]
+    assert search(store, HistoryQuery(notes=of_parents)) == children
     of_ancestor = Search(ancestry=(("user", f"{7:016x}"),))
     assert len(search(store, HistoryQuery(notes=of_ancestor))) == 40
 

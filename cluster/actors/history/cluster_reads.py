@@ -6,9 +6,9 @@ rows are only shown, never stored. If a gap remains that a silent member could f
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -31,6 +31,7 @@ UNSEARCHED: ContextVar[set[str] | None] = ContextVar("history_unsearched", defau
 
 NUMBER_MAX = (1 << 63) - 1
 Number = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
+T = TypeVar("T")
 
 
 class MemberSilentError(HistoryError):
@@ -139,14 +140,30 @@ async def read_history(node: NodeParts, read: HistoryRead) -> Found:
 async def jobs_without_steps(node: NodeParts, job_ids: Sequence[int]) -> set[int]:
     """Return those of these finished jobs that have no journal in any history, with one query.
     The result is empty if other members would have to be asked. Raises HistoryError."""
+    journals = node.history.step_journals
+    with_steps = await _read_if_whole(node, lambda: journals.having_steps(job_ids))
+    return set() if with_steps is None else {*job_ids} - with_steps
+
+
+async def queries_worth_reading(
+    node: NodeParts, queries: Sequence[HistoryQuery]
+) -> list[HistoryQuery]:
+    """Return the queries without those that match no job in any history, with one search. All are
+    returned if other members would have to be asked. Raises HistoryError."""
+    unmatched = await _read_if_whole(node, lambda: node.history.unmatched(queries))
+    return [query for at, query in enumerate(queries) if at not in (unmatched or ())]
+
+
+async def _read_if_whole(node: NodeParts, read: Callable[[], Awaitable[T]]) -> T | None:
+    """Return the result of a local read, or None if this node's history may lack jobs."""
     history = node.history
     await node.raft.between_entries()
     gaps = [*history.missing_ranges(node.raft.applied_index)]  # They may close during the read.
-    with_steps = await history.step_journals.having_steps(job_ids)
+    result = await read()
     gaps += history.missing_ranges(node.raft.applied_index)
     if gaps or _may_lack_dropped(history, HistoryRead("steps"), Found()):
-        return set()
-    return {*job_ids} - with_steps
+        return None
+    return result
 
 
 def _may_lack_dropped(history: History, read: HistoryRead, found: Found) -> bool:

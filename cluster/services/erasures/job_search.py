@@ -6,12 +6,13 @@ Jobs move from the state to the history, so each search reads the two in that or
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
+from itertools import islice
 
 from msgspec.structs import replace
 
 from cluster.actors.alerts.watched_values import NOTIFY
-from cluster.actors.history.cluster_reads import HistoryRead, read_history
+from cluster.actors.history.cluster_reads import HistoryRead, queries_worth_reading, read_history
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.history.record_types import HistoryQuery, exceeds
@@ -34,6 +35,7 @@ from cluster.services.jobs.lookup_and_listing import (
 )
 
 PAGE_JOBS = 500
+QUERIES_AT_ONCE = 100
 NEARBY_MS = 1_000  # Spans of time that are this close are searched together.
 OUTCOME = re.compile(rb'"job":\{"id":"(\d{1,18})"')  # in the payload of a callback
 
@@ -61,9 +63,9 @@ async def search(
                 yield view
             await slicer.step()
     await node.raft.between_entries()
-    for query in in_history:
-        visible = replace(query, queues=queues)
-        read = HistoryRead("list", query=visible, limit=PAGE_JOBS, bytes_max=PAGE_BYTES_MAX)
+    visible = (replace(query, queues=queues) for query in in_history)
+    async for query in _worth_reading(node, visible):
+        read = HistoryRead("list", query=query, limit=PAGE_JOBS, bytes_max=PAGE_BYTES_MAX)
         while rows := (await read_history(node, read)).rows:
             for row in rows:
                 yield views.job(node.raft.state, row.job_id) or finished_view(row)
@@ -71,6 +73,15 @@ async def search(
             if len(rows) < PAGE_JOBS and not exceeds(rows, PAGE_BYTES_MAX):
                 break
             read = replace(read, before=rows[-1].job_id)
+
+
+async def _worth_reading(
+    node: NodeParts, queries: Iterator[HistoryQuery]
+) -> AsyncIterator[HistoryQuery]:
+    """Leaves out queries without a match. An erasure has one such query for most of its jobs."""
+    while part := [*islice(queries, QUERIES_AT_ONCE)]:
+        for query in await queries_worth_reading(node, part) if len(part) > 1 else part:
+            yield query
 
 
 async def _ids_in_state(node: NodeParts, wanted: JobFilter) -> AsyncIterator[int]:

@@ -7,6 +7,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
+from cluster.actors.history.cluster_reads import jobs_without_steps
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
@@ -15,6 +18,7 @@ from cluster.history.step_journals import OmittedValue
 from cluster.machine.durable.call_origins import JOB_ID
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL
 from cluster.machine.erasures.table import erasures
+from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.description_and_metadata import Notes, Search, decode_notes
 from cluster.machine.views import JobFilter, JobView
 from cluster.machine.workflows.table import Workflow
@@ -103,6 +107,7 @@ class Selection:
         self.metadata = metadata
         self._slicer = TimeSlicer(node.clock)
         self._newest: dict[int, Work] = {}  # Their children have not been searched for yet.
+        self._with_unread_steps: list[JobView] = []  # of the newest work, without their values
 
     def copy(self) -> Selection:
         other = copy.copy(self)
@@ -111,6 +116,7 @@ class Selection:
         other.possible_parents = dict(self.possible_parents)
         other.have_run = [*self.have_run]
         other._newest = {}
+        other._with_unread_steps = []
         return other
 
     # -- the work that the request names ---------------------------------------------------------
@@ -182,6 +188,7 @@ class Selection:
     async def add_children(self) -> None:
         while parents := self._newest:
             self._newest = {}
+            await self._read_stored_steps()
             await self._add_steps_and_calls(parents)
             await self._add_callbacks_and_note_keyed_jobs(parents)
             await self._note_keyed_workflows(parents)
@@ -436,7 +443,21 @@ class Selection:
             first_ms = (view.attempt == 1 and view.started_ms) or view.created_ms
             work.run_time = first_ms, view.finished_ms or self._node.raft.now_ms
             self.have_run.append(view.id)
-            await self._read_steps(view, work)
+            if lifecycle.is_finished(view.state) and self._tables.functions.find(view.id) is None:
+                outline = replace(view, payload=b"", output=None, log="", attempts=None)
+                self._with_unread_steps.append(outline)
+            else:
+                await self._read_steps(view, work)
+
+    async def _read_stored_steps(self) -> None:
+        """Reads the journals in the history. One query rules out the many jobs that have none."""
+        unread, self._with_unread_steps = self._with_unread_steps, []
+        if not unread:
+            return
+        without_steps = await jobs_without_steps(self._node, [view.id for view in unread])
+        for view in unread:
+            if view.id not in without_steps or self._tables.functions.find(view.id) is not None:
+                await self._read_steps(view, self.work[view.id])
 
     async def _read_steps(self, view: JobView, work: Work) -> None:
         journal = await find_step_journal(self._node, view)

@@ -6,12 +6,14 @@ import asyncio
 from argparse import ArgumentParser
 from contextlib import suppress
 from typing import Any
+from unittest import mock
 
 import pytest
 from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
 from msgspec import UNSET, Raw, json
 from observed_nodes import ObservedCluster, simulation
 
+from cluster.history.background_writer import HistoryReaders
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.sending_job import NAMED_PARENTS
@@ -584,3 +586,27 @@ async def test_an_erasure_lists_work_that_may_descend_through_a_missing_job(
     await jobs.erase([missing], keep_descendants=True)
     answer = await jobs.erase([named], descendants=True)
     assert (answer.jobs, [each.id for each in answer.left]) == ([named], [last])
+
+
+@simulation(nodes=1)
+async def test_many_descendants_share_their_reads_of_the_history(cluster: ObservedCluster) -> None:
+    app = cluster.app
+
+    @app.task()
+    async def child(number: int) -> None:
+        if number == 250:
+            await app.submit("echo", "grandchild")
+
+    @app.task()
+    async def parent() -> None:
+        await child.submit_many(range(300))
+
+    await start_with_echo(cluster)
+    job = await parent.submit()
+    await asyncio.sleep(5)
+    with mock.patch.object(
+        HistoryReaders, "_run", autospec=True, side_effect=HistoryReaders._run
+    ) as read:
+        answer = await app.client.jobs.erase([job.id], descendants=True)
+    assert (answer.complete, len(answer.jobs)) == (True, 302)
+    assert 0 < read.call_count < 100
