@@ -190,7 +190,7 @@ class Http(Executor):
         context.log(f"{request.method} {mask_urls(request.url)} -> {response.status}")
         if not request.expects(response.status):
             _raise_for_status(request, response)
-        output = {"status": response.status, **_body_fields(request, response)}
+        output = {"status": response.status, **_body_fields(response)}
         if response.redirects:
             output["redirects"] = [
                 {"status": status, "location": _shown_location(location)}
@@ -274,8 +274,12 @@ def _raise_for_status(request: HttpPayload, response: Answer) -> None:
     raise HttpFailed(text, retry_after_seconds(response.headers.get("Retry-After")))
 
 
-def _body_fields(request: HttpPayload, response: Answer) -> dict[str, Any]:
-    text = _decode_body(request, response)
+def _body_fields(response: Answer) -> dict[str, Any]:
+    try:
+        text = _text_of(response)
+    except ValueError as error:
+        # The request has succeeded, so a failed job would only invite its repetition.
+        return {"body_error": str(error)}
     value = _parse_body(text, response.content_type)
     if not response.is_cut and len(msgspec.json.encode(value)) <= BODY_BYTES_MAX:
         return {"body": value}
@@ -287,15 +291,6 @@ def _body_fields(request: HttpPayload, response: Answer) -> dict[str, Any]:
 
 def _text_of(response: Answer) -> str:
     return decode_response(response.body, response.charset, is_cut=response.is_cut)
-
-
-def _decode_body(request: HttpPayload, response: Answer) -> str:
-    try:
-        return _text_of(response)
-    except ValueError as error:
-        # A retry would repeat a request that has succeeded.
-        text = f"{request.method} {request.url} answered {response.status}, but {error}"
-        raise HttpRefused(mask_urls(text)) from None
 
 
 def _parse_body(text: str, content_type: str) -> Any:

@@ -54,14 +54,14 @@ sys.exit(asyncio.run(use(Path(sys.argv[1]))))
 
 @pytest.mark.extended
 @pytest.mark.real
-def test_four_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
+def test_five_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     for package in ("cluster", "quorate"):
         # The bytecode is copied too, except for files that another process is writing.
         shutil.copytree(ROOT / package, copy / package, ignore=shutil.ignore_patterns("*.pyc.*"))
     section = PAGE.partition("## A replicated thing")[2]
     files, lines = FILE.findall(section), LINE.findall(section)
-    assert (len(files), len(lines)) == (4, 4)
+    assert (len(files), len(lines)) == (5, 4)
     for name in files:
         assert not (copy / name).exists()
         text = (RESOURCE_TYPE / name).read_text(encoding="utf-8")
@@ -88,3 +88,13 @@ def test_four_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
     )
     assert ended.returncode == 0, ended.stderr
     assert '"text":"Dear Bob"' in ended.stdout
+
+
+def test_the_files_of_the_feature_have_the_names_that_the_page_gives() -> None:
+    section = PAGE.partition("## One feature through the layers")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| \[`(\S+)`\]\(\S+\) \| (.+) \|$", section, re.MULTILINE)
+    assert len(rows) == 10
+    for file, description in rows:
+        source = (ROOT / file).read_text(encoding="utf-8")
+        names = re.findall(r"`(\w+)`", description)
+        assert [name for name in names if name not in source] == [], file

@@ -1,4 +1,4 @@
-"""The permissions, names, size checks and long polls that the broker's routes share."""
+"""The permissions, names, size checks and long polls that the broker's services share."""
 
 from __future__ import annotations
 

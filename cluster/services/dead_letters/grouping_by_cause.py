@@ -236,7 +236,7 @@ async def dead_letter_groups(
 
 
 # -- query parameters ------------------------------------------------------------------------------
-# The query parameters of the dead-letter routes.
+# The parameters of the lists of dead letters.
 
 
 class FailuresQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):

@@ -1,7 +1,6 @@
 """Parses, stores and shows the limits and circuit breakers of queues, tasks and keys.
 
-/v1/limits manages the limits on job keys. A limit on a key applies to each of its values
-separately, and a limit on one value overrides it.
+A limit on a key applies to each of its values separately, and a limit on one value overrides it.
 """
 
 from __future__ import annotations

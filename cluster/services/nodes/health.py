@@ -18,7 +18,7 @@ from cluster.utils.node_warning import NodeWarning
 
 
 def _channel_warnings(node: NodeParts) -> list[NodeWarning]:
-    """A cluster without notification channels does not load their routes."""
+    """A cluster without notification channels does not load their code."""
     if not len(channels(node.raft.state)):
         return []
     from cluster.services.alerts.channels import channel_warnings

@@ -1,4 +1,4 @@
-"""The query parameters of the schedule routes."""
+"""The parameters with which callers list schedules and their runs."""
 
 from __future__ import annotations
 

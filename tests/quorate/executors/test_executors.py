@@ -409,12 +409,14 @@ async def test_http_reads_an_answer_in_the_encoding_that_it_names(
         ("text/plain; charset=hex", "utf-8", "the charset 'hex' is not known"),
     ],
 )
-async def test_http_fails_for_good_at_an_answer_that_it_cannot_decode(
+async def test_http_succeeds_without_a_body_that_it_cannot_decode(
     tools: Tools, site: str, kind: str, encoding: str, cause: str
 ) -> None:
     asked = {"url": f"{site}/said", "headers": {"Accept": kind, "X-Encoding": encoding}}
-    with pytest.raises(HttpRefused, match=f"answered 200, but {cause}"):
-        await started(tools, "http", asked)
+    output = await started(tools, "http", asked)
+    assert output["status"] == 200
+    assert "body" not in output
+    assert output["body_error"].startswith(cause)
     with pytest.raises(HttpFailed, match=r"answered 200$"):
         await started(tools, "http", {**asked, "expect_status": 201})
 
