@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypedDict, Unpack
 
@@ -39,6 +39,7 @@ from .job_progress_stream import JobEvent, follow
 from .repair_requests import RetryResults, log_warnings, preview_fields, warned
 
 CANCELLED = "cancelled"
+PAGE_JOBS_MAX = 500  # the highest `limit` that a node accepts
 
 
 class _JobFilters(TypedDict, total=False):
@@ -161,7 +162,14 @@ class Jobs(Erasable[JobView]):
 
     async def iterate(self, **filters: Unpack[JobListFilters]) -> AsyncIterator[JobView]:
         """Yields all jobs that match the filters of `list`, across pages."""
-        async for item in paginate(lambda cursor: self.list(cursor=cursor, **filters)):
+
+        def page_at(cursor: str | None) -> Awaitable[Page[JobView]]:
+            # The first page keeps the node's small default, because many callers stop early.
+            if cursor and filters.get("limit") is None:
+                filters["limit"] = PAGE_JOBS_MAX
+            return self.list(cursor=cursor, **filters)
+
+        async for item in paginate(page_at):
             yield item
 
     async def cancel(self, job_id: str, *, clean_up: bool = True) -> JobView:
