@@ -12,6 +12,7 @@ from ..wire.frames import (
     CAP_USAGE,
     CHECKPOINTS,
     COLUMNS,
+    COSTS,
     ENCRYPTED,
     MEASURES,
     MEMBERS,
@@ -35,7 +36,7 @@ from ..wire.parsing.trace_ids import TRACES
 REFERENCES = [SECRETS, STORED, *([ENCRYPTED] if large_value_encryption.is_installed() else [])]
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
-    PUBLIC_ID_READS, PARENTS,
+    PUBLIC_ID_READS, PARENTS, COSTS,
     STEPS, CAP_USAGE, *REFERENCES, PUBLIC_IDS, RETURNS,
 ]  # fmt: skip
 

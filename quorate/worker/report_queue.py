@@ -19,6 +19,7 @@ from ..clients.texts.log_masking import register_log_mask
 from ..clients.texts.secret_masking import SecretMask
 from ..wire.frames import encode
 from ..wire.frames.from_worker import MeasuredItem
+from .actual_cost_reporting import CostOutbox
 from .durable_step_frames import StepOutbox
 from .frame_decoding import AttemptKey
 from .stream_chunk_sender import ChunkOutbox
@@ -97,6 +98,7 @@ class ReportQueue:
         self.stream_chunks = ChunkOutbox(self.wake)
         self.measures = UsageOutbox(has_price)
         self.steps = StepOutbox(self.wake, self.mask)
+        self.costs = CostOutbox(self.wake)
         self.overrunning: set[AttemptKey] = set()  # told to stop, but still running
         self._overruns_reported = True
         self._emptied: asyncio.Event | None = None
@@ -108,6 +110,7 @@ class ReportQueue:
             bool(self._unacked)
             or self.stream_chunks.has_unacknowledged
             or self.steps.has_unacknowledged
+            or bool(self.costs.unacknowledged)
         )
 
     # -- filling -------------------------------------------------------------------------------
@@ -258,6 +261,8 @@ class ReportQueue:
         `WorkerConnection._on_results`, and this queue holds them until `ack`."""
         self.wake.clear()
         frames = [*self.steps.frames(self._next_seq)] if self.steps.has_unsent else []
+        if self.costs.unsent:
+            frames += self.costs.frames(self._next_seq)
         if self.checkpoints:
             pending = self.checkpoints.take(self.held)
             for start in range(0, len(pending), CHECKPOINTS_AT_ONCE):
@@ -341,7 +346,7 @@ class ReportQueue:
             self._log = self._log[end:]
         return frames
 
-    def ack(self, seq: int) -> None:
+    def ack(self, seq: int, stale: Container[int] = ()) -> None:
         """Releases the results of frame `seq`, which the cluster has acknowledged."""
         frame = self._unacked.pop(seq, None)
         if frame is not None:
@@ -352,6 +357,8 @@ class ReportQueue:
             if self.measures:
                 self.measures.forget(map(_key_of, items))
             self._check_empty()
+        elif seq in self.costs.unacknowledged:
+            self.costs.ack(seq, stale)
         else:
             self.stream_chunks.ack(seq)
 

@@ -166,6 +166,7 @@ class WebSocketLink:
             await self._exchange_frames(socket, route, has_relay=RELAY in headers)
         finally:
             self._parts.reports.steps.close()
+            self._parts.reports.costs.close()
             self._close(socket)
 
     async def _connect(self, route: LeaderRoute) -> aiohttp.ClientWebSocketResponse:
@@ -251,6 +252,7 @@ class WebSocketLink:
         parts.reports.steps.hold.confirmed(sent_at, self._ttl_seconds)
         parts.reports.columns = frames.COLUMNS in answer.speaks
         parts.reports.steps.is_connected = True
+        parts.reports.costs.is_connected = frames.COSTS in answer.speaks
         parts.reports.restart(answer.stale, parts.runner.free_slots)
         parts.runner.resend_reports()
         wake_durable_functions(
@@ -334,7 +336,7 @@ class WebSocketLink:
             elif isinstance(frame, from_node.Jobs):
                 runner.start(frame.jobs)
             elif isinstance(frame, from_node.Ack):
-                reports.ack(frame.seq)
+                reports.ack(frame.seq, frame.stale)
             elif isinstance(frame, from_node.PublicIds):
                 runner.public_ids = frame.secret or frame.by_job
             elif isinstance(frame, from_node.Saved | from_node.Begun):

@@ -26,6 +26,7 @@ CHECKPOINTS = "checkpoints"  # Frame `checkpoint`, and checkpoints in assignment
 ORIGINS = "origins"  # Payloads carry the submitter's trace context.
 PIECES = "pieces"  # frame `pieces`
 MEASURES = "measures"  # frame `measured`
+COSTS = "costs"  # frame `used`
 CAP_USAGE = "usage"  # frame `usage`
 STEPS = "steps"  # frames `begin`, `begun`, `steps` and `saved`
 WAKING = "waking"  # Frame `woken`. Only workers with this capability get durable functions.
@@ -49,6 +50,7 @@ OF_NODES = (
     PIECES,
     MEASURES,
     STEPS,
+    COSTS,
     CAP_USAGE,
     PUBLIC_ID_READS,
 )  # The capabilities that a worker may use only if the node lists them.

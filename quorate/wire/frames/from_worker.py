@@ -10,7 +10,7 @@ from typing import Annotated, get_args
 from msgspec import Meta, Raw, Struct, field
 
 from ..durable import RELEASE_CHARACTERS_MAX
-from ..parsing.size_limits import CHECKPOINT_BYTES_MAX
+from ..parsing.size_limits import CHECKPOINT_BYTES_MAX, COUNT_MAX
 
 JobNumber = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 AttemptNumber = Annotated[int, Meta(ge=0, le=(1 << 31) - 1)]
@@ -21,6 +21,7 @@ LABEL = Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)
 CHECKPOINTS_AT_ONCE = 100
 STEP_BYTES_MAX = 1_000
 STEPS_AT_ONCE = 1_000
+COSTS_AT_ONCE = 500
 
 # This limit is checked before decoding. The Python worker sends at most 16,384 results per frame.
 ITEMS = Meta(max_length=50_000)
@@ -285,6 +286,21 @@ class Steps(Struct, array_like=True, tag="steps"):
     items: Annotated[list[StepItem], Meta(max_length=STEPS_AT_ONCE)]
 
 
+class UsedItem(Struct, array_like=True, gc=False):
+    job_id: JobNumber
+    attempt: AttemptNumber
+    key: Annotated[str, Meta(max_length=LABEL_CHARACTERS_MAX)]
+    cost: Annotated[int, Meta(ge=0, le=COUNT_MAX)]
+
+
+class Used(Struct, array_like=True, tag="used"):
+    """Reports the actual costs of running attempts, like PUT /v1/jobs/{id}/used. The reply `ack`
+    follows the commit. For the jobs that it lists, that request returns the reason."""
+
+    seq: int
+    items: Annotated[list[UsedItem], Meta(max_length=COSTS_AT_ONCE)]
+
+
 class Over(Struct, array_like=True, tag="over"):
     """Lists all attempts that still run although they were stopped or timed out. Their retries wait
     up to 15 minutes for them. It is sent after `registered` and when the list changes."""
@@ -326,6 +342,7 @@ Incoming = (
     | Measured
     | Begin
     | Steps
+    | Used
     | Over
     | Heartbeat
     | Usage

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from cluster.api.workers.stream_websocket import WorkerConnection
 from cluster.machine.limits.rate_limiters import RateLimiters
 from cluster.machine.limits.table import LimitSubject, Rate
 from quorate import BeginAgain, Context, JobFailed, NonRetryable, RetryLater, Scheduler, SyncContext
+from quorate.wire import frames
+from quorate.worker.actual_cost_reporting import CostReporter
 from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
@@ -162,3 +166,43 @@ async def test_a_refund_keeps_the_estimate_of_the_retry(site: Site) -> None:
     assert calls[0] - began < 31, "the refused attempts were not refunded"
     assert calls[-1] - began < 90
     assert min(later - earlier for earlier, later in pairwise(calls)) >= 10
+
+
+@pytest.mark.parametrize(("case", "requests"), [("stream", 0), ("older node", 1), ("lost", 1)])
+async def test_a_report_needs_a_request_only_if_the_stream_fails(
+    site: Site, charged: list[int], monkeypatch: pytest.MonkeyPatch, case: str, requests: int
+) -> None:
+    app = limited(site)
+
+    @app.task(keys=KEYS, costs=ESTIMATE)
+    async def ask(ctx: Context) -> None:
+        ctx.used("tokens", 800)
+
+    if case == "older node":
+        monkeypatch.setattr(frames, "OF_NODES", {*frames.OF_NODES} - {frames.COSTS})
+    if case == "lost":
+        monkeypatch.setattr(WorkerConnection, "_on_costs", lambda own, _: own.close_moved(None))
+    send = CostReporter._send_request
+    with mock.patch.object(CostReporter, "_send_request", autospec=True, side_effect=send) as sent:
+        await site.start(app)
+        job = await site.client.submit("ask", keys=KEYS, costs=ESTIMATE)
+        await job.result(timeout=60)
+    assert (charged, sent.call_count) == ([500, 300], requests)
+
+
+@pytest.mark.parametrize(("key", "amount"), [("other", 1), ("k" * 200, 1), ("tokens", 1 << 70)])
+async def test_an_invalid_report_is_logged_with_its_reason(
+    site: Site, charged: list[int], caplog: pytest.LogCaptureFixture, key: str, amount: int
+) -> None:
+    app = limited(site)
+
+    @app.task(keys=KEYS, costs=ESTIMATE)
+    async def ask(ctx: Context) -> int:
+        ctx.used(key, amount)
+        return ctx.attempt
+
+    await site.start(app)
+    job = await site.client.submit("ask", keys=KEYS, costs=ESTIMATE)
+    assert await job.result(timeout=60) == 1
+    assert charged == [500]
+    assert "could not be reported" in caplog.text

@@ -464,7 +464,7 @@ async def test_a_job_ends_only_after_its_cost_is_reported(canned: CannedNode) ->
 
     canned.on("PUT jobs/7/used", LOST, NO_CONTENT._replace(seconds=3))
     runner = Runner(executors_for(app.tasks.values(), Tools(1)), reports, 1)
-    async with closing(CostReporter([canned.url], Credentials())) as runner.costs:
+    async with closing(CostReporter([canned.url], Credentials(), reports.costs)) as runner.costs:
         runner.start([Assignment(*KEY, "work")])
         await runner.wait_idle()
     assert canned.bodies("PUT jobs/7/used") == [{"used": {"tokens": 30}, "attempt": 2}] * 2

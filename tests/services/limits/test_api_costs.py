@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from api_fakes import Api
+from worker_stream_link import linked
 
 
 async def test_a_cost_is_corrected(api: Api) -> None:
@@ -18,6 +19,28 @@ async def test_a_cost_is_corrected(api: Api) -> None:
     assert [str(job.job_id) for job in await worker.take()] == [second]
     late = await api("PUT", f"/v1/jobs/{first}/used", {"used": {"api": 1}, "attempt": 9})
     assert (late.status, late.code) == (409, "stale_attempt")
+
+
+async def test_costs_are_corrected_by_a_frame_of_the_jobs_own_worker(api: Api) -> None:
+    await api("PUT", "/v1/limits/api", {"rate": "200/d", "burst": 200})
+    job = {"keys": {"api": "x"}, "costs": {"api": 100}}
+    of_another = int(await api.submit(**job))
+    assert len(await (await api.worker(slots=1)).take()) == 1
+    async with linked(api) as link:
+        assert "costs" in (await link.register(speaks=["costs"]))[4]
+        own = int(await api.submit(**job))
+        await link.send("credit", 1)
+        await link.next()
+        waiting = await api.submit(**job)
+        assert (await api.get(f"/v1/jobs/{waiting}"))["reason"] == "key_limit"
+        await link.send("used", 1, [[own, 1, "api", 0], [of_another, 1, "api", 0], [99, 1, "a", 0]])
+        assert await link.next() == ["ack", 1, [of_another, 99]]
+        for seq, item in enumerate([[own, 2, "api", 0], [own, 1, "unknown", 0]], 2):
+            await link.send("used", seq, [item])
+            assert await link.next() == ["ack", seq, [own]]
+        await api.submit(**job)
+        await link.send("credit", 2)
+        assert [item[0] for item in (await link.next())[1]] == [int(waiting)]
 
 
 async def test_jobs_are_cancelled_by_schedule_and_age(api: Api) -> None:
