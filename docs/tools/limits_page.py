@@ -86,15 +86,15 @@ Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JO
 
 ## Workflows and events
 Steps of a workflow, including nested workflows | | wire.parsing.size_limits.STEPS_MAX
-Dependencies between the steps of a workflow | |
-services.workflows.validate_and_plan_steps.EDGES_MAX Runs in one rerun of a range of dates | |
-services.reruns.steps.RUNS_MAX Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
-Results of one fan-out | bytes | machine.workflows.item_results.STEP_BYTES_MAX Jobs of one step at a
-time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX Result that is passed to a later step |
-bytes | services.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX Name of an event | characters |
-wire.parsing.job_fields.LABEL_CHARACTERS_MAX Time to live of an event | seconds |
-wire.events.TTL_SECONDS_MAX Event names that are stored at a time | |
-machine.published_event_table.EVENTS_MAX
+Dependencies between the steps of a workflow | | services.workflows.validate_and_plan_steps.EDGES_MAX
+Runs in one rerun of a range of dates | | services.reruns.steps.RUNS_MAX
+Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
+Results of one fan-out | bytes | machine.workflows.item_results.STEP_BYTES_MAX
+Jobs of one step at a time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX
+Result that is passed to a later step | bytes | services.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX
+Name of an event | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
+Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
+Event names that are stored at a time | | machine.published_event_table.EVENTS_MAX
 
 ## Schedules and calendars
 Cron expression | characters | wire.parsing.cron.fields.EXPRESSION_CHARACTERS_MAX
@@ -146,9 +146,8 @@ Queues that an API key is restricted to | | wire.api_keys.QUEUES_MAX
 ## Quotas of a tenant
 Submissions per API key and minute (`--submissions`) | | wire.tenants.SUBMISSIONS_MAX
 Alerts, and alert channels, each | | services.access.quota_enforcement.SHARED_MAX
-Check-ins, hooks, rules and templates, each | |
-services.access.quota_enforcement.TRIGGER_RESOURCES_MAX All versions of all templates | bytes |
-services.templates.management.TENANT_BYTES_MAX
+Check-ins, hooks, rules and templates, each | | services.access.quota_enforcement.TRIGGER_RESOURCES_MAX
+All versions of all templates | bytes | services.templates.management.TENANT_BYTES_MAX
 
 The other quotas of `quorate access quotas` (`--jobs`, `--running`, `--schedules` and `--bytes`) are
 unlimited by default. An API key without a tenant has no default quota.
@@ -175,7 +174,7 @@ Alerts | | machine.alerts.table.Alerts.rows_max
 Alert channels | | machine.alerts.channels.Channels.rows_max
 Open incidents | | machine.alerts.table.OPEN_MAX
 Cells | | machine.cells.CELLS_MAX
-"""
+"""  # noqa: E501
 UNITS = {
     "bytes": {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10},
     "MiB": {"GiB": 1 << 10},

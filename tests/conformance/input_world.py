@@ -437,7 +437,7 @@ class Things:
     def _link(self, question: str) -> str:
         """Only the channel is told the link, so it is read from the state."""
         row = questions(self._node.fake.raft.state).find(int(question))
-        return f"{question}-{self._node.fake.services.data_keys.decrypt_text(row.secret)}"
+        return f"{question}-{self._node.fake.parts.data_keys.decrypt_text(row.secret)}"
 
     async def link(self) -> str:
         return self._link(await self._get("question"))

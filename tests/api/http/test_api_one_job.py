@@ -212,7 +212,7 @@ async def test_a_kept_key_is_refused_as_the_ordinary_server_does(served: Served)
 
 
 async def test_a_new_job_is_encoded_as_the_reference_renders_it(served: Served) -> None:
-    services = served.acceptor._services
+    services = served.node.parts
     await ask(served, "PUT", "/v1/limits/c", {"concurrency": 1})
     await served.node.proposer.propose(RegisterWorker(WorkerSpec("w", 9, ("*",), ("t",))))
     keyed = {"keys": {"c": "%s"}, "metadata": {"a": "ä"}, "description": "5 %", "tags": ["100%d"]}
