@@ -239,7 +239,7 @@ class AttemptTasks(JobPort):
     ) -> BaseException | None:
         """Waits for the steps, processes and threads that the function has left. Returns the
         attempt's error."""
-        error = refused_task_results.for_checkpoint(run.context(), error) or error
+        error = refused_task_results.for_checkpoint(context, error) or error
         if isinstance(error, ResultRefused):
             error = await self.finish_pending_steps(run, None) or await _stop(run, error)
         else:
