@@ -46,8 +46,9 @@ class Undoable:
         part of the work fails.
 
         The function takes `job: EndedJob[T]`, where `T` is the type of the result. The options are
-        those of `app.task`. If the caller is cancelled or times out, or the workflow is cancelled,
-        work that has begun finishes, with its retries, and is undone.
+        those of `app.task`. If the caller or the workflow is cancelled or times out, work that has
+        begun finishes, with its retries, and is undone. A workflow's timeout still ends a step that
+        is postponed or in a durable wait.
 
         Args:
             finish_calls: If False, a cancellation interrupts a `ctx.call` of this task. An

@@ -66,6 +66,7 @@ from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from cluster.machine.workflows.late_waits import end_wait_if_late
 from quorate.wire.durable import JOB_BYTES_MAX, RECORDS_MAX, STEPS_MAX, UNCLAIMED_EVENT
 
 # Prefix of a record number in `Function.event_positions`. The value is the attempt that gave the
@@ -265,6 +266,8 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
         row.attempt, row.move_number = move.attempt, move.number
         if job.id in state.tables.breakers.probes and _begins_wait(move):
             circuit_breakers.note_wait(state, job.id)
+        if state.tables.workflows.by_id and _begins_wait(move):
+            end_wait_if_late(state, job, effects)
     return code
 
 

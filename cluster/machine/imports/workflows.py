@@ -9,6 +9,7 @@ from cluster.machine.imports.commands import ImportLost, StoredWorkflow
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance, start_timeout
+from cluster.machine.workflows.begun_steps import rearm_step_deadlines
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
 from cluster.machine.workflows.unique_keys import hold_key, holder, start_key_ttl
@@ -58,6 +59,7 @@ def _resume_waits(state: State, flow: Workflow, lost_for_ms: int) -> None:
     if old_deadline_ms:
         flow.deadline_ms += lost_for_ms
     arm_pause_deadline(state, flow)
+    rearm_step_deadlines(state, flow)
     for index, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
         if plan.wait is None or step.state != RUNNING:
             continue

@@ -36,8 +36,8 @@ from cluster.machine.schedules.side_tables import OutdatedRun
 from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
 from cluster.machine.workflows.commands import RerunWithGraph, TakeCurrentGraph
-from cluster.machine.workflows.rerun_and_mark_steps import job_ids_of, rerun_steps
-from cluster.machine.workflows.table import RUNNING, Workflow
+from cluster.machine.workflows.rerun_and_mark_steps import rerun_steps
+from cluster.machine.workflows.table import RUNNING, Workflow, job_ids_of
 
 REMOVED_TEXT = "its schedule no longer starts this work"
 

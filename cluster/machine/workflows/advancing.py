@@ -50,6 +50,7 @@ from cluster.machine.jobs.storage.submit_commands import StepGroup
 from cluster.machine.schedules.lineage import on_step_reset, on_workflow_restarted
 from cluster.machine.schedules.run_outcome_tracking import on_workflow_ended, on_workflow_reopened
 from cluster.machine.state import State
+from cluster.machine.workflows.begun_steps import arm_step_deadline, rearm_step_deadlines
 from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan
 from cluster.machine.workflows.compensation import (
     compensate_items,
@@ -64,7 +65,6 @@ from cluster.machine.workflows.job_tags import with_workflow_tags
 from cluster.machine.workflows.step_contracts import note_writer, spec_of_step, writers_of_inputs
 from cluster.machine.workflows.step_ending import (
     REASON_CHARACTERS_MAX,
-    TIMEOUT_REASON,
     end_nested_workflow,
     end_step,
     is_outcome_read,
@@ -98,6 +98,7 @@ from cluster.machine.workflows.unique_keys import has_lost_key, hold_key, holder
 from cluster.machine.workflows.wait_steps import arm_pause_deadline, begin_waiting
 from cluster.machine.workflows.which_failures_are_handled import (
     NOT_NEEDED,
+    TIMEOUT_REASON,
     failures,
     has_begun_without,
     is_unneeded_wait,
@@ -329,6 +330,7 @@ def _start_step(
         end_step(state, flow, step_index, FAILED, str(error))
         return 0
     (step.job_id,) = _create_jobs(state, flow, plan, [payload], effects)
+    arm_step_deadline(state, flow, step_index)
     state.tables.watched.add(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     return len(payload)
 
@@ -388,6 +390,7 @@ def start_timeout(state: State, flow: Workflow) -> None:
     """Set the workflow's deadline to its full timeout from now."""
     flow.deadline_ms = state.now_ms + flow.timeout_ms if flow.timeout_ms else 0
     arm_pause_deadline(state, flow)
+    rearm_step_deadlines(state, flow)
 
 
 def _deadline_forbids(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
@@ -399,7 +402,7 @@ def _deadline_forbids(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
 def _deadline_ms(state: State, flow: Workflow, plan: StepPlan) -> int:
     """Return the deadline for the jobs of a step, or 0 for none."""
     step_deadline_ms = state.now_ms + plan.total_timeout_ms if plan.total_timeout_ms else 0
-    if plan.teardown_of is not None:
+    if plan.teardown_of is not None or plan.finishes_once_begun(state.level):
         return step_deadline_ms
     if flow.is_late(state.now_ms) and not _deadline_forbids(flow, plan, state.now_ms):
         return step_deadline_ms
@@ -472,6 +475,8 @@ def _end_job_step(state: State, flow: Workflow, step_index: int, finished: Finis
 
 def _error_of(flow: Workflow, finished: Finished) -> str:
     kind, message, extra = finished.error_type, finished.error_message, finished.job.extra
+    if kind in ("deadline", "timeout") and message == TIMEOUT_REASON:
+        return TIMEOUT_REASON
     if (
         flow.is_late(finished.finished_ms)
         and extra is not None
@@ -490,6 +495,7 @@ def create_item_jobs(
     """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
     until a whole batch fits."""
     plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
+    arm_step_deadline(state, flow, step_index)
     limit = _open_items_max(state, flow, step_index)
     while count := _wanted_items(step, limit):
         if state.item_allowance is not None:
@@ -753,6 +759,7 @@ def dead_letter_retried(
             step.errors = [error for error in step.errors if error[0] != job_id]
         if step.state != RUNNING:
             step.state, step.reason, step.ended_ms = RUNNING, "", 0
+            arm_step_deadline(state, flow, step_index)
             _reset_dependents(state, flow, step_index, effects)
     reopen(state, flow)
 

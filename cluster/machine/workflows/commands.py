@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.durable.repair_decisions import WorkflowDecision
 from cluster.machine.jobs.links.commands import Callback, Needs
@@ -111,6 +112,11 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     @property
     def has_job(self) -> bool:
         return self.wait is None and not self.is_whole
+
+    def finishes_once_begun(self, level: int) -> bool:
+        """Return whether the step's begun jobs outlast a cancellation or a timeout of the workflow,
+        so that they can be undone. A teardown does so with or without an undo, by its own rules."""
+        return self.undo is not None and self.teardown_of is None and level >= LEVEL_18
 
     @property
     def is_group(self) -> bool:

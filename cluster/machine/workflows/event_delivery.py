@@ -39,6 +39,7 @@ from cluster.machine.schedules.unmet_waits import on_event_sent
 from cluster.machine.state import State
 from cluster.machine.workflows import handled_events
 from cluster.machine.workflows.advancing import advance
+from cluster.machine.workflows.begun_steps import time_out_step
 from cluster.machine.workflows.commands import NameAwaitedEvent
 from cluster.machine.workflows.step_ending import complete_step
 from cluster.machine.workflows.submit_pause_cancel_retry import end_pause
@@ -210,8 +211,8 @@ def name_event(state: State, command: NameAwaitedEvent, effects: Effects) -> Yie
 
 
 def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Yielding[None]:
-    """End a step's wait or a workflow's pause, unless the timer is out of date. This is a timer
-    handler."""
+    """End a step's wait or a workflow's pause, or time out a step that has an undo, unless the
+    timer is out of date. This is a timer handler."""
     workflow_id, step_index = map(int, key.split("/"))
     flow = state.tables.workflows.by_id.get(workflow_id)
     if step_index == PAUSE_INDEX:
@@ -219,13 +220,16 @@ def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Yieldi
             yield from end_pause(state, flow, effects)
         return
     # A rerun may have given the workflow a smaller graph.
-    wait = flow.plans[step_index].wait if flow and step_index < len(flow.plans) else None
-    if flow is None or wait is None:
+    if flow is None or step_index >= len(flow.plans):
         return
+    plan = flow.plans[step_index]
     step = flow.steps[step_index]
     if step.state != RUNNING or key_bucket(step.due_ms) != due_ms:
         return
-    if wait.event and state.now_ms - step.due_ms > OUTAGE_THRESHOLD_MS:
+    if plan.wait is None:
+        yield from time_out_step(state, plan, step, effects)
+        return
+    if plan.wait.event and state.now_ms - step.due_ms > OUTAGE_THRESHOLD_MS:
         step.due_ms = state.now_ms + OUTAGE_GRACE_MS
         state.timers.expire_key(WAIT_TIMER_PREFIX + key, step.due_ms)
         return

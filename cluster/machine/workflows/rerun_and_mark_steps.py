@@ -10,7 +10,7 @@ in `stopping` under its workflow, and the workflow starts no step until that att
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -62,7 +62,14 @@ from cluster.machine.workflows.graph_replacement import (
 )
 from cluster.machine.workflows.step_ending import end_step, is_outcome_read
 from cluster.machine.workflows.step_readiness import map_step_output
-from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
+from cluster.machine.workflows.table import (
+    RUNNING,
+    WAITING,
+    WORKFLOWS_MAX,
+    Step,
+    Workflow,
+    job_ids_of,
+)
 from cluster.machine.workflows.teardowns import note_owed_teardowns, scopes_to_repeat
 from cluster.machine.workflows.unique_keys import has_lost_key, holder
 from cluster.machine.workflows.wait_steps import record_bypassed_wait
@@ -230,14 +237,6 @@ def refusal_reason(state: State, flow: Workflow, step_indexes: Collection[int]) 
                     "ended."
                 )
     return ""
-
-
-def job_ids_of(step: Step) -> Iterator[int]:
-    """Yield the ids of a step's current jobs. Some of the jobs may have ended."""
-    ids = [step.job_id, *step.bad]
-    for first, (count, _) in step.runs.items():
-        ids += range(first, first + count)
-    return filter(None, dict.fromkeys(ids))
 
 
 def _have_room(state: State, flows: Collection[Workflow]) -> bool:

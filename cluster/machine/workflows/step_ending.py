@@ -12,11 +12,15 @@ from cluster.machine.workflows.output_conditions import unmet_conditions
 from cluster.machine.workflows.step_contracts import note_event
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import Workflow
-from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, unhandled_failures
+from cluster.machine.workflows.which_failures_are_handled import (
+    FAILED_STATES,
+    failure_of,
+    unhandled_failures,
+    with_late_steps_failed,
+)
 
 REASON_CHARACTERS_MAX = 500
 
-TIMEOUT_REASON = "the workflow took longer than its timeout"
 NULL = msgspec.Raw(b"null")
 
 
@@ -26,6 +30,8 @@ def end_step(state: State, flow: Workflow, step_index: int, state_after: int, re
         state.tables.workflows.stop_awaiting(flow, step_index)
         if state.tables.applications.by_name and is_outcome_read(state, flow, step_index):
             note_event(state, flow, step)
+    else:
+        step.due_ms = 0
     step.state, step.reason, step.ended_ms = (
         state_after,
         reason[:REASON_CHARACTERS_MAX],
@@ -64,13 +70,12 @@ def is_outcome_read(state: State, flow: Workflow, step_index: int) -> bool:
 def end_nested_workflow(state: State, flow: Workflow, step_index: int, payload: bytes) -> None:
     """End the step that stands for a nested workflow, according to how the nested steps ended."""
     nested_steps = [edge.step for edge in flow.plans[step_index].after]
-    failed_steps = [step for step in nested_steps if flow.steps[step].state in FAILED_STATES]
+    steps = with_late_steps_failed(state, flow).steps
+    failed_steps = [step for step in nested_steps if steps[step].state in FAILED_STATES]
     if failed_steps and state.level >= LEVEL_9:
         failed_steps = unhandled_failures(state, flow, step_index)
     if failed_steps:
-        step, step_id = flow.steps[failed_steps[0]], flow.plans[failed_steps[0]].id
-        status = lifecycle.STATUS[step.state]
-        end_step(state, flow, step_index, step.state, f"step {step_id} {status}: {step.reason}")
+        end_step(state, flow, step_index, *failure_of(state, flow, failed_steps[0]))
     elif all(flow.steps[step].state == lifecycle.SKIPPED for step in nested_steps):
         end_step(state, flow, step_index, lifecycle.SKIPPED, flow.steps[nested_steps[0]].reason)
     else:

@@ -8,7 +8,7 @@ from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_18
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
-from cluster.machine.durable.cleanup_on_cancel import begin_clean_up, has_clean_up
+from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.repair_decisions import Decision, RetriedSteps, WorkflowDecision
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
@@ -27,7 +27,6 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
 from cluster.machine.schedules.ledger_updates import workflow_refusal
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 from cluster.machine.workflows.advancing import (
     advance,
     create_item_jobs,
@@ -38,6 +37,7 @@ from cluster.machine.workflows.advancing import (
     start_next_run_of_key,
     start_timeout,
 )
+from cluster.machine.workflows.begun_steps import must_finish
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     EvictWorkflows,
@@ -52,7 +52,7 @@ from cluster.machine.workflows.commands import (
 from cluster.machine.workflows.compensation import UNDO_BATCH_SIZE, compensate_items, is_undo_held
 from cluster.machine.workflows.dag_index import NO_STEP
 from cluster.machine.workflows.handled_events import protect_topics
-from cluster.machine.workflows.table import RUNNING, WAITING, Step, Workflow
+from cluster.machine.workflows.table import RUNNING, WAITING, Step, Workflow, job_ids_of
 from cluster.machine.workflows.teardowns import note_owed_teardowns, scopes_to_repeat
 from cluster.machine.workflows.unique_keys import (
     cancelled_runs,
@@ -68,7 +68,6 @@ from cluster.machine.workflows.which_failures_are_handled import (
     has_begun_without,
     unhandled_failures,
 )
-from quorate.wire.durable import REPLAY_DIVERGED
 
 CANCELS_PER_YIELD = 500
 
@@ -129,37 +128,18 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
     for count, (job_id, plan) in enumerate(list(_jobs_of_steps(flow)), 1):
         if count % CANCELS_PER_YIELD == 0:
             yield
-        job = None if _must_finish(state, job_id, plan) else state.mutable_job(job_id)
+        job = None if must_finish(state, job_id, plan) else state.mutable_job(job_id)
         if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
             cancel_one(state, job, flow.cancelled, effects)
     yield from advance(state, flow, effects)
     return DONE
 
 
-def _must_finish(state: State, job_id: int, plan: StepPlan) -> bool:
-    """Return whether a step's job has begun and has an undo, which needs the job's result."""
-    if plan.undo is None or state.level < LEVEL_18:
-        return False
-    job = state.tables.jobs.get(job_id)
-    return job is not None and job.attempt > 0 and not _was_never_called(state, job)
-
-
-def _was_never_called(state: State, job: Job) -> bool:
-    """Return whether every attempt has stopped because the step could not read its input."""
-    if job.state == lifecycle.RUNNING or job.extra is None or has_clean_up(state, job.id):
-        return False
-    return {each.error_type for each in job.extra.attempts or ()} == {REPLAY_DIVERGED}
-
-
 def _jobs_of_steps(flow: Workflow) -> Iterator[tuple[int, StepPlan]]:
     """Yield the ids of the current jobs of all steps except teardowns. Some may have ended."""
     for plan, step in zip(flow.plans, flow.steps, strict=True):
-        if plan.teardown_of is not None:
-            continue
-        ids = [step.job_id, *step.bad]
-        for first, (count, _) in step.runs.items():
-            ids += range(first, first + count)
-        yield from dict.fromkeys(ids, plan).items()
+        if plan.teardown_of is None:
+            yield from ((job_id, plan) for job_id in job_ids_of(step))
 
 
 @reduces(RetryWorkflow)

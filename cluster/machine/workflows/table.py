@@ -76,7 +76,7 @@ class Step(Struct, array_like=True, gc=False):
     errors: list[tuple[int, str]] = []
     undo: int = WAITING
     undo_id: int = 0
-    due_ms: int = 0  # when the wait for an event or a time ends
+    due_ms: int = 0  # when a wait ends, or the timer of a step with an undo: see `begun_steps`
     # For a map step with an undo: the outcomes of the completed items, and the undo jobs, tracked
     # like `open`, `runs` and `bad` above.
     done: list[ColdBytes] = []
@@ -136,9 +136,18 @@ class Step(Struct, array_like=True, gc=False):
         return bool(self.done or self.done_pages)
 
 
+def job_ids_of(step: Step) -> Iterator[int]:
+    """Yield the ids of a step's current jobs. Some of the jobs may have ended."""
+    ids = [step.job_id, *step.bad]
+    for first, (count, _) in step.runs.items():
+        ids += range(first, first + count)
+    return filter(None, dict.fromkeys(ids))
+
+
 class Workflow(Struct, array_like=True, gc=False):
     """One run of a workflow. `state` uses the states of jobs, and stays RUNNING while steps are
-    being undone. Jobs that start before `deadline_ms` must end by then."""
+    being undone. Jobs that start before `deadline_ms` must end by then, unless their step has an
+    undo."""
 
     id: int
     name: str

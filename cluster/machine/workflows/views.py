@@ -16,7 +16,11 @@ from cluster.machine.workflows.output_conditions import Condition
 from cluster.machine.workflows.step_readiness import map_step_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import stored_key
-from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, unhandled_failures
+from cluster.machine.workflows.which_failures_are_handled import (
+    FAILED_STATES,
+    failure_of,
+    unhandled_failures,
+)
 from quorate.wire.parsing.encoded_attributes import templates_in
 from quorate.wire.schedule_logical_time import LogicalTime
 
@@ -253,8 +257,8 @@ def end_reason(state: State, flow: Workflow) -> str:
         failed_steps = unhandled_failures(state, flow) or failed_steps
     if not failed_steps:
         return ""
-    step = flow.steps[failed_steps[0]]
-    return f"step {flow.plans[failed_steps[0]].id} {lifecycle.STATUS[step.state]}: {step.reason}"
+    _, reason = failure_of(state, flow, failed_steps[0])
+    return reason
 
 
 def _step_view(level: int, flow: Workflow, step_index: int) -> StepView:

@@ -12,8 +12,9 @@ from cluster.machine.schedules.sent_events import awaited_names, dated_waits, re
 from cluster.machine.schedules.unmet_waits import assume_sensors, record_wait
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
+from cluster.machine.workflows.step_ending import NULL, complete_step, end_step
 from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
+from cluster.machine.workflows.which_failures_are_handled import TIMEOUT_REASON
 
 
 def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:

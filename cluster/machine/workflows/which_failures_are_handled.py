@@ -32,6 +32,7 @@ from cluster.machine.workflows.table import RUNNING, WAITING, Workflow
 
 FAILED_STATES = (lifecycle.FAILED, lifecycle.CANCELLED)
 NOT_NEEDED = "no step needs it any more"
+TIMEOUT_REASON = "the workflow took longer than its timeout"
 
 
 def has_implicit_rule(state: State, plans: Sequence[StepPlan]) -> bool:
@@ -56,6 +57,7 @@ def failures(state: State, flow: Workflow) -> list[int]:
 def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP) -> list[int]:
     """Return the steps with unhandled failures, in the workflow or in the nested workflow that step
     `sub_workflow` stands for. All steps concerned must have ended."""
+    flow = with_late_steps_failed(state, flow)
     steps, graph = flow.steps, state.tables.workflows.graphs[flow.id]
     direct_steps = [
         step_index for step_index, owner in enumerate(graph.owners) if owner == sub_workflow
@@ -82,6 +84,27 @@ def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP
         for step_index in direct_steps
         if step_index in essential_steps and steps[step_index].state in FAILED_STATES
     ]
+
+
+def failure_of(state: State, flow: Workflow, step_index: int) -> tuple[int, str]:
+    """Return the state and the reason that a failed step passes on to its workflow."""
+    step = with_late_steps_failed(state, flow).steps[step_index]
+    status = lifecycle.STATUS[step.state]
+    return step.state, f"step {flow.plans[step_index].id} {status}: {step.reason}"
+
+
+def with_late_steps_failed(state: State, flow: Workflow) -> Workflow:
+    """Return the workflow, or a copy in which the steps that outlasted its timeout have failed.
+    They have completed only so that they can be undone."""
+    if not flow.is_late(state.now_ms) or flow.state == lifecycle.COMPLETED:
+        return flow
+    steps = [*flow.steps]
+    for step_index, step in enumerate(flow.steps):
+        is_late = step.started_ms < flow.deadline_ms <= step.ended_ms
+        has_completed = step.state == lifecycle.COMPLETED and not step.marked
+        if is_late and has_completed and flow.plans[step_index].finishes_once_begun(state.level):
+            steps[step_index] = replace(step, state=lifecycle.FAILED, reason=TIMEOUT_REASON)
+    return replace(flow, steps=steps)
 
 
 def _bypassed_steps(

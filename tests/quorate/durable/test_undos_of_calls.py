@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import patch
@@ -139,7 +140,9 @@ async def test_a_caller_is_not_restored_once_its_call_is_to_be_undone(shop: Shop
     assert shop.done == [*charges] != []
 
 
-async def start_workflow(shop: Shop, timeouts: int = 0, **step: Any) -> tuple[Any, set[str]]:
+async def start_workflow(
+    shop: Shop, timeouts: int = 0, *, time_limit: float | None = None, **step: Any
+) -> tuple[Any, set[str]]:
     """Returns the run, and the keys of its charges. A charge takes five seconds."""
     charges: set[str] = set()
     app = shop.app(lambda: None)
@@ -167,7 +170,7 @@ async def start_workflow(shop: Shop, timeouts: int = 0, **step: Any) -> tuple[An
         shop.done.append("shipped")
 
     await shop.site.start(app, release="1")
-    return await flow.submit(), charges
+    return await flow.submit(timeout=time_limit), charges
 
 
 @pytest.mark.parametrize(
@@ -181,6 +184,18 @@ async def test_a_begun_workflow_step_finishes_and_is_undone(
     await run.cancel()
     await asyncio.sleep(20)
     assert (await shop.site.client.workflows.get(run.id)).status == "cancelled"
+    assert shop.done == [*charges] != []
+
+
+@pytest.mark.parametrize(
+    ("timeouts", "seconds"), [(0, CHARGING_S), (1, CHARGING_S), (1, BETWEEN_TRIES_S)]
+)
+async def test_a_begun_step_outlasts_the_timeout_of_its_workflow_and_is_undone(
+    shop: Shop, timeouts: int, seconds: int
+) -> None:
+    run, charges = await start_workflow(shop, timeouts, time_limit=seconds)
+    await asyncio.sleep(30)
+    assert (await shop.site.client.workflows.get(run.id)).status == "failed"
     assert shop.done == [*charges] != []
 
 
@@ -279,8 +294,17 @@ async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> 
 
     @flow.task()
     async def confirm(hold: str, ctx: Context) -> str:
+        polls = itertools.count()
         if how == "postponed":
             raise RetryLater(1)
+        if how == "postponed late":
+            await asyncio.sleep(6)
+            raise RetryLater(3_600)
+        while how == "polling":
+            await ctx.run(("poll", next(polls)), asyncio.sleep, 0.9)
+            await ctx.sleep(("rest", next(polls)), 0.01)
+        if how == "sleeping":
+            await ctx.sleep("rest", 30)
         if how == "receiving late":
             await ctx.run("prepare", asyncio.sleep, 6)
         await ctx.receive("approval", str, timeout="30d")
@@ -295,7 +319,19 @@ async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> 
     return await flow.submit(timeout=patience)
 
 
-@pytest.mark.parametrize("how", ["receiving", "receiving late", "postponed", "stopped"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "receiving",
+        "receiving late",
+        "sleeping",
+        "polling",
+        "postponed",
+        "postponed late",
+        "stopped",
+        "without clean-up",
+    ],
+)
 @pytest.mark.parametrize("stay_seconds", [1, 60])
 async def test_the_workflows_timeout_ends_a_step_that_only_waits(
     shop: Shop, how: str, stay_seconds: int
@@ -305,6 +341,47 @@ async def test_the_workflows_timeout_ends_a_step_that_only_waits(
         await asyncio.sleep(15)
     view = await shop.site.client.workflows.get(run.id)
     assert (view.status, shop.done) == ("failed", ["released"])
+    assert view.reason == "step confirm failed: the workflow took longer than its timeout"
+
+
+@pytest.mark.parametrize("stay_seconds", [1, 60])
+async def test_a_function_whose_wait_has_ended_outlasts_the_workflows_timeout(
+    shop: Shop, stay_seconds: int
+) -> None:
+    with patch.object(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds)):
+        run = await start_waiting_workflow(shop, "receiving", patience=4)
+        await asyncio.sleep(2)
+        (job,) = (await shop.jobs.list(name="booking.confirm")).items
+        await shop.site.client.messages.send(job.job_id, "yes")
+        await asyncio.sleep(15)
+    view = await shop.site.client.workflows.get(run.id)
+    assert (view.status, shop.done) == ("failed", ["revoked", "released"])
+
+
+async def test_a_late_last_step_fails_its_workflow_until_a_retry_is_in_time(shop: Shop) -> None:
+    app = shop.app(lambda: None)
+    flow = app.workflow("checkout")
+    seconds = [5, 1]
+
+    @flow.task()
+    async def pay() -> None:
+        shop.done.append("charge")
+        await asyncio.sleep(seconds.pop(0))
+
+    @pay.undo
+    async def refund(job: EndedJob) -> None:
+        shop.done.append("refund")
+
+    await shop.site.start(app, release="1")
+    workflows = shop.site.client.workflows
+    run = await flow.submit(timeout=3)
+    await asyncio.sleep(10)
+    assert (await workflows.get(run.id)).status == "failed"
+
+    await workflows.retry(run.id, confirm="yes")
+    await asyncio.sleep(10)
+    assert (await workflows.get(run.id)).status == "completed"
+    assert shop.done == ["charge", "refund", "charge"]
 
 
 async def test_a_cancellation_ends_a_step_that_cannot_read_its_input(shop: Shop) -> None:

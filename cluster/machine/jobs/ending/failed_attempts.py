@@ -43,6 +43,7 @@ from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import EXPIRE
+from cluster.machine.workflows.late_waits import impose_missed_deadline
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
 from quorate.wire.durable import REPLAY_DIVERGED
 from quorate.wire.frames import ONCE_LABEL
@@ -467,6 +468,8 @@ def record_attempt(
     if state.tables.workers.rates:
         is_wasted = outcome in WASTED_OUTCOMES or bool(error_type)
         charge_failed_attempt(state, job, is_wasted=is_wasted, is_reported=outcome != "lost")
+    if outcome == "postponed":
+        impose_missed_deadline(state, job)
     extra = extra_of(job)
     if extra.attempts and not isinstance(extra.attempts, list):  # They return from disk.
         state.tables.warm.size += text_length(extra.attempts)

@@ -1,0 +1,63 @@
+"""Ends the wait of a step that has outlasted its workflow's timeout: see `begun_steps`.
+
+Work ends by itself, but a job can be postponed for ever, and a durable function can wait or poll
+for ever. So a job that waits after the timeout fails after all.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.state import State
+from cluster.machine.tables import Job, JobExtra
+from cluster.machine.time.replicated_timers import DEADLINE
+from cluster.machine.workflows.table import WORKFLOWS
+from cluster.machine.workflows.which_failures_are_handled import TIMEOUT_REASON
+
+
+def end_wait_if_late(state: State, job: Job, effects: Effects) -> None:
+    """Call this for a job that waits or begins to wait."""
+    functions = state.tables.functions
+    if job.state != lifecycle.RUNNING or not functions.cleans_up(job, state):
+        impose_missed_deadline(state, job)
+    elif _missed_deadline_ms(state, job):
+        # For a deadline, the function would wait until its worker stops it. But its worker was not
+        # given this deadline.
+        row = functions.by_job[job.id]
+        functions.note_cancelled_waits(job.id, state)
+        record = row.new_cancellation(TIMEOUT_REASON, state.now_ms, job.attempt)
+        functions.add(row, replace(record, event="timeout"))
+        effects.functions_woken.append((job.worker_id, job.id, job.attempt))
+
+
+def impose_missed_deadline(state: State, job: Job) -> None:
+    """Give a job the deadline of its workflow, if the job has outlasted it."""
+    if not (deadline_ms := _missed_deadline_ms(state, job)):
+        return
+    extra = job.extra = job.extra or JobExtra()
+    if extra.deadline_timer is not None:
+        state.timers.drop(extra.deadline_timer)
+    extra.deadline_ms = deadline_ms
+    extra.deadline_timer = state.timers.add(deadline_ms, DEADLINE, [job.id])
+
+
+def _missed_deadline_ms(state: State, job: Job) -> int:
+    """Return the workflow's deadline that a job has outlasted, or 0. It is also 0 for a job that is
+    ending anyway."""
+    for watcher in state.tables.watched.of(job.id):
+        if watcher.kind != WORKFLOWS or watcher.place < 0:
+            continue
+        flow = state.tables.workflows.by_id[watcher.id]
+        is_late = flow.steps[watcher.place].started_ms < flow.deadline_ms <= state.now_ms
+        if is_late and flow.plans[watcher.place].finishes_once_begun(state.level):
+            return 0 if _is_ending(state, job) else flow.deadline_ms
+    return 0
+
+
+def _is_ending(state: State, job: Job) -> bool:
+    function = state.tables.functions.find(job.id)
+    if function is not None and function.cancellation() is not None:
+        return True
+    return job.extra is not None and 0 < job.extra.deadline_ms <= state.now_ms
