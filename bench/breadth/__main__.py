@@ -1,8 +1,8 @@
 """Time every feature through each interface, as CPU time in all processes, and check the outcomes.
 
-A row is named FEATURE/SIZE/INTERFACE/SETUP. The exit code is 1 if a row fails, or if it has clearly
-become slower than on the baseline, which takes three rounds to tell. PEERS_HOME is the folder in
-which Celery is installed (default: .peers).
+A row is named FEATURE/SIZE/INTERFACE/SETUP. The exit code is 1 if a row fails, or if further rounds
+confirm that it is clearly slower than on the baseline. PEERS_HOME is the folder in which Celery is
+installed (default: .peers).
 """
 
 from __future__ import annotations

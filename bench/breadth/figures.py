@@ -8,10 +8,10 @@ from statistics import median
 from bench.breadth.workload import Interface, Row, Setup
 
 PLAIN_JOB = "jobs.single/100/async/one-node"
-# A row has regressed if it exceeds this ratio to the baseline in every one of at least ROUNDS_MIN
-# rounds. A disturbance of the machine would have to hit the same row and release in each round.
-RATIO_MAX = 1.3
-ROUNDS_MIN = 3
+# A row that exceeds this ratio to the baseline is measured again, with new processes each time. It
+# has regressed only if every confirmation exceeds the ratio too, which noise does not achieve.
+RATIO_MAX = 1.25
+CONFIRMATIONS = 6
 
 
 @dataclass
@@ -21,6 +21,7 @@ class Figures:
     costs: dict[str, list[float]] = field(default_factory=dict)  # one for each round
     lacking: set[str] = field(default_factory=set)
     failures: dict[str, str] = field(default_factory=dict)
+    regressed: list[str] = field(default_factory=list)
 
     def rounds(self, name: str) -> list[float]:
         """Returns no cost for a row that has failed in any round."""
@@ -42,11 +43,9 @@ def ratios(costs: list[float], others: list[float]) -> list[float]:
     return [cost / other for cost, other in zip(costs, others, strict=True)]
 
 
-def regressions(own: Figures, baseline: Figures) -> list[str]:
+def slower_rows(own: Figures, baseline: Figures) -> list[str]:
     by_row = {name: ratios(own.rounds(name), baseline.rounds(name)) for name in own.costs}
-    return [
-        name for name, each in by_row.items() if len(each) >= ROUNDS_MIN and min(each) > RATIO_MAX
-    ]
+    return [name for name, each in by_row.items() if each and median(each) > RATIO_MAX]
 
 
 def faults(own: Figures, baseline: Figures) -> list[str]:
@@ -55,7 +54,7 @@ def faults(own: Figures, baseline: Figures) -> list[str]:
     found += [f"{name} failed on the baseline: {why}" for name, why in baseline.failures.items()]
     found += [f"{name} needs a name that this checkout lacks" for name in sorted(own.lacking)]
     found += [
-        f"{name} costs more than {RATIO_MAX} times the baseline in every round"
-        for name in regressions(own, baseline)
+        f"{name} costs more than {RATIO_MAX} times the baseline, in {CONFIRMATIONS} further rounds"
+        for name in own.regressed
     ]
     return found

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bench.breadth.aims import AIMS
 from bench.breadth.catalogue import ROWS
-from bench.breadth.figures import PLAIN_JOB, Figures, rival_of
+from bench.breadth.figures import CONFIRMATIONS, PLAIN_JOB, Figures, rival_of, slower_rows
 from bench.breadth.setups import RowFailed, Site
 from bench.breadth.workload import Row, Setup
 from bench.peers.catalogue import ROOT
@@ -43,15 +43,31 @@ async def measure(
     """Returns the figures of this checkout and of the baseline. Each round has new processes."""
     own, other = Figures(), Figures()
     for number in range(rounds):
-        for setup in Setup:
-            checkouts = [(ROOT, own)]
-            if baseline is not None and setup is not Setup.CELERY:
-                checkouts.append((baseline, other))
-            if number % 2:
-                checkouts.reverse()
-            if its_rows := [row for row in rows if row.setup is setup]:
-                await _take_turns(setup, its_rows, checkouts)
+        await _measure_round(number, rows, baseline, own, other)
+
+    suspects = slower_rows(own, other)
+    for number in range(CONFIRMATIONS):
+        again, other_again = Figures(), Figures()
+        suspected_rows = [row for row in rows if row.name in suspects]
+        await _measure_round(number, suspected_rows, baseline, again, other_again)
+        own.failures |= again.failures
+        other.failures |= other_again.failures
+        suspects = slower_rows(again, other_again)
+    own.regressed = suspects
     return own, other
+
+
+async def _measure_round(
+    number: int, rows: Sequence[Row], baseline: Path | None, own: Figures, other: Figures
+) -> None:
+    for setup in Setup:
+        checkouts = [(ROOT, own)]
+        if baseline is not None and setup is not Setup.CELERY:
+            checkouts.append((baseline, other))
+        if number % 2:
+            checkouts.reverse()
+        if its_rows := [row for row in rows if row.setup is setup]:
+            await _take_turns(setup, its_rows, checkouts)
 
 
 async def _take_turns(

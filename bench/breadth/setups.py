@@ -59,6 +59,7 @@ class Site:
         (folder / "bench").symlink_to(catalogue.ROOT / "bench")
         self._env = {"PYTHONPATH": f"{folder}{os.pathsep}{code}", "BREADTH_SETUP": setup.value}
         self._driver: Driver | None = None
+        self._is_new = True
 
     async def start(self) -> None:
         if self._setup is Setup.CELERY:
@@ -150,6 +151,9 @@ class Site:
         The cost is ms of CPU time in all processes, unless the set-up counts the nodes' calls."""
         driver = await self._running_driver()
         try:
+            if self._is_new:  # New processes are still loading code and declaring their tasks.
+                self._is_new = False
+                await self._measure(driver, row)
             return await self._measure(driver, row)
         except TimeoutError as error:
             await driver.end(signal.SIGKILL)

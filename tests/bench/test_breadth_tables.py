@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from bench.breadth import measuring
 from bench.breadth.aims import AIMS, BASELINE
 from bench.breadth.catalogue import ROWS
-from bench.breadth.figures import PLAIN_JOB, Figures, faults, regressions, rival_of
+from bench.breadth.figures import PLAIN_JOB, Figures, faults, rival_of
 from bench.breadth.measuring import chosen, measure
 from bench.breadth.tables import report
 from bench.breadth.workload import Interface
@@ -59,17 +60,27 @@ def test_the_tables_show_medians_ratios_and_aims() -> None:
 @pytest.mark.parametrize(
     ("costs", "has_regressed"),
     [
-        ([1.4, 1.4, 1.4], True),
-        ([1.2, 1.2, 1.2], False),
-        ([9.0, 9.0, 1.0], False),  # Two disturbed rounds are not enough.
-        ([9.0, 9.0], False),
+        ([1.3] * 7, True),
+        ([1.2], False),
+        ([9.0, 1.0], False),
+        ([9.0] * 6 + [1.0], False),
     ],
 )
-def test_a_regression_shows_in_each_of_three_rounds(
-    costs: list[float], has_regressed: bool
+async def test_a_regression_shows_in_each_of_six_further_rounds(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, costs: list[float], has_regressed: bool
 ) -> None:
-    own, baseline = Figures({CHAIN: costs}), Figures({CHAIN: [1.0] * len(costs)})
-    assert regressions(own, baseline) == [CHAIN] * has_regressed
+    left = iter(costs)
+
+    async def take_turns(
+        setup: object, rows: object, checkouts: list[tuple[Path, Figures]]
+    ) -> None:
+        for code, figures in checkouts:
+            figures.costs[CHAIN] = [next(left) if code == ROOT else 1.0]
+
+    monkeypatch.setattr(measuring, "_take_turns", take_turns)
+    own, baseline = await measure([ROWS[CHAIN]], 1, tmp_path)
+    assert (own.costs, list(left)) == ({CHAIN: costs[:1]}, [])
+    assert own.regressed == [CHAIN] * has_regressed
     assert bool(faults(own, baseline)) == has_regressed
 
 
