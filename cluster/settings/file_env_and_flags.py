@@ -224,6 +224,11 @@ def secret_names(struct_type: type[Struct]) -> list[str]:
     return [info.name for info in msgspec.structs.fields(struct_type) if is_secret(info)]
 
 
+@cache
+def path_fields(struct_type: type[Struct]) -> list[msgspec.structs.FieldInfo]:
+    return [info for info in msgspec.structs.fields(struct_type) if _base_type(info.type) is Path]
+
+
 def _read_toml(path: Path) -> dict[str, Any]:
     import tomllib
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import runpy
 
 import pytest
 
@@ -52,6 +53,12 @@ def test_the_manual_describes_only_this_release() -> None:
     ]
     assert PAGES
     assert found == []
+
+
+def test_the_page_of_settings_describes_only_this_release() -> None:
+    """The page is generated when the site is built."""
+    generator = runpy.run_path(str(DOCS / "tools/reference_pages.py"))
+    assert mentions("\n".join(generator["settings"]())) == []
 
 
 @pytest.mark.parametrize(

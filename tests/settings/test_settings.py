@@ -5,6 +5,7 @@ import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -367,3 +368,30 @@ def test_the_dev_file_names_every_setting() -> None:
     text = (CONFIG / "dev.toml").read_text(encoding="utf-8")
     for info in msgspec.structs.fields(Settings):
         assert f"\n{info.name} = " in text or f"\n# {info.name} = " in text, info.name
+
+
+PATH_KEYS = [
+    field.name
+    for field in msgspec.structs.fields(Settings)
+    if field.type.__origin__ in (Path, Path | None)
+]
+
+
+def outcome_of(key: str, value: Any) -> Settings | str:
+    try:
+        return Settings(**{key: value})
+    except SettingsError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("key", PATH_KEYS)
+def test_a_path_can_be_given_as_text(key: str, tmp_path: Path) -> None:
+    path = tmp_path / "secret"
+    path.write_text(SECRET, encoding="utf-8")
+    assert outcome_of(key, str(path)) == outcome_of(key, path)
+
+
+@pytest.mark.parametrize("key", PATH_KEYS)
+@pytest.mark.parametrize("value", ["", b"secret", 5])
+def test_a_value_that_is_no_path_is_refused(key: str, value: object) -> None:
+    assert outcome_of(key, value) == f"the setting {key} = {value!r} is refused: write a path"
