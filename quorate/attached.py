@@ -30,7 +30,23 @@ LINE_BYTES_MAX = 4000  # Below the size of an atomic pipe write, so that lines n
 
 
 class Attached:
-    """The job that runs this program: its inputs, and methods to report progress and a result."""
+    """The job that runs this program: its inputs, and methods to report progress and a result.
+
+    Attributes:
+        is_attached: Whether a job runs this program.
+        id: The id of the job.
+        public_id: The job's idempotency key for other systems: see `Context`.
+        attempt: The number of this attempt.
+        name: The name of the task.
+        queue: The queue of the job.
+        run_date: The logical date of a scheduled run as ISO 8601 text, or None.
+        nominal_at: The time for which the run was scheduled as ISO 8601 text, or None.
+        interval_start: The start of the run's data interval as ISO 8601 text, or None.
+        interval_end: The end of that interval as ISO 8601 text, or None.
+        metadata: The metadata of the job.
+        payload: The payload of the job.
+        last_checkpoint: The value that an earlier attempt last passed to `checkpoint`, or None.
+    """
 
     def __init__(self, payload: Any = None) -> None:
         """Reads the job from the environment. `payload` is used only when the program runs outside
@@ -45,7 +61,6 @@ class Attached:
         self.attempt = int(os.environ.get("QUORATE_ATTEMPT") or 1)
         self.name = os.environ.get("QUORATE_TASK", "")
         self.queue = os.environ.get("QUORATE_QUEUE", "")
-        # ISO 8601 texts for a job of a scheduled run, and otherwise None.
         self.run_date = os.environ.get("QUORATE_RUN_DATE")
         self.nominal_at = os.environ.get("QUORATE_NOMINAL_AT")
         self.interval_start = os.environ.get("QUORATE_INTERVAL_START")

@@ -87,8 +87,12 @@ class ClosedMeanwhile(ClientClosed, Unavailable):
 
 
 class ValidationError(QuorateError):
-    """The cluster rejected an invalid request. `pointer` is the JSON pointer of the first invalid
-    field."""
+    """The cluster rejected an invalid request.
+
+    Attributes:
+        errors: The cluster's description of each invalid field.
+        pointer: The JSON pointer of the first invalid field.
+    """
 
     code = "validation"
 
@@ -150,7 +154,12 @@ class MailboxFull(Conflict):
 
 
 class MessageRejected(QuorateError):
-    """The function has refused the message, or the message did not fit the type that it expects."""
+    """The function has refused the message, or the message did not fit the type that it expects.
+
+    Attributes:
+        job_id: The id of the job to which the message was sent.
+        message_id: The id of the message.
+    """
 
     code = "message_rejected"
 
@@ -160,8 +169,13 @@ class MessageRejected(QuorateError):
 
 
 class NoReply(QuorateError):
-    """The job ended before its function replied. `was_received` says whether the function had
-    received the message."""
+    """The job ended before its function replied.
+
+    Attributes:
+        job_id: The id of the job to which the message was sent.
+        message_id: The id of the message.
+        was_received: Whether the function had received the message.
+    """
 
     code = "no_reply"
 
@@ -191,7 +205,11 @@ class HistoryAtRisk(Conflict):
 
 
 class QueueFull(QuorateError):
-    """The queue takes no more jobs for now; try again in `retry_after` seconds."""
+    """The queue takes no more jobs for now; try again in `retry_after` seconds.
+
+    Attributes:
+        retry_after: The seconds to wait before the next submission.
+    """
 
     code = "queue_full"
 
@@ -209,7 +227,9 @@ class PayloadTooLarge(QuorateError):
 class BatchRefused(QuorateError):
     """Some jobs of a batch were refused; the others were accepted and stay so.
 
-    `ids` has one entry per job (None where refused), `errors` maps the index to its error.
+    Attributes:
+        ids: One id for each job of the batch, or None for a refused job.
+        errors: The error of each refused job, by its index in the batch.
     """
 
     code = "batch_refused"
@@ -223,7 +243,13 @@ class BatchRefused(QuorateError):
 
 
 class JobFailed(QuorateError):
-    """The job failed permanently: it has no retries left, or its error was not retryable."""
+    """The job failed permanently: it has no retries left, or its error was not retryable.
+
+    Attributes:
+        job_id: The id of the job.
+        error_type: The type of the job's last error, such as the name of its exception.
+        attempt: The number of the job's last attempt.
+    """
 
     code = "job_failed"
 
@@ -235,7 +261,11 @@ class JobFailed(QuorateError):
 
 
 class LockLost(QuorateError):
-    """A lock's lease expired before it could be renewed, so another owner may hold the lock."""
+    """A lock's lease expired before it could be renewed, so another owner may hold the lock.
+
+    Attributes:
+        name: The name of the lock.
+    """
 
     code = "lock_lost"
 
@@ -247,7 +277,11 @@ class LockLost(QuorateError):
 
 
 class WorkflowFailed(QuorateError):
-    """The workflow ended as failed or cancelled; the message names the step."""
+    """The workflow ended as failed or cancelled; the message names the step.
+
+    Attributes:
+        workflow_id: The id of the workflow's run.
+    """
 
     code = "workflow_failed"
 
@@ -257,7 +291,11 @@ class WorkflowFailed(QuorateError):
 
 
 class JobCancelled(QuorateError):
-    """The job was cancelled before it completed."""
+    """The job was cancelled before it completed.
+
+    Attributes:
+        job_id: The id of the job.
+    """
 
     code = "job_cancelled"
 
@@ -267,7 +305,11 @@ class JobCancelled(QuorateError):
 
 
 class JobSkipped(QuorateError):
-    """The job was never run, because one of its dependencies did not complete."""
+    """The job was never run, because one of its dependencies did not complete.
+
+    Attributes:
+        job_id: The id of the job.
+    """
 
     code = "job_skipped"
 
@@ -329,6 +371,9 @@ class RetryLater(QuorateError):
         seconds: The delay, as a duration or the value of a `Retry-After` header. It defaults to a
             minute, and is clamped to between zero and one day.
         reason: The exception's message.
+
+    Attributes:
+        retry_after_seconds: The delay, in seconds.
     """
 
     code = "retry_later"
@@ -344,7 +389,11 @@ class RetryLater(QuorateError):
 
 class BeginAgain(NonRetryable):
     """Raise this in a durable function to restart it with `payload` and an empty step history
-    (continue-as-new). Events that the function has not received yet are kept."""
+    (continue-as-new). Events that the function has not received yet are kept.
+
+    Attributes:
+        payload: The payload with which the function restarts.
+    """
 
     code = "begin_again"
 

@@ -15,6 +15,7 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -55,6 +56,40 @@ CONTEXT_MEMBERS = """
     run_date schedule_id send shutdown_requested step stop_at stop_reason traceparent used
     wait_cancelled worker_id
 """
+
+# The members that serve Quorate's own parts. They are public, because a released reference has
+# listed them, so public-api.md names them. Add none: give a new one a leading underscore instead.
+LOW_LEVEL_MEMBERS = {
+    "Scheduler": "key module reactions sync_parts templates",
+    "Task": """
+        batch cache clean_up fallback_timeout framework_call is_plain kind known_options
+        non_retryable on_error options outbox repeats runs_in undo_request undo_task
+    """,
+    "Handle": "convert reading result_in",
+    "JobRequest": "to_step",
+    "Batch": "coalesce key_of size wait_seconds",
+    "Worker": """
+        beside containers engines grace_seconds has_left labels left_seconds limits log_prints
+        make_executors make_runner make_watchdog needs_restart nodes on_hurry processes protocol
+        recycling restarts runs_built_in sandbox slots without
+    """,
+    "app.workflow(...)": "declare scheduled steps",
+    "app.hooks": "start_process start_worker stop_process stop_worker wrap",
+    "Client": "has_outbox waiter",
+    "client.workflows": "large_outputs",
+    "client.checkins": "request",
+    "client.hooks": "request",
+    "client.rules": "request",
+    "client.templates": "request",
+    "client.*": "path view",
+    "WorkerView": "COMPONENT",
+    "MemberView": "COMPONENT",
+    "ClockView": "COMPONENT",
+    "testing.ContextStub": "recorder",
+    "testing.SubmittedJobs": "clusters holds",
+    "outbox.Relay": "rows_max",
+    "sensors.Sensor": "what",
+}
 
 
 # What the pages describe
@@ -134,6 +169,11 @@ def documented() -> list[Any]:
 
 def is_exception(found: object) -> bool:
     return isinstance(found, type) and issubclass(found, BaseException)
+
+
+def low_level_members(heading: str) -> list[str]:
+    matching = (names for each, names in LOW_LEVEL_MEMBERS.items() if fnmatchcase(heading, each))
+    return " ".join(matching).split()
 
 
 def internal_members(found: object) -> list[str]:
@@ -277,13 +317,20 @@ def is_method(node: ast.stmt) -> bool:
     return isinstance(node, Function) and not decorators(node) & {"property", "cached_property"}
 
 
-def attribute_row(name: str, node: ast.stmt, text: str) -> str:
+def type_of(node: ast.stmt) -> str:
     annotation = getattr(node, "annotation", None) or getattr(node, "returns", None)
-    kind = f"`{ast.unparse(WithoutMetadata().visit(annotation))}`" if annotation else ""
-    if isinstance(node, Function):
-        text = " ".join((ast.get_docstring(node) or text).split())
-    cells = [cell.replace("|", r"\|") for cell in (f"`{name}`", kind, text)]
-    return f"| {' | '.join(cells)} |"
+    return ast.unparse(WithoutMetadata().visit(annotation)) if annotation else ""
+
+
+def attribute_table(rows: list[tuple[str, str, str]]) -> str:
+    """Formats rows of name, type and description. Without any type, that column is left out."""
+    lines = [["attribute", "type", "description"]]
+    lines += ([f"`{name}`", kind and f"`{kind}`", text] for name, kind, text in rows)
+    if not any(kind for _, kind, _ in rows):
+        lines = [[name, text] for name, _, text in lines]
+    escaped = ([cell.replace("|", r"\|") for cell in cells] for cells in lines)
+    head, *body = (f"| {' | '.join(cells)} |" for cells in escaped)
+    return "\n".join([head, "|---" * len(lines[0]) + "|", *body])
 
 
 class WithoutMetadata(ast.NodeTransformer):
@@ -293,6 +340,38 @@ class WithoutMetadata(ast.NodeTransformer):
         if ast.unparse(node.value) == "Annotated" and isinstance(node.slice, ast.Tuple):
             return self.visit(node.slice.elts[0])
         return self.generic_visit(node)
+
+
+def attribute_entries(heading: str, kind: type, found: dict[str, ast.stmt]) -> Iterator[str]:
+    """Yields a table of the described attributes, and the other fields with their types."""
+    described = attribute_descriptions(kind)
+    rows: list[tuple[str, str, str]] = []
+    fields: list[str] = []
+    resource_links: list[str] = []
+    for name, node in found.items():
+        own_text = ast.get_docstring(node) if isinstance(node, Function) else None
+        if text := own_text or described.get(name):
+            rows.append((name, type_of(node), " ".join(text.split())))
+        elif heading == "Client" and f"client.{name}" in attribute_classes():
+            resource_links.append(f"[`{name}`](#client{name})")
+        elif isinstance(node, ast.AnnAssign):
+            fields.append(f"{name}: {type_of(node)}")
+        else:
+            raise ValueError(f"describe {heading}.{name} under `Attributes:` in its docstring")
+    if rows:
+        yield attribute_table(rows)
+    if fields:
+        yield "Further fields:" if rows else "Fields:"
+        yield code(*fields)
+    if resource_links:
+        yield textwrap.fill(f"Resources: {', '.join(sorted(resource_links))}.", WIDTH)
+
+
+def is_described_by_base(kind: type, name: str, node: ast.stmt) -> bool:
+    """Returns whether a member only overrides one of a class that has its own entry."""
+    if isinstance(node, Function) and ast.get_docstring(node):
+        return False
+    return any(base in documented() and hasattr(base, name) for base in kind.__mro__[1:])
 
 
 def class_entry(heading: str, kind: type) -> Iterator[str]:
@@ -307,16 +386,17 @@ def class_entry(heading: str, kind: type) -> Iterator[str]:
     yield docstring(definition(kind))
     if isinstance(constructor, Function) and is_created_by_users:
         yield docstring(constructor)
+    if is_exception(kind) and "code" in found:
+        yield f"Its `code` is `{vars(kind)['code']}`."
 
-    hidden = internal_members(kind)
-    public = {name: node for name, node in found.items() if name[0] != "_" and name not in hidden}
-    described = attribute_descriptions(kind)
+    hidden = {*internal_members(kind), *low_level_members(heading)}
+    public = {
+        name: node
+        for name, node in found.items()
+        if name[0] != "_" and name not in hidden and not is_described_by_base(kind, name, node)
+    }
     attributes = {name: node for name, node in public.items() if not is_method(node)}
-    if attributes:
-        rows = [
-            attribute_row(name, node, described.get(name, "")) for name, node in attributes.items()
-        ]
-        yield "\n".join(["| attribute | type | description |", "|---|---|---|", *rows])
+    yield from attribute_entries(heading, kind, attributes)
     for name, node in public.items():
         if isinstance(node, Function) and is_method(node):
             yield f"### `{heading}.{name}`"
@@ -338,6 +418,13 @@ def public_names() -> Iterator[str]:
         names = sorted(import_module(module).__all__, key=str.casefold)
         yield f"### `{module}`"
         yield textwrap.fill(", ".join(f"`{name}`" for name in names), WIDTH)
+    yield "### Low-level members"
+    yield "These members are public too, but applications rarely need them."
+    rows = [
+        f"| `{heading}` | {', '.join(f'`{name}`' for name in names.split())} |"
+        for heading, names in LOW_LEVEL_MEMBERS.items()
+    ]
+    yield "\n".join(["| class | members |", "|---|---|", *rows])
 
 
 def pages() -> Iterator[tuple[Path, str]]:

@@ -62,7 +62,7 @@ def options_for_later(task: Task[Any]) -> Values:
     for key, value in declared_keys.items():
         cost = costs.get(key, 1)
         has_declared_cost = cost == require_mapping(declared, "costs").get(key, 1)
-        if isinstance(value, Argument) and value.has_path_of(keys.get(key)) and has_declared_cost:
+        if isinstance(value, Argument) and value._has_path_of(keys.get(key)) and has_declared_cost:
             del keys[key]
             if not callable(cost):
                 costs.pop(key, None)

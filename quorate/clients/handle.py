@@ -62,6 +62,8 @@ class Handle(_InBatch, Generic[R]):
     Attributes:
         is_new: True if the submission created the job, False if it found an existing job with the
             same `key`, and None for a handle that was made from an id.
+        job_id: The id of the job.
+        client: The client through which the handle reaches the cluster.
     """
 
     # Thousands of handles are created at once. A Struct is built in C and skips garbage collection.

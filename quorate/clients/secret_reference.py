@@ -51,6 +51,7 @@ class Secret(str):
 
     @property
     def name(self) -> str:
+        """The name under which the secret is stored."""
         return self.split(":")[1]
 
     def __repr__(self) -> str:

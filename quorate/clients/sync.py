@@ -391,7 +391,12 @@ def _iterate_blocking(source: AsyncIterator[T], run: Callable[[Any], T]) -> Iter
 
 
 class SyncHandle(Generic[R]):
-    """`Handle` with blocking methods."""
+    """`Handle` with blocking methods.
+
+    Attributes:
+        id: The id of the job.
+        is_new: See `Handle`.
+    """
 
     __slots__ = ("_handle", "_thread", "id", "is_new")
 

@@ -517,6 +517,7 @@ class SyncQueues:
         """Stops starting jobs from the queue. Running jobs continue."""
         ...
     def resume(self, name: str) -> QueueView:
+        """Starts jobs from the queue again, after `pause`."""
         ...
     def purge(self, name: str) -> int:
         """Cancels all pending jobs in the queue and returns their number."""
@@ -552,6 +553,7 @@ class SyncLimits:
         """Stops starting jobs with this key value. Running jobs continue."""
         ...
     def resume(self, key: str, value: str) -> LimitView:
+        """Starts jobs with this key value again, after `pause`."""
         ...
     def open_breaker(self, key: str, value: str, *, note: str='') -> LimitView:
         """Opens the circuit breaker for this key value. Its jobs wait, except for one probe at a time, until a probe succeeds."""
@@ -578,6 +580,7 @@ class SyncTaskNames:
         """Stops starting jobs of this task. Running jobs continue."""
         ...
     def resume(self, name: str) -> TaskNameView:
+        """Starts jobs of this task again, after `pause`."""
         ...
     def declare(self, tasks: Mapping[str, TaskOptions], *, queues: Sequence[str], release: str | None=None, replace: bool=True) -> DeclareAnswer:
         """Stores the default options of tasks for these queues. Workers call this when they start."""

@@ -37,3 +37,15 @@ def test_the_reference_has_the_members_of_context_that_the_guides_use() -> None:
     listed = set(re.findall(r"(?m)^(?:### `Context\.|\| `)(\w+)`", entry))
     assert used - listed == {"function", "step_store"}  # The manual says not to call these.
     assert "request_stop" not in listed
+
+
+def test_every_row_and_method_has_a_description() -> None:
+    reference = read("reference/python/*.md")
+    assert re.findall(r"(?m)^\| (`\w+`) .*\| +\|$", reference) == []
+    assert re.findall(r"(?m)^### (.*)\n\n```py\n[^`]*```\n(?:\n#|\Z)", reference) == []
+
+
+@pytest.mark.parametrize("name", ["sync_parts", "make_watchdog"])
+def test_a_low_level_member_is_only_named_as_public(name: str) -> None:
+    assert name not in read("reference/python/*.md")
+    assert f"`{name}`" in read("reference/public-api.md")

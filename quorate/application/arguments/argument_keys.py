@@ -34,7 +34,7 @@ class Argument:
     def __repr__(self) -> str:
         return f"Argument({'.'.join(self._names)!r})"
 
-    def has_path_of(self, other: object) -> bool:
+    def _has_path_of(self, other: object) -> bool:
         return isinstance(other, Argument) and other._names == self._names
 
     def __call__(self, arguments: Mapping[str, Any]) -> str | None:

@@ -6,7 +6,6 @@ import inspect
 import typing
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from types import FunctionType, MethodType
@@ -22,6 +21,7 @@ from . import step_names as names
 from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads
 from .step_calls import run_async_step, run_plain_step
 from .step_names import Name
+from .task_scope import SHIELDED
 if TYPE_CHECKING:
     from uuid import UUID
     from ..context import Context

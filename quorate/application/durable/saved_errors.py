@@ -27,7 +27,11 @@ ALL_ERRORS_MAX = 300  # of all groups and causes together
 
 
 class StepFailed(QuorateError):
-    """A step failed permanently, and the class of its exception cannot be found in this process."""
+    """A step failed permanently, and the class of its exception cannot be found in this process.
+
+    Attributes:
+        error_type: The name of the original exception's class.
+    """
 
     code = "step_failed"
 

@@ -76,6 +76,7 @@ class Limits(Pageable[LimitView]):
         return await self._post(key, value, "pause", KeyPauseRequest(note))
 
     async def resume(self, key: str, value: str) -> LimitView:
+        """Starts jobs with this key value again, after `pause`."""
         return await self._post(key, value, "resume", {})
 
     async def open_breaker(self, key: str, value: str, *, note: str = "") -> LimitView:

@@ -70,6 +70,7 @@ class Queues(Pageable[QueueView], Readable[QueueView]):
         return await self.change(name, paused=True, note=note)
 
     async def resume(self, name: str) -> QueueView:
+        """Starts jobs from the queue again, after `pause`."""
         return await self.change(name, paused=False)
 
     async def purge(self, name: str) -> int:
@@ -141,6 +142,7 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
         return await self._post(name, "pause", QueuePauseRequest(note))
 
     async def resume(self, name: str) -> TaskNameView:
+        """Starts jobs of this task again, after `pause`."""
         return await self._post(name, "resume", {})
 
     async def declare(

@@ -46,6 +46,9 @@ class Embedded:
         url: The URL of the node's API.
         failure: Why the node or this process's worker does not work, or None. All processes that
             share the node report its failure, until it works again.
+        app: The application that uses the node.
+        node: The node, or None while another process hosts it.
+        worker: This process's worker, or None.
     """
 
     def __init__(
@@ -58,7 +61,7 @@ class Embedded:
     ) -> None:
         self.app = app
         self.url = ""
-        self.node: Node | None = None  # None while another process hosts the node
+        self.node: Node | None = None
         self.worker: Worker | None = None
         self.failure: str | None = None
         self._node_settings = given
