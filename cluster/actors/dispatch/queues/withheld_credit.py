@@ -67,13 +67,14 @@ class WithheldCredit:
 
 
 def _holds_awaited_key(tables: Tables, job_id: int) -> bool:
-    """Return whether the job counts under a full key limit that further jobs may need."""
+    """Return whether the job counts under a full key limit that further jobs may need. The
+    declared limits of all applications count, because finding the job's own would cost more than
+    withholding a slot for one commit."""
     if (row := tables.job_keys.jobs.get(job_id)) is None:
         return False
     for usage in row.places:
         if usage.jobs + usage.sets > 1 or row.jobs > 1:
-            job = tables.jobs.find(job_id) if tables.limits.has_keys_in_code else None
-            places = tables.declared_limits.places(job.spec_row.lane, usage) if job else (usage,)
+            places = (usage, *usage.scoped)
             if not tables.limits.allows_one_more(places, count_uncommitted=True):
                 return True
     return False
