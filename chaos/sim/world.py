@@ -181,7 +181,7 @@ class World(Simulation):
 
         def send_checked(sink: stream_websocket.WorkerConnection, jobs: AssignedJobs) -> None:
             for job in jobs.rows():
-                row = sink.parts.raft.state.tables.jobs.get(job.job_id)
+                row = sink.node.raft.state.tables.jobs.get(job.job_id)
                 if row is None or (row.attempt, row.worker_id) != (job.attempt, sink.worker_id):
                     self.fail(f"a node pushes {(job.job_id, job.attempt)}: not assigned")
             send_jobs(sink, jobs)
