@@ -304,8 +304,10 @@ class JobKeys:
             return None
         if name in self._values:
             return self._values[name].get(value)
-        plain = self._values.get(without_scope(name), {}).get(value)
-        for usage in plain.scoped if plain is not None else ():
+        values = self._values.get(without_scope(name))
+        if values is None or value not in values:
+            return None
+        for usage in values[value].scoped:
             if usage.name == name:
                 return usage
         return None
