@@ -27,6 +27,7 @@ from api_fakes import Api
 
 from cluster.api.app import build_app
 from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
+from cluster.api.http.errors import problem_response
 from cluster.api.workers.stream_websocket import WorkerConnection
 from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
 from cluster.machine.jobs import lifecycle
@@ -114,7 +115,8 @@ class Observer(ABC):
             is_write = request.method != "GET"
             if self.refuse and is_write:
                 code = self.refuse.pop(0)
-                return ProblemError(code, f"the test refuses with {code}").response(request)
+                problem = ProblemError(code, f"the test refuses with {code}")
+                return problem_response(problem, request)
             response = await self.scripted.get(request.path, handler)(request)
             self.on_answered(seen)
             if self.lose_answers and is_write and request.transport is not None:
