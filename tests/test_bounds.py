@@ -9,12 +9,12 @@ from __future__ import annotations
 import pytest
 
 from cluster.api.http import forwarding
-from cluster.api.workers import frame_codec as frame_codec_routes
+from cluster.api.workers import frame_codec
 from cluster.consensus.network import message_format
 from cluster.consensus.replication import replicator
 from cluster.services.base.pagination import PAGE_BYTES_MAX
 from cluster.services.jobs import output_limits
-from cluster.services.workers import reports as frame_codec
+from cluster.services.workers import reports
 from cluster.settings import Settings
 from quorate.application.attempts import attempt_log_buffer, exception_reports
 from quorate.clients import transport
@@ -32,15 +32,15 @@ RESULT = large_output_store.OUTPUT_BYTES_MAX + TEXT * (
 
 PAIRS = {
     "jobs for a worker": (
-        frame_codec_routes.JOBS_BYTES_MAX + SETTINGS.payload_max_bytes,
+        frame_codec.JOBS_BYTES_MAX + SETTINGS.payload_max_bytes,
         stream.FRAME_BYTES_MAX,
     ),
     "results of a worker": (
         TEXT * report_queue.FRAME_BYTES_MAX + RESULT,
-        frame_codec_routes.READ_BYTES_MAX,
+        frame_codec.READ_BYTES_MAX,
     ),
     "what nodes pass on to the leader": (
-        frame_codec_routes.READ_BYTES_MAX,
+        frame_codec.READ_BYTES_MAX,
         forwarding.FRAME_BYTES_MAX,
     ),
     "what nodes pass on to a worker": (
@@ -49,17 +49,17 @@ PAIRS = {
     ),
     "live log of a worker": (
         TEXT * (report_queue.FRAME_BYTES_MAX + attempt_log_buffer.LOG_BYTES_MAX),
-        frame_codec_routes.READ_BYTES_MAX,
+        frame_codec.READ_BYTES_MAX,
     ),
     "a registration": (
-        frame_codec_routes.HELD_MAX * ATTEMPT + 11_000 * NAME,
-        frame_codec_routes.REGISTER_BYTES_MAX,
+        frame_codec.HELD_MAX * ATTEMPT + 11_000 * NAME,
+        frame_codec.REGISTER_BYTES_MAX,
     ),
     "an output that the cluster looks into": (
         output_limits.CONSUMED_OUTPUT_BYTES_MAX,
         large_output_store.OUTPUT_BYTES_MAX,
     ),
-    "one log": (attempt_log_buffer.LOG_BYTES_MAX, frame_codec.LOG_CHARACTERS_MAX),
+    "one log": (attempt_log_buffer.LOG_BYTES_MAX, reports.LOG_CHARACTERS_MAX),
     "items in a frame of results": (
         report_queue.FRAME_BYTES_MAX // report_queue.ITEM_OVERHEAD_BYTES,
         from_worker.ITEMS.max_length,

@@ -23,15 +23,15 @@ from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE, AuthMiddleware
 from cluster.api.auth.key_use_reporting import reporting_context
 from cluster.api.auth.refusal_log import REFUSAL_STATUSES, RefusalLog
 from cluster.api.auth.response_decryption import DecryptionMiddleware
-from cluster.api.dashboard import job_count_event_stream as counts_stream
+from cluster.api.dashboard import job_count_event_stream
 from cluster.api.fast_connections.fast_routes import FAST_ROUTES, FastRoutes
-from cluster.api.http import endpoint_framework as secrets_for_jobs_routes
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, RequestInterrupter
 from cluster.api.http.cell_coverage import COVERAGE_HEADERS
 from cluster.api.http.cluster_identity import require_expected_cluster
 from cluster.api.http.connection_timeouts import HANDLER_ARGS
 from cluster.api.http.cross_site_protection import OriginChecker
 from cluster.api.http.endpoint_framework import (
+    ENCRYPTION,
     NODE_PARTS,
     SUBMISSIONS,
     Endpoint,
@@ -84,7 +84,7 @@ def build_app(node: NodeParts) -> web.Application:
     app[stream_websocket.CONNECTIONS] = set()
     app[stream_websocket.KEYRING] = keyring
     app[SUBMISSIONS] = submissions
-    app[secrets_for_jobs_routes.ENCRYPTION] = Encryption.of(node.settings)
+    app[ENCRYPTION] = Encryption.of(node.settings)
     node.registry.granted_secrets = partial(secrets_for_jobs.granted_secret_names, node)
     app.on_response_prepare.append(edge.add_common_headers)
     app[MEMBER_CHANGES] = MemberChangeWatcher(node.raft)
@@ -97,7 +97,7 @@ def build_app(node: NodeParts) -> web.Application:
     routes = LazyRoutes(node)
     app.router.register_resource(routes)
     app[FAST_ROUTES] = FastRoutes(app, routes)
-    counts_stream.install_counts_stream(app, node)
+    job_count_event_stream.install_counts_stream(app, node)
     return app
 
 

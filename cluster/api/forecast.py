@@ -22,7 +22,4 @@ routes = Routes("stats")
 async def get_forecast(call: ApiRequest[None, ForecastQuery]) -> wire.ForecastAnswer:
     """The forecast assumes the job arrivals and workers of the last two days, and past run times
     and failure rates. A response may be up to 30 seconds old."""
-    result = await service.compute_forecast(
-        call.node, call.has_disconnected, service.parameters_of(call.query)
-    )
-    return service.forecast_view(result, call.query.limit)
+    return await service.get_forecast(call.node, call.query, call.has_disconnected)

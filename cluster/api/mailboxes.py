@@ -13,6 +13,7 @@ from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.submission_keys import FROM_JOB, IDEMPOTENCY_KEY, KEY_TTL, unnumbered_key
 from cluster.services import mailboxes as service
 from cluster.services.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS, SUBMIT_JOBS
+from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import PageQuery, ReadQuery, WaitQuery
 from cluster.services.mailboxes import MessagesQuery, SendQuery, Sent
 from quorate.wire import mailboxes as wire
@@ -38,7 +39,7 @@ async def send_to_job(call: ApiRequest[wire.MessageRequest, SendQuery]) -> web.R
     return _response(
         await service.send_message(
             call.node,
-            call.path("job_id"),
+            parse_job_id(call.path("job_id")),
             call.body,
             call.query,
             partial(unnumbered_key, call, "message"),
@@ -85,7 +86,7 @@ def _response(sent: Sent) -> web.Response:
 async def get_message(call: ApiRequest[None, WaitQuery]) -> wire.MessageView:
     return await service.get_message(
         call.node,
-        call.path("job_id"),
+        parse_job_id(call.path("job_id")),
         call.path("message_id"),
         call.query,
         call.while_connected,
@@ -96,7 +97,7 @@ async def get_message(call: ApiRequest[None, WaitQuery]) -> wire.MessageView:
     "GET", "/v1/jobs/{job_id}/messages", "List the messages of a job, oldest first", need=READ_QUEUE
 )
 async def list_messages(call: ApiRequest[None, MessagesQuery]) -> Page[wire.MessageView]:
-    return await service.list_messages(call.node, call.path("job_id"), call.query)
+    return await service.list_messages(call.node, parse_job_id(call.path("job_id")), call.query)
 
 
 @routes.add(
@@ -116,7 +117,7 @@ async def list_undelivered(call: ApiRequest[None, PageQuery]) -> Page[wire.Messa
     need=READ_QUEUE,
 )
 async def get_mailbox(call: ApiRequest[None, ReadQuery]) -> wire.MailboxView:
-    return await service.get_mailbox(call.node, call.path("job_id"))
+    return await service.get_mailbox(call.node, parse_job_id(call.path("job_id")))
 
 
 @routes.add(
@@ -129,7 +130,7 @@ async def get_mailbox(call: ApiRequest[None, ReadQuery]) -> wire.MailboxView:
 async def get_state(call: ApiRequest[None, WaitQuery]) -> wire.StateView:
     return await service.get_state(
         call.node,
-        call.path("job_id"),
+        parse_job_id(call.path("job_id")),
         call.path("name"),
         call.query,
         call.has_disconnected,

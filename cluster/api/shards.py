@@ -5,7 +5,6 @@ from __future__ import annotations
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services import shards as service
-from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.role_permissions import READ_QUEUE
 from cluster.services.base.parameters import ReadQuery
 from cluster.services.shards import PlacementQuery
@@ -18,9 +17,7 @@ routes = Routes("cells", cells=Cells.COPIED)
 async def get_shard_map(call: ApiRequest[None, ReadQuery]) -> ShardMapView:
     """Every cell answers from its own copy. A value's bucket is the first four bytes of the SHA-256
     of its UTF-8, big-endian, modulo 1,024."""
-    if PRINCIPAL.get().tenant:
-        return ShardMapView(covers_caller=False)
-    return service.map_view(call.node.raft.state)
+    return service.get_shard_map(call.node)
 
 
 @routes.add("GET", "/v1/shards/placement", "Show whether a task is sharded", need=READ_QUEUE)

@@ -57,4 +57,4 @@ async def forgotten_jobs(call: ApiRequest[StoredJobsRequest, Query]) -> StoredJo
 async def used(call: ApiRequest[StoredFilesRequest, Query]) -> StoredFilesAnswer:
     """Files that the caller may not clean up are always reported as in use. So are files from
     before a failover, for as long as its lost work can be imported."""
-    return await service.used(call.node, call.body)
+    return await service.files_in_use(call.node, call.body)

@@ -25,6 +25,7 @@ from aiohttp.typedefs import Handler
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.http.api_key_headers import request_api_key
 from cluster.api.http.cluster_identity import ExpectedCluster
 from cluster.api.http.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.http.errors import PROBLEM_TYPE, HeaderProblemError
@@ -68,7 +69,7 @@ from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
 from cluster.machine.shards import shard_map
-from cluster.services.access.principals import PRINCIPAL, Keyring, Principal, request_api_key
+from cluster.services.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError, problem_from_exception
 from cluster.services.jobs.shard_placement import InOtherCellError

@@ -62,7 +62,14 @@ class ForecastQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
 
 
-async def compute_forecast(
+async def get_forecast(
+    node: NodeParts, query: ForecastQuery, has_disconnected: Callable[[], bool]
+) -> wire.ForecastAnswer:
+    result = await _compute_forecast(node, has_disconnected, _parameters_of(query))
+    return _forecast_view(result, query.limit)
+
+
+async def _compute_forecast(
     node: NodeParts, has_disconnected: Callable[[], bool], parameters: ForecastParameters
 ) -> ForecastResult:
     memory = node.vitals.memory  # The forecast's fork may copy the whole state.
@@ -95,7 +102,7 @@ async def compute_forecast(
 # -- the question ----------------------------------------------------------------------------------
 
 
-def parameters_of(query: ForecastQuery) -> ForecastParameters:
+def _parameters_of(query: ForecastQuery) -> ForecastParameters:
     pool_sizes = [_parse_pool_size(text) for text in query.pool]
     if query.workers is not None:
         pool_sizes.append(RequestedSize("", query.workers))
@@ -133,7 +140,7 @@ def _parse_exclusion(text: str) -> tuple[str, str]:
 # -- the answer ------------------------------------------------------------------------------------
 
 
-def forecast_view(result: ForecastResult, limit: int) -> wire.ForecastAnswer:
+def _forecast_view(result: ForecastResult, limit: int) -> wire.ForecastAnswer:
     pools = [wire.ForecastPool(name, *counts) for name, counts in sorted(result.pools.items())]
     return wire.ForecastAnswer(
         time_field(result.at_ms),

@@ -53,7 +53,7 @@ def _lock_view(row: Lock, owner: str = "") -> wire.LockView:
     )  # fmt: skip
 
 
-def stored_name(name: str) -> str:
+def _stored_name(name: str) -> str:
     return with_tenant(check_label(name, "/name"))
 
 
@@ -67,7 +67,7 @@ async def list_locks(node: NodeParts, query: LocksQuery) -> Page[wire.LockView]:
 
 
 def get_lock(node: NodeParts, name: str) -> wire.LockView:
-    row = views.lock(node.raft.state, stored_name(name))
+    row = views.lock(node.raft.state, _stored_name(name))
     if row is None:
         raise ProblemError("unknown_lock", "nobody has this lock")
     return _lock_view(row)
@@ -76,6 +76,8 @@ def get_lock(node: NodeParts, name: str) -> wire.LockView:
 async def take_lock(
     node: NodeParts, name: str, body: wire.LockRequest, while_connected: WhileConnected
 ) -> wire.LockView:
+    """Acquires a lock or waits for it. For its current owner, this renews the lock."""
+    name = _stored_name(name)
     until_ms = node.clock.now_ms() + to_ms(body.wait_seconds) if body.wait_seconds else 0
     command = AcquireLock(name, body.owner, to_ms(body.ttl_seconds), until_ms)
     result = await node.proposer.propose(command)
@@ -141,7 +143,8 @@ def _locked_error(row: Lock | None) -> ProblemError:
 
 
 async def renew_lock(node: NodeParts, name: str, body: wire.LockRenewal) -> wire.LockView:
-    await propose_as_holder(node, RenewLock(name, body.owner, to_ms(body.ttl_seconds)))
+    name = _stored_name(name)
+    await _propose_as_holder(node, RenewLock(name, body.owner, to_ms(body.ttl_seconds)))
     row = views.lock(node.raft.state, name)
     if row is None or row.find(body.owner) is None:
         raise ProblemError("lock_lost", "the lock was released right after it was renewed")
@@ -149,11 +152,17 @@ async def renew_lock(node: NodeParts, name: str, body: wire.LockRenewal) -> wire
 
 
 async def resize_lock(node: NodeParts, name: str, request: wire.LockSize) -> wire.LockView:
+    name = _stored_name(name)
     await propose(node, SizeLock(name, request.size))
     return _lock_view(views.lock(node.raft.state, name) or Lock(name))
 
 
-async def propose_as_holder(node: NodeParts, command: RenewLock | ReleaseLock) -> None:
+async def release_lock(node: NodeParts, name: str, owner: str) -> None:
+    """Releases a lock, or ends the owner's wait for it."""
+    await _propose_as_holder(node, ReleaseLock(_stored_name(name), owner))
+
+
+async def _propose_as_holder(node: NodeParts, command: RenewLock | ReleaseLock) -> None:
     result = await node.proposer.propose(command)
     if result is Rejected.STALE_ATTEMPT:
         raise ProblemError(

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import attrgetter
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta, Raw
 from msgspec.structs import asdict, replace
@@ -30,7 +30,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection
-from cluster.services.base.job_ids import job_id_of, parse_job_id
+from cluster.services.base.job_ids import job_id_of
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import make_cursor, parse_cursor
 from cluster.services.base.parameters import PageQuery, Query, WaitQuery, WhileConnected
@@ -66,13 +66,12 @@ class SendQuery(Query, forbid_unknown_fields=True, frozen=True):
 
 async def send_message(
     node: NodeParts,
-    given_id: str,
+    job_id: int,
     request: wire.MessageRequest,
     query: SendQuery,
     read_key: KeyReader,
     while_connected: WhileConnected,
 ) -> Sent:
-    job_id = parse_job_id(given_id)
     queue = views.queue_of(node.raft.state, job_id)
     if queue is None and PRINCIPAL.get().id:  # A repeat must find the namespace of its key.
         queue = await queue_of_finished(node, job_id)
@@ -297,11 +296,6 @@ def _is_live(node: NodeParts, job_id: int) -> bool:
     return job_id in node.raft.state.tables.jobs
 
 
-async def _job_id(node: NodeParts, job_id: str) -> int:
-    """Returns the job id in the URL. Raises unknown_job, also if the caller may not see the job."""
-    return (await find_job(node, parse_job_id(job_id))).id
-
-
 def _status(message: Message, *, is_live: bool) -> str:
     if message.replied_ms:
         return "rejected" if message.is_rejected else "replied"
@@ -338,12 +332,12 @@ async def _wait_for_reply(
 
 async def get_message(
     node: NodeParts,
-    given_id: str,
+    job_id: int,
     message_id: str,
     query: WaitQuery,
     while_connected: WhileConnected,
 ) -> wire.MessageView:
-    job_id = await _job_id(node, given_id)
+    await find_job(node, job_id)  # Raises unknown_job, also if the caller may not see the job.
     view = await _wait_for_reply(node, query, while_connected, job_id, job_id_of(message_id) or 0)
     if view is None:
         text = f"Job {job_id} has no such message, or the message is no longer kept."
@@ -358,9 +352,10 @@ class MessagesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 
 
 async def list_messages(
-    node: NodeParts, job_id: str, query: MessagesQuery
+    node: NodeParts, job_id: int, query: MessagesQuery
 ) -> Page[wire.MessageView]:
-    mailbox, status = _mailbox_of(node, await _job_id(node, job_id)), query.status
+    await find_job(node, job_id)  # Raises unknown_job, also if the caller may not see the job.
+    mailbox, status = _mailbox_of(node, job_id), query.status
     messages = chain(
         mailbox.unread.values() if status != "received" else (),
         mailbox.received.values() if status != "unread" else (),
@@ -392,7 +387,9 @@ def _messages_after_cursor(query: PageQuery, messages: Iterable[Message]) -> lis
     return heapq.nsmallest(query.limit + 1, later, key=attrgetter("id"))
 
 
-def _page(node: NodeParts, query: Any, found: list[tuple[Message, int]]) -> Page[wire.MessageView]:
+def _page(
+    node: NodeParts, query: PageQuery, found: list[tuple[Message, int]]
+) -> Page[wire.MessageView]:
     items, size = list[wire.MessageView](), 0
     for message, job_id in found[: query.limit]:
         size += message.size
@@ -409,8 +406,8 @@ def _state_view(published: Published, *, is_live: bool) -> wire.StateView:
     )
 
 
-async def get_mailbox(node: NodeParts, given_id: str) -> wire.MailboxView:
-    job_id = await _job_id(node, given_id)
+async def get_mailbox(node: NodeParts, job_id: int) -> wire.MailboxView:
+    await find_job(node, job_id)  # Raises unknown_job, also if the caller may not see the job.
     mailbox, is_live = _mailbox_of(node, job_id), _is_live(node, job_id)
     function = node.raft.state.tables.functions.find(job_id)
     waits = filter(is_receive, () if function is None else function.waits)
@@ -424,13 +421,13 @@ async def get_mailbox(node: NodeParts, given_id: str) -> wire.MailboxView:
 
 async def get_state(
     node: NodeParts,
-    given_id: str,
+    job_id: int,
     name: str,
     query: WaitQuery,
     has_disconnected: Callable[[], bool],
     while_connected: WhileConnected,
 ) -> wire.StateView:
-    job_id = await _job_id(node, given_id)
+    await find_job(node, job_id)  # Raises unknown_job, also if the caller may not see the job.
     until_ms = node.clock.monotonic_ms() + query.wait * 1000
     while True:
         published, is_live = (

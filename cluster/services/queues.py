@@ -74,7 +74,8 @@ async def _queue_views(node: NodeParts, found: list[QueueView]) -> list[wire.Que
     return [_queue_view(node, view, due_ms.get(view.name)) for view in found]
 
 
-def name_of(name: str) -> str:
+def _stored_name(name: str) -> str:
+    """Adds the tenant's prefix. Raises ProblemError if the caller may not use the queue."""
     if name == ALL_QUEUES and PRINCIPAL.get().prefix:
         raise ProblemError(
             "validation",
@@ -97,15 +98,20 @@ async def list_queues(node: NodeParts, query: QueuesQuery) -> Page[wire.QueueVie
     return Page(await _queue_views(node, found), next_cursor)
 
 
-async def queue_view(node: NodeParts, name: str) -> wire.QueueView:
+async def get_queue(node: NodeParts, name: str) -> wire.QueueView:
+    return await _current_view(node, _stored_name(name))
+
+
+async def _current_view(node: NodeParts, name: str) -> wire.QueueView:
     """Returns the API form of one queue. An unused queue is shown as empty."""
     (answer,) = await _queue_views(node, [views.queue(node.raft.state, name)])
     return answer
 
 
 async def change_queue(
-    node: NodeParts, name: str, request: wire.QueueChange, has_cell: bool
+    node: NodeParts, name: str, request: wire.QueueChange, *, has_cell: bool
 ) -> wire.QueueView:
+    name = _stored_name(name)
     jobs_max = request.jobs_max
     extra_settings = _extra_settings(request)
     limits = jobs_max, request.concurrency, request.rate, request.burst
@@ -116,17 +122,32 @@ async def change_queue(
         )
     new_jobs_max = None if jobs_max is UNSET else jobs_max or 0
     subject = LimitSubject("queue", name)
-    require_explicit_cell(node, subject, request, has_cell)
+    require_explicit_cell(node, subject, request, has_cell=has_cell)
     limit_command(node, subject, request, **extra_settings)  # validates before any change
     await set_control(node, "queue", name, request, new_jobs_max)
     await set_limit(node, subject, request, **extra_settings)
-    return await queue_view(node, name)
+    return await _current_view(node, name)
+
+
+async def pause_queue(
+    node: NodeParts, name: str, request: wire.QueuePauseRequest
+) -> wire.QueueView:
+    name = _stored_name(name)
+    change = wire.TaskChange(paused=True, note=pause_note(request))
+    await set_control(node, "queue", name, change)
+    return await _current_view(node, name)
+
+
+async def resume_queue(node: NodeParts, name: str) -> wire.QueueView:
+    name = _stored_name(name)
+    await set_control(node, "queue", name, wire.TaskChange(paused=False))
+    return await _current_view(node, name)
 
 
 async def purge_queue(
     node: NodeParts, name: str, request: wire.PurgeQueueRequest
 ) -> wire.PurgedQueue:
-    job_filter = JobFilter("pending", name_of(name))
+    job_filter = JobFilter("pending", _stored_name(name))
     if job_filter.queue == ALL_QUEUES:
         raise ProblemError(
             "validation",

@@ -18,6 +18,12 @@ from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from quorate.wire.shards import ShardCellView, ShardMapView, TaskPlacementView
 
 
+def get_shard_map(node: NodeParts) -> ShardMapView:
+    if PRINCIPAL.get().tenant:
+        return ShardMapView(covers_caller=False)
+    return map_view(node.raft.state)
+
+
 def map_view(state: State) -> ShardMapView:
     table = state.tables[ShardMaps]
     if (row := table.active) is None:

@@ -205,10 +205,10 @@ def test_members_of_a_chord_may_run_again_at_any_point(
 @pytest.mark.extended
 @pytest.mark.slow
 def test_evicted_results_come_from_the_history(tmp_path: Path, monkeypatch: Any) -> None:
-    from cluster.services.broker import records as record_routes
+    from cluster.services.broker import records
     from quorate.testing import local_node
 
-    monkeypatch.setattr(record_routes, "MEMORY_BYTES_MAX", 3_000)
+    monkeypatch.setattr(records, "MEMORY_BYTES_MAX", 3_000)
     context = local_node()
     thread = LoopThread(lambda: asyncio.sleep(0))
     url = thread.run(context.__aenter__())

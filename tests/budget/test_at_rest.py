@@ -150,7 +150,7 @@ def test_what_a_node_loads_late_needs_no_package_that_could_be_missing() -> None
 
 FOLLOWER = """
 from unittest.mock import Mock
-from cluster.api.applications.keeper import ApplicationKeeper
+from cluster.services.applications.keeper import ApplicationKeeper
 from cluster.machine.state import State
 
 raft = Mock(state=State())

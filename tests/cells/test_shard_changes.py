@@ -19,7 +19,7 @@ from sharded_shop import CUSTOMER, Shop, cell_of_job, running_shop
 from cluster.api.fast_connections import fast_submission
 from cluster.cells import shard_routes
 from cluster.machine.shards import ShardChanges, shard_map
-from cluster.services.jobs import submission as write_route_helpers
+from cluster.services.jobs import submission as job_submission
 from quorate import ByKey, Conflict, QuorateError, Worker
 from quorate.cli.command_line import run
 from quorate.deploys.deploying import deploy
@@ -206,14 +206,14 @@ async def test_keys_that_move_wait_for_the_change_in_every_kind_of_request(
 async def test_a_request_that_found_its_cell_before_the_change_is_not_stored_after_it(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    scope_unique_keys, is_changed = write_route_helpers.scope_unique_keys, asyncio.Event()
+    scope_unique_keys, is_changed = job_submission.scope_unique_keys, asyncio.Event()
 
     async def slowly(*arguments: Any) -> None:
         await is_changed.wait()
         await scope_unique_keys(*arguments)
 
     await shop.shard("home")
-    monkeypatch.setattr(write_route_helpers, "scope_unique_keys", slowly)
+    monkeypatch.setattr(job_submission, "scope_unique_keys", slowly)
     monkeypatch.setattr(fast_submission, "uncontested_keys", lambda *_: None)
     submission = asyncio.create_task(shop.web.ship.submit(MOVING, 1, key=MOVING))
     await asyncio.sleep(0.1)

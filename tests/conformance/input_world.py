@@ -19,7 +19,7 @@ from input_values import REPEATS
 from cluster.api.access.single_sign_on import COOKIE
 from cluster.machine.alerts.table import MoveIncident
 from cluster.machine.durable.questions import questions
-from cluster.services.access.single_sign_on import Attempt as _Attempt
+from cluster.services.access.single_sign_on import Attempt
 from quorate.wire.large_value_store import ENCRYPTS_HEADER
 
 P = {"$param": "p"}
@@ -256,7 +256,7 @@ QUERIES = {
     "GET /v1/access/return": {"state": "s", "code": "<sign_on>"},
 }
 HOOK_HEADERS = {"X-Gitlab-Token": HOOK_SECRET}
-SIGN_ON_ATTEMPT = urlsafe_b64encode(msgspec.json.encode(_Attempt("it", "s", "n", "v", "/", 0)))
+SIGN_ON_ATTEMPT = urlsafe_b64encode(msgspec.json.encode(Attempt("it", "s", "n", "v", "/", 0)))
 HEADERS = {
     "GET /": {"Accept": "text/html"},
     "POST /v1/hooks/{name}": HOOK_HEADERS,

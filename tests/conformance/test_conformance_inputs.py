@@ -19,7 +19,6 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -276,15 +275,15 @@ async def test_a_fault_in_a_route_is_found(
 async def test_a_write_that_breaks_later_reads_is_found(
     tmp_path: Path, meter: Meter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer = checkins.checkin_view
+    list_checkins = checkins.list_checkins
 
-    def answer_with_fault(node: Any, row: Any) -> Any:
-        fails_on_nul(row.note)
-        return answer(node, row)
+    async def list_with_fault(node: Any, query: Any) -> Any:
+        page = await list_checkins(node, query)
+        for view in page.items:
+            fails_on_nul(view.note)
+        return page
 
-    # The write renders its own answer, so only the routes that read get the fault.
-    service = SimpleNamespace(**{**vars(checkins), "checkin_view": answer_with_fault})
-    monkeypatch.setattr("cluster.api.alerts.checkins.service", service)
+    monkeypatch.setattr(checkins, "list_checkins", list_with_fault)
     findings = await findings_of([each for each in ROUTES if each.name == CHECKIN], tmp_path, meter)
     assert {(each.kind, each.site) for each in findings} == {(SERVER_ERROR, "/note")}
     assert any("afterwards GET /v1/checkins?" in each.detail for each in findings)

@@ -33,7 +33,7 @@ from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
 from cluster.machine.jobs import lifecycle
 from cluster.node import Node
 from cluster.services.base.errors import ProblemError
-from cluster.services.jobs.lookup_and_listing import find_in_memory, job_response
+from cluster.services.jobs.lookup_and_listing import describe_job, find_in_memory
 from quorate import Handle, Scheduler, Worker
 from quorate.testing.simulation import cluster as simulated_cluster
 from quorate.testing.simulation.network import Line
@@ -153,7 +153,7 @@ class Observer(ABC):
         services = self.leader.parts
         view = find_in_memory(services, int(job_id))
         assert view is not None
-        return {**json.loads(msgspec.json.encode(job_response(services, view))), "log": view.log}
+        return {**json.loads(msgspec.json.encode(describe_job(services, view))), "log": view.log}
 
     def status(self, job_id: int | str) -> str:
         return str(self.job(job_id)["status"])

@@ -5,5 +5,5 @@ The status, the list of problems, the gauge `quorate_health_check_failing` and t
 leadership all read these results. Readiness is separate: a full node is sick, and must still serve
 the workers that drain it.
 
-To add a check, add it to `checks.CHECKS`, and its kind of problem to `api.problems.kinds`.
+To add a check, add it to `checks.CHECKS`, and its kind of problem to `services.problems.kinds`.
 """

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Annotated
-from urllib.parse import urlencode
 
 import msgspec
 from aiohttp import web
@@ -16,15 +14,9 @@ from cluster.api.access.sign_on_error_page import sign_on_error_page
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.http.endpoint_framework import ENCRYPTION, ApiRequest, Empty, Routes
-from cluster.machine.access import views
-from cluster.machine.access.trusted_sso_issuers import SetSignOn, SignOn, SignOnName
+from cluster.machine.access.trusted_sso_issuers import SignOnName
 from cluster.services.access import single_sign_on as service
-from cluster.services.access.oidc_token_verification import (
-    Issuers,
-)
-from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import ADMIN, OPEN, READ_QUEUE
-from cluster.services.access.secrets_for_jobs import secret_value
 from cluster.services.access.single_sign_on import (
     Attempt,
     SignOnAnswer,
@@ -64,8 +56,7 @@ class ReturnQuery(Query, forbid_unknown_fields=False, frozen=True):
     need=ADMIN,
 )
 async def list_sign_ons(call: ApiRequest[None, Query]) -> SignOnsAnswer:
-    rows = sorted(views.sign_ons(call.node.raft.state).rows(), key=lambda row: row.name)
-    return SignOnsAnswer([service.sign_on_view(row) for row in rows])
+    return service.list_sign_ons(call.node)
 
 
 @routes.add(
@@ -89,9 +80,7 @@ async def put_sign_on(call: ApiRequest[SignOnRequest, Query]) -> SignOnAnswer:
     problems=("unknown_sign_on",),
 )
 async def delete_sign_on(call: ApiRequest[None, Query]) -> None:
-    await propose(
-        call.node, SetSignOn(SignOn(service.require_sign_on(call.node, call.path("name")).name))
-    )
+    await service.delete_sign_on(call.node, call.path("name"))
 
 
 @routes.add(
@@ -117,30 +106,11 @@ async def login(call: ApiRequest[LoginRequest, Query]) -> FurtherKey:
     error_page=sign_on_error_page,
 )
 async def start(call: ApiRequest[None, StartQuery]) -> web.Response:
-    request, row = call.request, service.require_sign_on(call.node, call.query.sign_on)
-    metadata = await call.node.singletons.of(Issuers).metadata_of(row)
-    scheme = scheme_of(request)
-    attempt = Attempt(
-        row.name,
-        secrets.token_urlsafe(32),
-        secrets.token_urlsafe(32),
-        secrets.token_urlsafe(32),
-        f"{scheme}://{request.host}/v1/access/return",
-        call.query.port,
+    scheme = scheme_of(call.request)
+    return_url = f"{scheme}://{call.request.host}/v1/access/return"
+    attempt, location = await service.begin_attempt(
+        call.node, call.query.sign_on, return_url, call.query.port
     )
-    digest = hashlib.sha256(attempt.verifier.encode()).digest()
-    parameters = {
-        "response_type": "code",
-        "client_id": row.client_id,
-        "redirect_uri": attempt.back,
-        "scope": row.scopes,
-        "state": attempt.state,
-        "nonce": attempt.nonce,
-        "code_challenge": urlsafe_b64encode(digest).decode().rstrip("="),
-        "code_challenge_method": "S256",
-    }
-    separator = "&" if "?" in metadata.authorization_endpoint else "?"
-    location = f"{metadata.authorization_endpoint}{separator}{urlencode(parameters)}"
     response = web.Response(status=302, headers={"Location": location, **NO_LEAK_HEADERS})
     response.set_cookie(
         COOKIE,
@@ -174,11 +144,9 @@ async def come_back(call: ApiRequest[None, ReturnQuery]) -> web.Response:
             "bad_request",
             "this sign-on has expired or was not begun in this browser: sign on again",
         )
-    row = service.require_sign_on(call.node, attempt.sign_on)
-    secret = secret_value(call.node, call.request.app[ENCRYPTION], row.client_secret)
-    fields = {"code": query.code, "code_verifier": attempt.verifier, "redirect_uri": attempt.back}
-    token = await call.node.singletons.of(Issuers).redeem(row, secret, fields)
-    new_key = await service.create_session_key(call.node, row, token, attempt.nonce)
+    new_key = await service.complete_attempt(
+        call.node, attempt, query.code, call.request.app[ENCRYPTION]
+    )
     # Browsers never send the fragment to a server. The dashboard removes it from the URL.
     location = f"http://127.0.0.1:{attempt.port}/?key=" if attempt.port else "/#key="
     response = web.Response(

@@ -17,12 +17,13 @@ from multidict import CIMultiDict
 from cluster.api.access_log.log_file import LogFile
 from cluster.api.auth.auth_middleware import LOCAL_KEYRING
 from cluster.api.auth.refusal_log import claimed_key_id, route_of
+from cluster.api.http.api_key_headers import request_api_key
 from cluster.api.http.endpoint_framework import BODY_JOB_IDS, route_locations
 from cluster.api.http.finished_job_peer_lookup import PEER_LOOKUP_HEADER
 from cluster.api.http.forwarding import FORWARDED_BY
 from cluster.api.http.minimal_http import HEAD_END
 from cluster.api.nodes.peer_clock_client import READING_PATH
-from cluster.services.access.principals import Keyring, request_api_key
+from cluster.services.access.principals import Keyring
 from cluster.services.base.job_ids import job_id_of
 
 NO_RESPONSE = 499  # as in nginx

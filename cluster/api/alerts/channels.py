@@ -6,10 +6,7 @@ from __future__ import annotations
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates
-from cluster.machine.alerts.channels import channels
-from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.role_permissions import OPERATE_TENANT, READ_TENANT
-from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.alerts import channels as service
 from cluster.services.base.parameters import Query
 from quorate.wire.base import Items
@@ -21,10 +18,7 @@ routes = Routes("alerts", cells=Cells.EACH)
 
 @routes.add("GET", "/v1/channels", "List the channels by name", need=READ_TENANT)
 async def list_channels(call: ApiRequest[None, Query]) -> Items[ChannelView]:
-    rows, prefix = channels(call.node.raft.state).rows(), PRINCIPAL.get().prefix
-    return Items[ChannelView](
-        [service.channel_view(call.node, row) for row in rows if row.name.startswith(prefix)]
-    )
+    return service.list_channels(call.node)
 
 
 @routes.add(
@@ -39,11 +33,7 @@ async def list_channels(call: ApiRequest[None, Query]) -> Items[ChannelView]:
 )
 async def put_channel(call: ApiRequest[ChannelRequest, Query]) -> ChannelView:
     return await service.put_channel(
-        call.node,
-        call.path("name"),
-        with_tenant(call.path("name")),
-        call.body,
-        only_creates(call),
+        call.node, call.path("name"), call.body, may_only_create=only_creates(call)
     )
 
 

@@ -9,13 +9,9 @@ from msgspec import Meta
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.machine.checkins import (
-    DeleteCheckin,
-    checkins,
+    CheckinSignal,
 )
-from cluster.services.access.named_rows import named_row, page_of_rows
-from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
-from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.alerts import checkins as service
 from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import Query, ReadQuery
@@ -43,30 +39,23 @@ class PingQuery(Query, forbid_unknown_fields=True, frozen=True):
 
 @routes.add("GET", "/v1/checkins", "List the check-ins by name", need=READ_TENANT)
 async def list_checkins(call: ApiRequest[None, NamesQuery]) -> Page[CheckinView]:
-    table = checkins(call.node.raft.state)
-    return await page_of_rows(
-        call.node, call.query, table, lambda row: service.checkin_view(call.node, row)
-    )
+    return await service.list_checkins(call.node, call.query)
 
 
 @routes.add("GET", summary="Show a check-in", need=READ_TENANT, **ITEM_ROUTE)
 async def get_checkin(call: ApiRequest[None, ReadQuery]) -> CheckinView:
-    return service.checkin_view(
-        call.node, named_row(call.path("name"), checkins(call.node.raft.state))
-    )
+    return service.get_checkin(call.node, call.path("name"))
 
 
 @routes.add("PUT", summary="Create or replace a check-in", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def put_checkin(call: ApiRequest[CheckinRequest, Query]) -> CheckinView:
     """A replaced check-in keeps its URL. To get a new URL, delete the check-in first."""
-    return await service.put_checkin(
-        call.node, call.path("name"), with_tenant(call.path("name")), call.body
-    )
+    return await service.put_checkin(call.node, call.path("name"), call.body)
 
 
 @routes.add("DELETE", summary="Delete a check-in", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def delete_checkin(call: ApiRequest[None, Query]) -> None:
-    await propose(call.node, DeleteCheckin(with_tenant(call.path("name"))))
+    await service.delete_checkin(call.node, call.path("name"))
 
 
 SIGNAL_ROUTE_OPTIONS: dict[str, Any] = {"need": OPEN, "problems": ("unknown_checkin",)}
@@ -115,7 +104,7 @@ async def hear_ending(call: ApiRequest[None, PingQuery]) -> None:
         call.path("name"),
         call.path("secret"),
         call.raw,
-        service.signal_of(call.path("ending")),
+        _signal_of(call.path("ending")),
     )
 
 
@@ -130,5 +119,11 @@ async def hear_ending_text(call: ApiRequest[None, Query]) -> None:
         call.path("name"),
         call.path("secret"),
         call.raw,
-        service.signal_of(call.path("ending")),
+        _signal_of(call.path("ending")),
     )
+
+
+def _signal_of(ending: str) -> CheckinSignal:
+    if ending == "start":
+        return "start"
+    return "success" if ending.isdecimal() and not int(ending) else "failure"

@@ -29,10 +29,7 @@ async def list_alerts(call: ApiRequest[None, Query]) -> Items[AlertView]:
     "GET", "/v1/alerts/{name}", "Show an alert", need=READ_TENANT, problems=("unknown_alert",)
 )
 async def get_alert(call: ApiRequest[None, Query]) -> AlertView:
-    row = service.find_alert(call.node, call.path("name"))
-    return service.alert_view(
-        call.node, row, service.open_incidents_by_alert(call.node).get(row.name, ())
-    )
+    return service.get_alert(call.node, call.path("name"))
 
 
 @routes.add(
@@ -48,7 +45,9 @@ async def get_alert(call: ApiRequest[None, Query]) -> AlertView:
 async def put_alert(call: ApiRequest[AlertRequest, Query]) -> AlertView:
     """An alert notifies its channels when it fires, once a day while it lasts, and when it ends.
     With `escalation`, it notifies further channels if nobody acknowledges an incident in time."""
-    return await service.put_alert(call.node, call.path("name"), call.body, only_creates(call))
+    return await service.put_alert(
+        call.node, call.path("name"), call.body, may_only_create=only_creates(call)
+    )
 
 
 @routes.add(
@@ -67,7 +66,7 @@ async def change_alert(call: ApiRequest[None, Query]) -> AlertView:
     `schedule`, `checkin` or `problem` replaces the previous one."""
     content_type = call.request.headers.get("Content-Type")
     changes = await _fields_decoder.read(call.raw, content_type, call.node.clock)
-    return await service.apply_changes(call.node, call.path("name"), changes)
+    return await service.change_alert(call.node, call.path("name"), changes)
 
 
 @routes.add(

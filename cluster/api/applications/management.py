@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-import re
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
-from cluster.machine.applications.resource_type import PinVersion
-from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.role_permissions import OPERATE_TENANT, READ_QUEUE, READ_TENANT, WORK
 from cluster.services.applications import management as service
-from cluster.services.applications import promoting
-from cluster.services.applications.contract_views import contracts_view
-from cluster.services.applications.plan import plan_deploy
-from cluster.services.applications.same_code import as_stored
-from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import Query, ReadQuery
 from quorate.wire import applications as wire
@@ -37,7 +29,7 @@ async def list_apps(call: ApiRequest[None, NamesQuery]) -> Page[wire.AppView]:
 
 @routes.add("GET", APP_PATH, "Show an application with its versions", need=READ_TENANT)
 async def get_app(call: ApiRequest[None, ReadQuery]) -> wire.AppView:
-    return await service.application_view(call.node, call.path("name"))
+    return await service.get_app(call.node, call.path("name"))
 
 
 class ContractsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
@@ -52,10 +44,7 @@ class ContractsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 )  # fmt: skip
 async def get_contracts(call: ApiRequest[None, ContractsQuery]) -> wire.ContractsView:
     """A key that is limited to some queues gets only the tasks of those queues."""
-    service.require_visible_task(call.node, call.path("name"))
-    return await contracts_view(
-        call.node, service.find_version(call.node, call.path("name"), call.query.version)
-    )
+    return await service.get_contracts(call.node, call.path("name"), call.query.version)
 
 
 @routes.add(
@@ -66,7 +55,7 @@ async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wir
     """A worker sends this before it registers, and then registers with the label `quorate.version`.
     Until the first deploy, the newest version with a worker is current.
     Repeating the request changes nothing."""
-    return await service.announce_version(call.node, _own_name(call), call.body)
+    return await service.announce_version(call.node, call.path("name"), call.body)
 
 
 @routes.add(
@@ -76,8 +65,7 @@ async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wir
 async def plan_version(call: ApiRequest[wire.VersionRequest, Query]) -> wire.DeployPlanView:
     """Nothing is changed. `quorate apps plan` also checks the arguments of the jobs in `lanes`, and
     replays durable functions."""
-    name = _own_name(call)
-    return await plan_deploy(call.node, name, as_stored(call.node, name, call.body))
+    return await service.plan_version(call.node, call.path("name"), call.body)
 
 
 @routes.add(
@@ -88,7 +76,7 @@ async def deploy_release(call: ApiRequest[wire.DeployRequest, Query]) -> wire.Ap
     """From the first deploy on, workers no longer change the application's definitions. Deploying
     an earlier release retires the later ones. This request does not check stored work:
     `quorate apps deploy` runs the plan first. Repeating the request changes nothing."""
-    return await service.deploy_release(call.node, call.path("name"), _own_name(call), call.body)
+    return await service.deploy_release(call.node, call.path("name"), call.body)
 
 
 @routes.add(
@@ -104,10 +92,7 @@ async def promote_release(call: ApiRequest[wire.PromoteRequest, Query]) -> wire.
     work that does not fit is listed in `unfit`, and waits. If a stored run would skip a new step,
     the answer is `conflict` unless `accept` has `skipped:WORKFLOW`. Repeating a successful request
     changes nothing."""
-    async with call.node.registry.deployments.lock:
-        return await promoting.promote(
-            call.node, service.find_application(call.node, call.path("name")), call.body
-        )
+    return await service.promote_release(call.node, call.path("name"), call.body)
 
 
 @routes.add(
@@ -129,10 +114,7 @@ async def retire_release(call: ApiRequest[wire.RetireRequest, Query]) -> wire.Ap
 )
 async def pin_version(call: ApiRequest[wire.PinRequest, Query]) -> wire.AppView:
     """Workers of other versions still run the submitted jobs that they can."""
-    found = service.find_version(call.node, call.path("name"), call.body.version)
-    return await service.pin(
-        call.node, call.path("name"), PinVersion(found.application, found.name)
-    )
+    return await service.pin_version(call.node, call.path("name"), call.body.version)
 
 
 @routes.add(
@@ -140,11 +122,7 @@ async def pin_version(call: ApiRequest[wire.PinRequest, Query]) -> wire.AppView:
     need=OPERATE_TENANT, problems=("conflict",), answer=wire.AppView, status=200,
 )  # fmt: skip
 async def unpin_version(call: ApiRequest[None, Query]) -> wire.AppView:
-    return await service.pin(
-        call.node,
-        call.path("name"),
-        PinVersion(service.find_application(call.node, call.path("name")).name),
-    )
+    return await service.unpin_version(call.node, call.path("name"))
 
 
 @routes.add(
@@ -153,11 +131,3 @@ async def unpin_version(call: ApiRequest[None, Query]) -> wire.AppView:
 )  # fmt: skip
 async def delete_app(call: ApiRequest[None, Query]) -> None:
     await service.delete_app(call.node, call.path("name"))
-
-
-def _own_name(call: ApiRequest[Any, Query]) -> str:
-    """Returns the name in the URL, which must lie in the caller's own namespace."""
-    name = call.path("name").removeprefix(PRINCIPAL.get().prefix)
-    if not re.match(wire.APPLICATION_NAME, name):
-        raise validation_error("/name", f"an application's name has {wire.APPLICATION_NAME_RULE}")
-    return name

@@ -26,6 +26,7 @@ from cluster.actors.storage.room_gate import IS_FROM_JOB
 from cluster.api.auth.api_keys_from_unapplied_log import UnappliedKeys, keys_changed_error
 from cluster.api.auth.payload_redaction import without_payloads
 from cluster.api.auth.sending_job import require_job, sending_job, source_tenant
+from cluster.api.http.api_key_headers import request_api_key
 from cluster.api.http.caller_address import CALLER_HEADER, caller_address
 from cluster.api.http.consistency import read_barrier
 from cluster.api.http.endpoint_framework import Endpoint, EndpointHandler
@@ -47,7 +48,6 @@ from cluster.services.access.principals import (
     Principal,
     for_job_of,
     hash_secret,
-    request_api_key,
 )
 from cluster.services.access.queue_scope import require_schedule_access
 from cluster.services.access.quota_enforcement import SubmissionQuotas

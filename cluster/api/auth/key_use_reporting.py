@@ -17,12 +17,13 @@ import msgspec
 from aiohttp import web
 
 from cluster.actors.node_parts import NodeParts
+from cluster.api.http.api_key_headers import KEY_HEADER
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import NODE_PARTS, ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
 from cluster.machine import cells
 from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
-from cluster.services.access.principals import KEY_HEADER, PRINCIPAL, Keyring
+from cluster.services.access.principals import PRINCIPAL, Keyring
 from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import NODE
 from cluster.services.base.errors import ProblemError, no_leader

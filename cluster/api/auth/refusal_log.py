@@ -8,7 +8,8 @@ import re
 
 from aiohttp import web
 
-from cluster.services.access.principals import KEY_PREFIX, request_api_key
+from cluster.api.http.api_key_headers import request_api_key
+from cluster.services.access.principals import KEY_PREFIX
 
 log = logging.getLogger("quorate.access")
 

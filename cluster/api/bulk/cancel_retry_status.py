@@ -60,5 +60,5 @@ async def status_jobs(call: ApiRequest[StatusRequest, ReadQuery]) -> StatusAnswe
         call.body,
         call.query,
         peer_statuses(call),
-        call.request.headers.get(PREFER_HEADER) == WITH_JOBS,
+        wants_jobs=call.request.headers.get(PREFER_HEADER) == WITH_JOBS,
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from heapq import nlargest
 from typing import Annotated
 
 from msgspec import Meta
@@ -37,5 +36,4 @@ async def count_jobs(call: ApiRequest[None, FailuresQuery]) -> CountAnswer:
 async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
     """The largest groups come first. Jobs that only wait for a free slot or for a limit are not
     listed, because they start without intervention."""
-    blocked = await service.find_held_jobs(call.node)
-    return HeldAnswer(nlargest(call.query.limit, blocked, key=lambda held: held.ready))
+    return await service.largest_held_groups(call.node, call.query.limit)

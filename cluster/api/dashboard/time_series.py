@@ -10,10 +10,10 @@ import msgspec
 from msgspec import Struct
 
 from cluster.actors.node_parts import NodeParts
+from cluster.api.http.api_key_headers import KEY_HEADERS
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
 from cluster.projections.time_series import MINUTE_MS, STEP_MS, Point, PointRingBuffer
-from cluster.services.access.principals import KEY_HEADERS
 from cluster.services.access.role_permissions import READ
 from cluster.services.base.parameters import ClusterQuery
 from cluster.services.base.times import time_field

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
-from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.role_permissions import ANSWER_QUEUE, OPEN
 from cluster.services.base.parameters import Query, ReadQuery
 from cluster.services.durable import questions as service
@@ -23,7 +22,7 @@ async def list_questions(call: ApiRequest[None, QuestionsQuery]) -> Page[wire.Qu
 
 @routes.add("GET", "/v1/questions/{question_id}", "Show a question", need=ANSWER_QUEUE)
 async def get_question(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
-    return service.question_view(service.find_question(call.node, call.path("question_id")))
+    return service.get_question(call.node, call.path("question_id"))
 
 
 @routes.add(
@@ -36,12 +35,7 @@ async def get_question(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
 async def answer_question(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The function resumes at once. A second answer is rejected with an error that says who
     answered first."""
-    return await service.record_answer(
-        call.node,
-        call.body,
-        service.find_question(call.node, call.path("question_id")),
-        PRINCIPAL.get().label or "somebody without a key",
-    )
+    return await service.answer_question(call.node, call.path("question_id"), call.body)
 
 
 LINK: dict[str, Any] = {"path": "/v1/answers/{link}", "need": OPEN}
@@ -49,9 +43,7 @@ LINK: dict[str, Any] = {"path": "/v1/answers/{link}", "need": OPEN}
 
 @routes.add("GET", summary="Show a question by its link", **LINK)
 async def get_linked(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
-    return service.without_private_fields(
-        service.question_view(service.question_of_link(call.node, call.path("link")))
-    )
+    return service.get_linked(call.node, call.path("link"))
 
 
 @routes.add(

@@ -1,7 +1,7 @@
 """Accepts client connections and handles the requests of fast connections.
 
 The acceptor submits the jobs that a fast connection has read, and builds the response from the same
-parts as `job_routes.submit_job`. It passes every unusual request to the ordinary server (aiohttp).
+parts as `single_jobs.submit_job`. It passes every unusual request to the ordinary server (aiohttp).
 `NewConnection` rejects connections when the node is almost out of file descriptors.
 """
 
@@ -62,7 +62,7 @@ from cluster.api.http.minimal_http import (
 )
 from cluster.api.http.tls import ServerCertificate
 from cluster.api.http.turn_limit import TurnLimit
-from cluster.api.jobs.batch_submission import accepted_response
+from cluster.api.jobs.batch_responses import accepted_response, unique_keys_response
 from cluster.history import HistoryError
 from cluster.machine import views
 from cluster.machine.command_results import Rejected, Submitted
@@ -78,8 +78,7 @@ from cluster.services.base.errors import (
     problem_from_rejection,
 )
 from cluster.services.jobs.admission import capacity_error
-from cluster.services.jobs.batch_submission import unique_keys_response
-from cluster.services.jobs.lookup_and_listing import find_job, job_response, public_id_of
+from cluster.services.jobs.lookup_and_listing import describe_job, find_job, public_id_of
 from cluster.services.jobs.submission import submitted_ids, unique_conflict
 from cluster.services.nodes.health import failing_checks
 
@@ -418,7 +417,7 @@ class Acceptor:
             reply(self._error_response(error))
 
     def _render(self, status: bytes, view: views.JobView) -> bytes:
-        shown = job_response(self._node, view)
+        shown = describe_job(self._node, view)
         if public_id := public_id_of(self._node, view.id):
             shown = replace(shown, public_id=public_id)
         return self._job_response(status, view.id, encode_json(shown))

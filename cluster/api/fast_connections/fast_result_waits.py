@@ -1,6 +1,6 @@
 """Answers `GET /v1/jobs/{id}?wait=` on a fast connection, which is how `result()` waits.
 
-The answer is that of `jobs.job_routes.get_job`. A request that needs anything more, such as a
+The answer is that of `jobs.single_jobs.get_job`. A request that needs anything more, such as a
 refusal or the history on disk, is left to the ordinary server.
 """
 
@@ -20,7 +20,7 @@ from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.services.access.role_permissions import READ_QUEUE
 from cluster.services.base.decoding import encode_json
-from cluster.services.jobs.lookup_and_listing import DEFERRED_COMMIT_S, find_in_memory, job_response
+from cluster.services.jobs.lookup_and_listing import DEFERRED_COMMIT_S, describe_job, find_in_memory
 
 log = logging.getLogger("quorate.api")
 
@@ -125,7 +125,7 @@ class JobLongPolls:
         ):
             return None
         PRINCIPAL.set(principal)
-        body = decrypt_payload(node, encode_json(job_response(node, view)))
+        body = decrypt_payload(node, encode_json(describe_job(node, view)))
         raft = node.raft
         headers = common_headers(raft.applied_index, raft.leader_http)
         if version := wait_reasons.version(raft.state, request.job_id):

@@ -1,7 +1,7 @@
 """Encodes the answer to `POST /v1/jobs` on a fast connection.
 
 Most fields of a new job are null or come from its spec, so their JSON is encoded once. The bytes
-equal those of `job_rendering.render_job`, which is the reference.
+equal those of `jobs.rendering.render_job`, which is the reference.
 """
 
 from __future__ import annotations

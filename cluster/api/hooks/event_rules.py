@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated, Any
 
 import msgspec
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
-from cluster.machine.event_rules import event_rule_table
-from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
-from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import Query, ReadQuery
 from cluster.services.hooks import event_rules as service
@@ -31,17 +27,12 @@ ITEM_ROUTE: dict[str, Any] = {"path": "/v1/rules/{name}", "path_parameters": {"n
 
 @routes.add("GET", "/v1/rules", "List the rules by name", need=READ_TENANT)
 async def list_rules(call: ApiRequest[None, NamesQuery]) -> Page[RuleView]:
-    node = call.node
-    return await page_of_rows(
-        call.node, call.query, event_rule_table(node.raft.state), partial(service.rule_view, node)
-    )
+    return await service.list_rules(call.node, call.query)
 
 
 @routes.add("GET", summary="Show a rule", need=READ_TENANT, **ITEM_ROUTE)
 async def get_rule(call: ApiRequest[None, ReadQuery]) -> RuleView:
-    return service.rule_view(
-        call.node, named_row(call.path("name"), event_rule_table(call.node.raft.state))
-    )
+    return service.get_rule(call.node, call.path("name"))
 
 
 @routes.add(
@@ -54,11 +45,9 @@ async def get_rule(call: ApiRequest[None, ReadQuery]) -> RuleView:
 async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
-    return await service.put_rule(
-        call.node, call.path("name"), with_tenant(call.path("name")), call.body
-    )
+    return await service.put_rule(call.node, call.path("name"), call.body)
 
 
 @routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def delete_rule(call: ApiRequest[None, Query]) -> None:
-    await service.delete_rule(call.node, with_tenant(call.path("name")))
+    await service.delete_rule(call.node, call.path("name"))

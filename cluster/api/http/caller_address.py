@@ -11,9 +11,9 @@ from functools import lru_cache
 from aiohttp import web
 from multidict import CIMultiDict
 
+from cluster.api.http.api_key_headers import request_api_key
 from cluster.machine import views
 from cluster.machine.state import State
-from cluster.services.access.principals import request_api_key
 
 CALLER_HEADER = "X-Quorate-Caller"
 

@@ -17,10 +17,10 @@ from aiohttp import web
 from yarl import URL
 
 from cluster.actors.node_parts import NodeParts
+from cluster.api.http.api_key_headers import KEY_HEADERS
 from cluster.api.http.endpoint_framework import respond
 from cluster.consensus import PeerStatus
 from cluster.history.transfer.gaps import subtract_ranges
-from cluster.services.access.principals import KEY_HEADERS
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import NotInLocalHistoryError, ProblemError, outcome_unknown
 from cluster.startup.consensus_settings import api_url

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -15,16 +17,13 @@ from cluster.api.http.submission_keys import (
     FROM_JOB,
     IDEMPOTENCY_KEY,
     KEY_TTL,
-    key_reader,
     request_key,
 )
-from cluster.api.schedules import management as schedule_routes
+from cluster.api.schedules.management import create_once
 from cluster.api.undo import UNDO, UNDO_REQUEST_HEADER, open_undo_if_requested, undo_headers
 from cluster.history import HistoryError
-from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Submitted
 from cluster.machine.jobs import wait_reasons
-from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import (
     READ_QUEUE,
     READ_QUEUE_PAYLOADS,
@@ -39,19 +38,15 @@ from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import JobsQuery, Query, WaitQuery
 from cluster.services.jobs import single_jobs as service
 from cluster.services.jobs.lookup_and_listing import (
-    fetch_job_response,
-    find_job,
-    job_response,
+    describe_job,
+    find_and_describe_job,
     public_id_of,
-    require_visible,
 )
-from cluster.services.jobs.shard_placement import Shards
 from cluster.services.jobs.submission import (
     submitted_ids,
     unique_conflict,
 )
-from cluster.services.jobs.submission_warnings import payload_warnings, warnings_of
-from cluster.services.jobs.tenant_placement import placed
+from cluster.services.schedules.request_to_plan import schedule_request
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.jobs import JobRequest
@@ -81,15 +76,12 @@ routes = Routes("jobs")
 )
 async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
     request, node = call.body, call.node
+    read_key = partial(request_key, call.request, call.raw, node)
     if request.schedule is not None:
-        key = request_key(call.request, call.raw, node)
-        return await schedule_routes.create_from_job(call, request, key)
-    request = placed(node, request)
-    if (shards := Shards.of(node)) is not None:
-        await shards.require_job_here(request)
-    warnings = warnings_of(node, request)
-    warnings += run_to_end(payload_warnings(node, [request]))
-    result = await service.submit_placed(call.node, key_reader(call), request, node.settings)
+        key = read_key()
+        return await create_once(node, schedule_request(request), key)
+    request, warnings = await service.checked_submission(node, request)
+    result = await service.submit_placed(node, request, read_key, node.settings)
     return await submission_response(node, result, warnings=warnings)
 
 
@@ -110,7 +102,7 @@ async def submission_response(
         headers.update(REPLAYED)
     status = 200 if result.count == 0 else 201
     try:
-        job_view = await fetch_job_response(node, job_id)
+        job_view = await find_and_describe_job(node, job_id)
     except NotInLocalHistoryError:
         raise AppliedButNotLocalError(headers["Location"], status, headers) from None
     except HistoryError:
@@ -138,8 +130,8 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
 )
 async def get_job(call: ApiRequest[None, WaitQuery]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
-    job_view = job_response(
-        call.node, await service.wait_for_job(call.node, call.query, call.while_connected, job_id)
+    job_view = describe_job(
+        call.node, await service.wait_for_job(call.node, job_id, call.query, call.while_connected)
     )
     version = wait_reasons.version(call.node.raft.state, job_id)
     return respond(job_view, 200, {"ETag": f'"{version}"'} if version else None)
@@ -166,7 +158,7 @@ async def get_result(call: ApiRequest[None, WaitQuery]) -> wire.ResultAnswer:
     need=READ_QUEUE,
 )
 async def get_timeline(call: ApiRequest[None, Query]) -> wire.Timeline:
-    return await service.get_timeline(call.node, call.path("job_id"))
+    return await service.get_timeline(call.node, parse_job_id(call.path("job_id")))
 
 
 @routes.add(
@@ -176,16 +168,14 @@ async def get_timeline(call: ApiRequest[None, Query]) -> wire.Timeline:
     need=READ_QUEUE,
 )
 async def get_public_id(call: ApiRequest[None, Query]) -> wire.PublicIdAnswer:
-    return await service.get_public_id(call.node, call.path("job_id"))
+    return await service.get_public_id(call.node, parse_job_id(call.path("job_id")))
 
 
 @routes.add(
     "GET", "/v1/jobs/{job_id}/logs", "Show the log of each attempt", need=READ_QUEUE_PAYLOADS
 )
 async def get_logs(call: ApiRequest[None, Query]) -> wire.Logs:
-    view = await find_job(call.node, parse_job_id(call.path("job_id")))
-    texts = service.log_texts(call.node, view)
-    return wire.Logs([wire.LogEntry(attempt, texts[attempt]) for attempt in sorted(texts)])
+    return await service.get_logs(call.node, parse_job_id(call.path("job_id")))
 
 
 @routes.add(
@@ -201,9 +191,6 @@ async def get_logs(call: ApiRequest[None, Query]) -> wire.Logs:
 )
 async def cancel_job(call: ApiRequest[wire.JobCancelRequest, Query]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
-    await require_visible(call.node, job_id)
-    command_type = service.cancel_command_type(clean_up=call.body.clean_up)
-    undo = await open_undo_if_requested(call, "cancel jobs", job_id)
-    command = command_type([job_id], "cancelled by a client", undo.id)
-    service.require_accepted(await propose(call.node, command))
-    return respond(await fetch_job_response(call.node, job_id), headers=undo_headers(undo))
+    open_record = partial(open_undo_if_requested, call, "cancel jobs", job_id)
+    answer, undo = await service.cancel_job(call.node, job_id, call.body, open_record)
+    return respond(answer, headers=undo_headers(undo))

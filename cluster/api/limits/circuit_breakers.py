@@ -5,13 +5,10 @@ from __future__ import annotations
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.limits.settings import subject_from_url
-from cluster.machine import views
-from cluster.machine.limits.table import LimitSubject
 from cluster.services.access.role_permissions import OPERATE, OPERATE_TENANT
 from cluster.services.base.parameters import Query
-from cluster.services.limits import settings as service
-from cluster.services.limits.settings import render_limit
-from cluster.services.tasks.settings import render_task, stored_task_name
+from cluster.services.limits.settings import set_key_breaker
+from cluster.services.tasks.settings import set_task_breaker
 from quorate.wire.limits import BreakerRequest, LimitView
 from quorate.wire.parsing.job_fields import Label, PrintableLabel
 from quorate.wire.tasks import TaskNameView
@@ -28,9 +25,7 @@ routes = Routes(
     need=OPERATE_TENANT,
 )
 async def break_task(call: ApiRequest[BreakerRequest, Query]) -> TaskNameView:
-    name = stored_task_name(call.node, call.path("name"))
-    await service.set_breaker(call.node, "task", name, "", call.body)
-    return render_task(call.node, name)
+    return await set_task_breaker(call.node, call.path("name"), call.body)
 
 
 @routes.add(
@@ -41,6 +36,4 @@ async def break_task(call: ApiRequest[BreakerRequest, Query]) -> TaskNameView:
     need=OPERATE,
 )
 async def break_key(call: ApiRequest[BreakerRequest, Query]) -> LimitView:
-    subject = subject_from_url(call)
-    await service.set_breaker(call.node, "key", subject.name, subject.value, call.body)
-    return render_limit(call.node, views.limit(call.node.raft.state, LimitSubject(*subject)))
+    return await set_key_breaker(call.node, subject_from_url(call), call.body)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from cluster.api.http.api_key_headers import request_api_key
 from cluster.api.http.endpoint_framework import ApiRequest
-from cluster.services.access.principals import request_api_key
 from quorate.wire.cluster import CELL_HEADER
 
 

@@ -1,4 +1,4 @@
-"""Parses concurrency and rate limits for queues, tasks and keys, and serves /v1/limits."""
+"""/v1/limits: the routes that show, set and pause the limits of keys."""
 
 from __future__ import annotations
 
@@ -55,7 +55,9 @@ async def list_limits(call: ApiRequest[None, PageQuery]) -> Page[LimitView]:
     need=OPERATE,
 )
 async def pause_key(call: ApiRequest[KeyPauseRequest, Query]) -> LimitView:
-    return await service.set_key_paused(call.node, subject_from_url(call), True, call.body.note)
+    return await service.set_key_paused(
+        call.node, subject_from_url(call), paused=True, note=call.body.note
+    )
 
 
 @routes.add(
@@ -66,7 +68,7 @@ async def pause_key(call: ApiRequest[KeyPauseRequest, Query]) -> LimitView:
     need=OPERATE,
 )
 async def resume_key(call: ApiRequest[Empty, Query]) -> LimitView:
-    return await service.set_key_paused(call.node, subject_from_url(call), False)
+    return await service.set_key_paused(call.node, subject_from_url(call), paused=False)
 
 
 @routes.add(
@@ -91,7 +93,7 @@ async def show_limit(call: ApiRequest[None, Query]) -> LimitView:
 )
 async def put_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     return await service.put_key_limit(
-        call.node, call.body, only_creates(call), subject_from_url(call)
+        call.node, subject_from_url(call), call.body, may_only_create=only_creates(call)
     )
 
 
@@ -104,7 +106,7 @@ async def put_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     needs_idempotency=True,
 )
 async def change_limit(call: ApiRequest[KeyLimitChange, Query]) -> LimitView:
-    return await service.change_key_limit(call.node, call.body, subject_from_url(call))
+    return await service.change_key_limit(call.node, subject_from_url(call), call.body)
 
 
 @routes.add(
@@ -142,7 +144,7 @@ async def show_value_limit(call: ApiRequest[None, Query]) -> LimitView:
 )
 async def put_value_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     return await service.put_key_limit(
-        call.node, call.body, only_creates(call), subject_from_url(call)
+        call.node, subject_from_url(call), call.body, may_only_create=only_creates(call)
     )
 
 
@@ -155,7 +157,7 @@ async def put_value_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     needs_idempotency=True,
 )
 async def change_value_limit(call: ApiRequest[KeyLimitChange, Query]) -> LimitView:
-    return await service.change_key_limit(call.node, call.body, subject_from_url(call))
+    return await service.change_key_limit(call.node, subject_from_url(call), call.body)
 
 
 @routes.add(

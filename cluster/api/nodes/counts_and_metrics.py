@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from aiohttp import web
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
-from cluster.consensus import ReadError
 from cluster.projections.lazy_prometheus_client import content_type
 from cluster.services.access.role_permissions import READ
 from cluster.services.base.parameters import Query
@@ -16,7 +13,6 @@ from cluster.services.nodes import counts_and_metrics as service
 from quorate.wire.stats import StatsAnswer
 
 routes = Routes("stats")
-CATCH_UP_MS = 500
 
 
 @routes.add("GET", "/v1/stats", "Count jobs, queues and workers", need=READ, answer=StatsAnswer)
@@ -34,10 +30,5 @@ async def get_stats(call: ApiRequest[None, Query]) -> bytes:
     local=True,
 )
 async def get_metrics(call: ApiRequest[None, Query]) -> web.Response:
-    metrics, raft = call.node.metrics, call.node.raft
-    # `caught_up` only covers the commits that this node has heard of.
-    if metrics.is_catching_up and raft.caught_up:
-        with suppress(ReadError):  # Without a quorum, a later scrape gets the totals.
-            await raft.read_index(CATCH_UP_MS)
-            metrics.is_catching_up = False
-    return web.Response(body=await metrics.rendered(), headers={"Content-Type": content_type()})
+    text = await service.render_metrics(call.node)
+    return web.Response(body=text, headers={"Content-Type": content_type()})

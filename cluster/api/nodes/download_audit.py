@@ -15,11 +15,12 @@ import msgspec
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
+from cluster.api.http.api_key_headers import KEY_HEADER
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import AUDIT_SECONDS, ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
 from cluster.machine.audit.trail import Label, NoteAct
-from cluster.services.access.principals import KEY_HEADER, Keyring
+from cluster.services.access.principals import Keyring
 from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import NODE
 from cluster.services.base.errors import ProblemError, no_leader

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import msgspec
 from aiohttp import web
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from cluster.actors.history.cluster_reads import (
     HistoryRead,
@@ -19,12 +19,11 @@ from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, READ_PATH, TRANSFER_PATH
 from cluster.history.step_journals import Buffer, slices
 from cluster.history.transfer.gaps import LogCursor
-from cluster.history.transfer.send_and_receive_thread import HistoryBusyError, RangeMissingError
 from cluster.services.access.role_permissions import NODE, RequiredPermission
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.parameters import Query
 from cluster.services.nodes import history_transfer as service
-from cluster.services.nodes.history_transfer import HistoryAnswer, HistoryReadRequest
+from cluster.services.nodes.history_transfer import HistoryAnswer
 from quorate.wire import decoders
 
 routes = Routes("cluster", cells=Cells.NODE)
@@ -43,6 +42,12 @@ class PieceQuery(Query, forbid_unknown_fields=True, frozen=True, kw_only=True):
     last_index: EntryIndex
     after_id: Annotated[int, Meta(ge=0, le=ENTRY_MAX)] = 0
     since_ms: Annotated[int, Meta(ge=0, le=ENTRY_MAX)] = 0
+
+
+class HistoryReadRequest(Struct, forbid_unknown_fields=True):
+    """`read` says what to read, in a format that is internal to the nodes."""
+
+    read: Annotated[str, Meta(max_length=1 << 20)]
 
 
 @routes.add(
@@ -67,17 +72,11 @@ async def get_history(call: ApiRequest[None, Query]) -> HistoryAnswer:
     problems=("history_lacking", "overloaded", "history_unavailable"),
 )
 async def get_piece(call: ApiRequest[None, PieceQuery]) -> web.Response:
-    query, node = call.query, call.node
+    query = call.query
     start = LogCursor(query.index, query.after_id)
-    try:
-        sealed = await node.history.exchange.next_message(
-            node.fetcher.transfer_codec(), start, query.last_index, query.since_ms
-        )
-    except RangeMissingError as error:
-        raise ProblemError("history_lacking", str(error)) from None
-    except HistoryBusyError as error:
-        raise ProblemError("overloaded", str(error)) from None
-    return _response_in_slices(sealed)
+    return _response_in_slices(
+        await service.read_chunk(call.node, start, query.last_index, query.since_ms)
+    )
 
 
 def _response_in_slices(parts: Sequence[Buffer]) -> web.Response:

@@ -44,7 +44,7 @@ async def list_members(call: ApiRequest[None, MembersQuery]) -> MembersAnswer:
     if query.wait and query.epoch == call.node.raft.members_epoch:
         async with call.while_connected():
             await call.request.app[MEMBER_CHANGES].wait_for_change(query.wait)
-    return service.members_answer(call.node)
+    return service.list_members(call.node)
 
 
 @routes.add(
@@ -59,7 +59,7 @@ async def list_members(call: ApiRequest[None, MembersQuery]) -> MembersAnswer:
 async def add_member(call: ApiRequest[MemberRequest, Query]) -> web.StreamResponse:
     """Before or after this request, start the new node with `--join`, and with members of this
     cluster as `--peers`. If the node is a learner already, this request promotes it."""
-    answer = await service.add(call.node, call.body, call.proof)
+    answer = await service.add_member(call.node, call.body, call.proof)
     location = f"/v1/cluster/members/{quote(call.body.id, safe=':')}"
     return respond(answer, 201, {"Location": location})
 

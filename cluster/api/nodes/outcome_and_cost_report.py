@@ -15,6 +15,7 @@ from cluster.services.nodes.outcome_and_cost_report import ReportQuery
 from quorate.wire.outcome_and_cost_report import ReportAnswer, ReportRow
 
 routes = Routes("stats")
+FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")
 
 
 @routes.add(
@@ -48,7 +49,7 @@ async def get_report_csv(call: ApiRequest[None, ReportQuery]) -> web.Response:
     writer.writerow([call.query.by, *ReportRow.__struct_fields__[1:]])
     for row in answer.items:
         cells = [getattr(row, name) for name in ReportRow.__struct_fields__[1:]]
-        writer.writerow([service.escape_csv_cell(row.name or ""), *cells])
+        writer.writerow([escape_csv_cell(row.name or ""), *cells])
     name = f"quorate-{call.query.by}-{call.query.span}.csv"
     return web.Response(
         text=text.getvalue(),
@@ -56,3 +57,8 @@ async def get_report_csv(call: ApiRequest[None, ReportQuery]) -> web.Response:
         charset="utf-8",
         headers={"Content-Disposition": f'attachment; filename="{name}"'},
     )
+
+
+def escape_csv_cell(text: str) -> str:
+    """Escapes a cell so that a spreadsheet does not evaluate it as a formula."""
+    return f"'{text}" if text.startswith(FORMULA_PREFIXES) else text

@@ -8,10 +8,11 @@ import aiohttp
 import msgspec
 
 from cluster.actors.node_parts import NodeParts
+from cluster.api.http.api_key_headers import KEY_HEADER
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
-from cluster.services.access.principals import KEY_HEADER, Keyring
+from cluster.services.access.principals import Keyring
 from cluster.services.access.role_permissions import NODE, RequiredPermission
 from cluster.services.base.parameters import Query
 from quorate.wire import decoders

@@ -8,8 +8,9 @@ import aiohttp
 import msgspec
 
 from cluster.actors.node_parts import NodeParts
+from cluster.api.http.api_key_headers import KEY_HEADER
 from cluster.api.nodes.health import REPORT
-from cluster.services.access.principals import KEY_HEADER, Keyring
+from cluster.services.access.principals import Keyring
 from cluster.services.problems.nodes import is_missing
 from cluster.startup.consensus_settings import api_url
 from quorate.wire import decoders

@@ -35,7 +35,7 @@ routes = Routes("jobs")
 async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
     open_record = partial(open_undo_if_requested, call, "retry jobs", job_id)
-    answer, undo = await service.retry_one(call.node, call.body, job_id, open_record)
+    answer, undo = await service.retry_job(call.node, job_id, call.body, open_record)
     return respond(answer, headers=undo_headers(undo))
 
 
@@ -58,7 +58,9 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     ),
 )
 async def clone_job(call: ApiRequest[wire.RepeatRequest, Query]) -> web.Response:
-    clone = await service.clone_one(call.node, call.path("job_id"), call.body, key_reader(call))
+    clone = await service.clone_job(
+        call.node, parse_job_id(call.path("job_id")), call.body, key_reader(call)
+    )
     if not isinstance(clone, Clone):
         return respond(clone)
     return await submission_response(

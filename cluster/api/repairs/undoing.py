@@ -7,11 +7,8 @@ from cluster.api.http.peer_statuses import peer_statuses
 from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.services.base.parameters import Query, ReadQuery
 from cluster.services.repairs import undoing as service
-from cluster.services.undo.records import is_visible_to_caller
 from quorate.wire.base import Items
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView, UndoId
-
-LISTED_MAX = 500
 
 routes = Routes("undo", {"undo_id": UndoId})
 
@@ -20,13 +17,7 @@ routes = Routes("undo", {"undo_id": UndoId})
     "GET", "/v1/undo", "List the operations that can be undone, newest first", need=READ_QUEUE
 )
 async def list_undo(call: ApiRequest[None, ReadQuery]) -> Items[UndoableView]:
-    visible = [
-        entry
-        for entry in service.undo_log_of(call.node).entries.values()
-        if entry.jobs and is_visible_to_caller(entry)
-    ]
-    log = service.undo_log_of(call.node)
-    return Items([service.undo_view(log, entry) for entry in visible[: -LISTED_MAX - 1 : -1]])
+    return service.list_undoable(call.node)
 
 
 @routes.add(

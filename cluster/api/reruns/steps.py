@@ -24,9 +24,7 @@ routes = Routes("workflows", cells=Cells.NAMED)
 async def rerun_workflow(call: ApiRequest[wire.RerunRequest, Query]) -> wire.RerunAnswer:
     """The other steps keep their results, and the run keeps its logical date. Running jobs of the
     cleared steps are cancelled, and the new jobs start when these have stopped."""
-    return await service.rerun_workflow(
-        call.node, service.find_run(call.node, call.path("workflow_id")), call.body
-    )
+    return await service.rerun_workflow(call.node, call.path("workflow_id"), call.body)
 
 
 @routes.add(

@@ -2,40 +2,27 @@
 
 from __future__ import annotations
 
-from functools import partial
-from operator import attrgetter
-
 from aiohttp import web
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, ExtraResponse, Routes, respond
-from cluster.machine import calendars
-from cluster.machine.calendars import CalendarRow
 from cluster.services.access.role_permissions import OPERATE, READ
-from cluster.services.base.errors import ProblemError
-from cluster.services.base.pagination import NamesQuery, page_by_name
+from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import Query, ReadQuery
 from cluster.services.schedules import calendars as service
-from cluster.services.schedules.date_conversion import (
-    labels_by_day_of,
-)
 from quorate.wire import calendars as wire
 from quorate.wire.base import Page
 
 routes = Routes("calendars", cells=Cells.EACH)
 
 
-def _created(row: CalendarRow) -> web.Response:
-    return respond(service.calendar_view(row), 201, {"Location": f"/v1/calendars/{row.name}"})
+def _created(view: wire.CalendarView) -> web.Response:
+    return respond(view, 201, {"Location": f"/v1/calendars/{view.name}"})
 
 
 @routes.add("GET", "/v1/calendars", "List the calendars", need=READ)
 async def list_calendars(call: ApiRequest[None, NamesQuery]) -> Page[wire.CalendarSummary]:
-    find = partial(calendars.calendars, call.node.raft.state)
-    found = await page_by_name(
-        call.node, call.query, find, attrgetter("name"), service.calendar_summary
-    )
-    return Page(*found)
+    return await service.list_calendars(call.node, call.query)
 
 
 @routes.add(
@@ -49,17 +36,7 @@ async def list_calendars(call: ApiRequest[None, NamesQuery]) -> Page[wire.Calend
     problems=("conflict",),
 )
 async def create_calendar(call: ApiRequest[wire.CalendarRequest, Query]) -> web.Response:
-    node, request = call.node, call.body
-    labels_by_day = labels_by_day_of(request.days, "/days")
-    if calendars.calendar(node.raft.state, request.name) is not None:
-        raise ProblemError(
-            "conflict", f"the calendar {request.name} exists already", pointer="/name"
-        )
-    row = await service.store_calendar(
-        node, request.name, labels_by_day, request.description, [], None
-    )
-    assert row is not None  # No version was expected, so there is no conflict.
-    return _created(row)
+    return _created(await service.create_calendar(call.node, call.body))
 
 
 @routes.add(
@@ -83,7 +60,7 @@ async def import_calendar(call: ApiRequest[wire.ImportRequest, Query]) -> wire.C
     problems=("unknown_calendar",),
 )
 async def get_calendar(call: ApiRequest[None, ReadQuery]) -> wire.CalendarView:
-    return service.calendar_view(service.find_calendar(call.node, call.path("name")))
+    return service.get_calendar(call.node, call.path("name"))
 
 
 @routes.add(
@@ -96,15 +73,8 @@ async def get_calendar(call: ApiRequest[None, ReadQuery]) -> wire.CalendarView:
     other_responses=(ExtraResponse(201, wire.CalendarView, "The calendar was created"),),
 )
 async def put_calendar(call: ApiRequest[wire.CalendarContent, Query]) -> web.StreamResponse:
-    node = call.node
-    request = service.calendar_request(call.path("name"), call.body)
-    is_new = calendars.calendar(node.raft.state, request.name) is None
-    labels_by_day = labels_by_day_of(request.days, "/days")
-    row = await service.store_calendar(
-        node, request.name, labels_by_day, request.description, [], None
-    )
-    assert row is not None  # No version was expected, so there is no conflict.
-    return _created(row) if is_new else respond(service.calendar_view(row))
+    view, is_new = await service.put_calendar(call.node, call.path("name"), call.body)
+    return _created(view) if is_new else respond(view)
 
 
 @routes.add(

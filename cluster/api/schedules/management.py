@@ -18,10 +18,14 @@ from cluster.api.http.endpoint_framework import (
 )
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, request_key
-from cluster.api.schedules.create_and_update import ETAG, IF_MATCH, checked_version, precondition_of
+from cluster.api.schedules.preconditions import (
+    ETAG,
+    IF_MATCH,
+    checked_version,
+    etag,
+    precondition_of,
+)
 from cluster.api.undo import UNDO, undo_headers
-from cluster.machine.views import ScheduleView
-from cluster.services.access.payload_redaction import require_readable_payloads
 from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.decoding import SentBodyDecoder
@@ -30,20 +34,16 @@ from cluster.services.jobs.submission import IdempotencyKey
 from cluster.services.jobs.submission_warnings import schedule_warnings
 from cluster.services.schedules import management as service
 from cluster.services.schedules.create_and_update import (
-    RequestedSchedule,
     UpdateResult,
     find,
-    patched_request,
     resume,
     update,
     with_default_failure_rule,
 )
 from cluster.services.schedules.query_parameters import SchedulesQuery
-from cluster.services.schedules.render import render_changed, render_resumed, render_schedule
-from cluster.services.schedules.request_to_plan import schedule_request
+from cluster.services.schedules.render import render_resumed, render_schedule
 from quorate.wire import schedules as wire
 from quorate.wire.base import Page
-from quorate.wire.jobs import JobRequest
 
 routes = Routes("schedules", cells=Cells.NAMED)
 
@@ -52,7 +52,6 @@ IF_NONE_MATCH = Header(
     "If-None-Match", "With `*`, the request succeeds only if no schedule has this id."
 )
 
-PAYLOAD_FIELDS = ("payload", "command", "parameters", "workflow")  # Each replaces stored payloads.
 _decode_fields: SentBodyDecoder[dict[str, Raw]] = SentBodyDecoder(
     dict[str, Raw], False, wire.ScheduleRequest
 )
@@ -70,28 +69,16 @@ _decode_fields: SentBodyDecoder[dict[str, Raw]] = SentBodyDecoder(
     problems=("conflict", "idempotency_mismatch"),
 )
 async def create_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Response:
-    return await create_as_given(call, with_default_failure_rule(call.body))
-
-
-async def create_as_given(
-    call: ApiRequest[wire.ScheduleRequest, Query], request: wire.ScheduleRequest
-) -> web.Response:
-    key = request_key(call.request, call.raw, call.node)
-    return await create_once(call.node, request, key)
-
-
-async def create_from_job(
-    call: ApiRequest[JobRequest, Query], request: JobRequest, key: IdempotencyKey
-) -> web.Response:
-    """Handles POST /v1/jobs with a `schedule` field by creating a schedule."""
-    return await create_once(call.node, schedule_request(request), key)
+    request = with_default_failure_rule(call.body)
+    return await create_once(call.node, request, request_key(call.request, call.raw, call.node))
 
 
 async def create_once(
     node: NodeParts, request: wire.ScheduleRequest, key: IdempotencyKey
 ) -> web.Response:
+    """Creates a schedule, also for the routes that submit a job or a template."""
     view, replayed = await service.create_idempotently(node, request, key)
-    headers = {"Location": f"/v1/schedules/{without_tenant(view.id)}", **service.etag(view)}
+    headers = {"Location": f"/v1/schedules/{without_tenant(view.id)}", **etag(view)}
     answer = replace(
         render_schedule(node.raft.state, view),
         warnings=schedule_warnings(node, view) or UNSET,
@@ -116,7 +103,7 @@ async def list_schedules(call: ApiRequest[None, SchedulesQuery]) -> Page[wire.Sc
 )
 async def get_schedule(call: ApiRequest[None, Query]) -> web.Response:
     view = find(call.node, call.path("schedule_id"))
-    return respond(render_schedule(call.node.raft.state, view), 200, service.etag(view))
+    return respond(render_schedule(call.node.raft.state, view), 200, etag(view))
 
 
 @routes.add(
@@ -162,31 +149,17 @@ async def change_schedule(call: ApiRequest[None, Query]) -> web.Response:
     schedule_id = call.path("schedule_id")
     content_type = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, content_type, call.node.clock)
-    for name in PAYLOAD_FIELDS:
-        if name in fields:
-            require_readable_payloads(f"/{name}")
-
-    def build(before: ScheduleView | None) -> RequestedSchedule:
-        view = before or find(call.node, schedule_id)
-        return patched_request(call.node, view, fields)
-
-    return _change_response(
-        call.node,
-        await update(call.node, schedule_id, build, precondition_of(call.request)),
-    )
+    build = service.patch_builder(call.node, schedule_id, fields)
+    stored = await update(call.node, schedule_id, build, precondition_of(call.request))
+    return _change_response(call.node, stored)
 
 
 def _change_response(node: NodeParts, stored: UpdateResult) -> web.Response:
-    headers = service.etag(stored.view)
+    headers = etag(stored.view)
     if stored.outcome == "created":
         headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
-    answer: wire.ScheduleChange = render_changed(
-        node.raft.state, stored.outcome, stored.view, stored.before
-    )
-    answer = replace(answer, warnings=schedule_warnings(node, stored.view) or UNSET)
-    if answer.changes:
-        answer = replace(answer, warning=service.revert_warning(node, stored))
-    return respond(answer, 201 if stored.outcome == "created" else 200, headers)
+    status = 201 if stored.outcome == "created" else 200
+    return respond(service.describe_change(node, stored), status, headers)
 
 
 @routes.add(
@@ -203,7 +176,7 @@ def _change_response(node: NodeParts, stored: UpdateResult) -> web.Response:
 async def delete_schedule(call: ApiRequest[None, Query]) -> web.Response:
     schedule_id = call.path("schedule_id")
     version = checked_version(call.node, call.request, schedule_id)
-    undo = await service.delete(call.node, schedule_id, version)
+    undo = await service.delete_schedule(call.node, schedule_id, version)
     return web.Response(status=204, headers=undo_headers(undo))
 
 
@@ -220,8 +193,8 @@ async def delete_schedule(call: ApiRequest[None, Query]) -> web.Response:
 async def pause_schedule(call: ApiRequest[wire.PauseRequest, Query]) -> web.Response:
     schedule_id = call.path("schedule_id")
     version = checked_version(call.node, call.request, schedule_id)
-    view = await service.pause(call.node, call.body, schedule_id, version)
-    return respond(render_schedule(call.node.raft.state, view), 200, service.etag(view))
+    view = await service.pause_schedule(call.node, schedule_id, call.body, version)
+    return respond(render_schedule(call.node.raft.state, view), 200, etag(view))
 
 
 @routes.add(
@@ -240,4 +213,4 @@ async def resume_schedule(call: ApiRequest[Empty, Query]) -> web.Response:
     version = checked_version(node, call.request, schedule_id)
     missed = await resume(node, find(node, schedule_id), version)
     view = find(node, schedule_id)
-    return respond(render_resumed(node.raft.state, view, missed), 200, service.etag(view))
+    return respond(render_resumed(node.raft.state, view, missed), 200, etag(view))

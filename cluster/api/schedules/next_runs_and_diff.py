@@ -10,7 +10,7 @@ from cluster.services.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYL
 from cluster.services.base.decoding import SentBodyDecoder
 from cluster.services.base.parameters import Query
 from cluster.services.schedules import next_runs_and_diff as service
-from cluster.services.schedules.create_and_update import find, patched_request, put_schedule_command
+from cluster.services.schedules.create_and_update import find
 from cluster.services.schedules.query_parameters import DiffQuery, NextQuery
 from quorate.wire import schedules as wire
 
@@ -54,9 +54,7 @@ async def preview_schedule(call: ApiRequest[wire.PreviewRequest, Query]) -> wire
 )
 async def diff_schedule(call: ApiRequest[None, DiffQuery]) -> wire.ScheduleDiff:
     """The body is the same as for PATCH: the fields to change, with null for fields to remove."""
-    node = call.node
-    view = find(node, call.path("schedule_id"))
+    view = find(call.node, call.path("schedule_id"))
     content_type = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, content_type, call.node.clock)
-    command = await put_schedule_command(node, patched_request(node, view, fields), view.id, view)
-    return await service.diff_of(call.node, call.query, view, command)
+    return await service.diff_schedule(call.node, view, fields, call.query)

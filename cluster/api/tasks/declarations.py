@@ -1,4 +1,4 @@
-"""Stores the options that workers declare for their tasks, and shows them."""
+"""POST /v1/tasks: workers declare the default options of their tasks."""
 
 from __future__ import annotations
 

@@ -8,13 +8,12 @@ from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates
 from cluster.api.limits.named_cell import names_cell
 from cluster.services.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.services.base.parameters import Query
-from cluster.services.queues import pause_note, set_control
 from cluster.services.tasks import settings as service
 from cluster.services.tasks.settings import TasksQuery
 from quorate.wire import tasks as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.queues import QueuePauseRequest, TaskChange
+from quorate.wire.queues import QueuePauseRequest
 
 routes = Routes("queues", {"name": Label}, cells=Cells.EACH)
 
@@ -33,7 +32,7 @@ async def list_tasks(call: ApiRequest[None, TasksQuery]) -> Page[wire.TaskNameVi
     need=READ_TENANT,
 )
 async def get_task(call: ApiRequest[None, Query]) -> wire.TaskNameView:
-    return service.render_task(call.node, service.stored_task_name(call.node, call.path("name")))
+    return service.get_task(call.node, call.path("name"))
 
 
 @routes.add(
@@ -59,7 +58,11 @@ async def forget_task_options(call: ApiRequest[None, Query]) -> None:
 )
 async def change_task(call: ApiRequest[wire.NameChange, Query]) -> wire.TaskNameView:
     return await service.change_task(
-        call.node, call.path("name"), call.body, names_cell(call), only_creates(call)
+        call.node,
+        call.path("name"),
+        call.body,
+        has_cell=names_cell(call),
+        may_only_create=only_creates(call),
     )
 
 
@@ -71,9 +74,7 @@ async def change_task(call: ApiRequest[wire.NameChange, Query]) -> wire.TaskName
     need=OPERATE_TENANT,
 )
 async def pause_task(call: ApiRequest[QueuePauseRequest, Query]) -> wire.TaskNameView:
-    name = service.stored_task_name(call.node, call.path("name"))
-    await set_control(call.node, "task", name, TaskChange(paused=True, note=pause_note(call.body)))
-    return service.render_task(call.node, name)
+    return await service.pause_task(call.node, call.path("name"), call.body)
 
 
 @routes.add(
@@ -84,6 +85,4 @@ async def pause_task(call: ApiRequest[QueuePauseRequest, Query]) -> wire.TaskNam
     need=OPERATE_TENANT,
 )
 async def resume_task(call: ApiRequest[Empty, Query]) -> wire.TaskNameView:
-    name = service.stored_task_name(call.node, call.path("name"))
-    await set_control(call.node, "task", name, TaskChange(paused=False))
-    return service.render_task(call.node, name)
+    return await service.resume_task(call.node, call.path("name"))

@@ -2,43 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 from aiohttp import web
 from msgspec import Meta
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, ExtraResponse, Routes
-from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, KEY_TTL
-from cluster.api.jobs import single_jobs
-from cluster.api.schedules import management as schedules
-from cluster.api.workflows import management as workflows_routes
-from cluster.machine.templates import (
-    TagTemplate,
-)
+from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, KEY_TTL, request_key
+from cluster.api.jobs.single_jobs import submit_job
+from cluster.api.schedules.management import create_once
+from cluster.api.workflows.management import submit_plans
 from cluster.services.access.role_permissions import (
     DEFINE_TENANT,
     OPERATE_TENANT,
     READ_TENANT,
     SUBMIT_JOBS,
 )
-from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import Query, ReadQuery
-from cluster.services.template_filling.filling import (
-    read_request,
-)
-from cluster.services.template_filling.lookup import (
-    find,
-    find_own,
-    version_of,
-)
 from cluster.services.templates import management as service
 from cluster.services.templates.management import DeleteQuery
-from cluster.services.workflows import management as workflows
+from cluster.services.workflows.management import plans_of_request
 from quorate.wire import templates as wire
 from quorate.wire.base import Page
-from quorate.wire.jobs import JobView
+from quorate.wire.jobs import JobRequest, JobView
 from quorate.wire.parsing.job_fields import Label, PrintableLabel
 from quorate.wire.schedules import ScheduleView
 from quorate.wire.workflows import WorkflowView
@@ -62,8 +50,7 @@ async def list_templates(call: ApiRequest[None, NamesQuery]) -> Page[wire.Templa
 
 @routes.add("GET", TEMPLATE_PATH, "Show a version of a template", need=READ_TENANT)
 async def get_template(call: ApiRequest[None, VersionQuery]) -> wire.TemplateView:
-    row = find(call.node, call.path("name"))
-    return service.render_template_view(call.node, row, version_of(row, call.query.version))
+    return service.get_template(call.node, call.path("name"), call.query.version)
 
 
 @routes.add(
@@ -80,9 +67,7 @@ async def get_template_history(call: ApiRequest[None, ReadQuery]) -> wire.Templa
 )  # fmt: skip
 async def put_template(call: ApiRequest[wire.TemplateRequest, Query]) -> wire.TemplateView:
     """A draft is not activated. Content that is already stored keeps its version number."""
-    return await service.put_template(
-        call.node, call.path("name"), with_tenant(call.path("name")), call.body, call.raw
-    )
+    return await service.put_template(call.node, call.path("name"), call.body, call.raw)
 
 
 @routes.add(
@@ -101,8 +86,7 @@ async def tag_template(call: ApiRequest[wire.TagRequest, Query]) -> wire.Templat
     "DELETE", f"{TEMPLATE_PATH}/tags/{{tag}}", "Remove a tag from a template", need=OPERATE_TENANT
 )
 async def untag_template(call: ApiRequest[None, Query]) -> None:
-    row = find_own(call.node, call.path("name"))
-    await service.propose_template_change(call.node, TagTemplate(row.name, call.path("tag"), 0))
+    await service.untag_template(call.node, call.path("name"), call.path("tag"))
 
 
 @routes.add(
@@ -141,17 +125,17 @@ async def preview_template(call: ApiRequest[wire.FillRequest, Query]) -> wire.Fi
     problems=("queue_full", "conflict", "idempotency_mismatch"),
 )
 async def submit_template(call: ApiRequest[wire.FillRequest, Query]) -> web.StreamResponse:
-    kind, _, filled_fields = await service.instantiate_template(
-        call.node, call.path("name"), call.body, call.raw
+    node = call.node
+    kind, request = await service.request_from_template(
+        node, call.path("name"), call.body, call.raw
     )
-    request = await read_request(call.node, kind, filled_fields)
-    inner_call: ApiRequest[Any, Query] = ApiRequest(
-        call.node, call.request, call.raw, request, call.query
-    )
-    inner_call.proof = call.proof
     if kind == "job":
-        return await single_jobs.submit_job(inner_call)
+        job_call: ApiRequest[JobRequest, Query] = ApiRequest(
+            node, call.request, call.raw, request, call.query
+        )
+        job_call.proof = call.proof
+        return await submit_job(job_call)
     if kind == "schedule":
-        return await schedules.create_as_given(inner_call, request)
-    plans = await workflows.plans_of_request(call.node, request)
-    return await workflows_routes.submit_plans(inner_call, plans)
+        return await create_once(node, request, request_key(call.request, call.raw, node))
+    plans = await plans_of_request(node, request)
+    return await submit_plans(call, request, plans)

@@ -38,6 +38,6 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> None:
     """The tenant must have no schedules and no unfinished jobs or workflows. Its finished jobs
     leave the history within minutes. Its encrypted data in backups becomes permanently unreadable
     once you also remove its line from `encryption_key_file`."""
-    await service.drop_tenant(call.node, call.path("name"))
+    await service.delete_tenant(call.node, call.path("name"))
     for connection in list(call.request.app[CONNECTIONS]):
         connection.check_api_key()

@@ -43,7 +43,7 @@ HELD_AT_ONCE = 2_000
 
 
 def to_completed_frames(frame: Done, items_max: int) -> Iterator[Completed]:
-    """Converts a row-wise `Done` frame to columnar `Completed` frames, split as in `parts`."""
+    """Converts a row-wise `Done` frame to columnar `Completed` frames, as `split_frame` does."""
     for start in range(0, len(frame.items) or 1, items_max):
         is_last = start + items_max >= len(frame.items)
         batch = frame.items[start : start + items_max]

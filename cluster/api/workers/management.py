@@ -5,6 +5,7 @@ from __future__ import annotations
 from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.services.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.services.base.parameters import Query, WorkersQuery
+from cluster.services.jobs.lookup_and_listing import parse_worker_id
 from cluster.services.workers import management as service
 from quorate.wire import workers as wire
 from quorate.wire.workers import ReleasesAnswer
@@ -19,10 +20,7 @@ async def list_workers(call: ApiRequest[None, WorkersQuery]) -> wire.WorkersAnsw
 
 @routes.add("GET", "/v1/workers/{worker_id}", "Show a worker", need=READ_QUEUE)
 async def get_worker(call: ApiRequest[None, Query]) -> wire.WorkerView:
-    view = service.find_worker(
-        call.node, service.visible_worker_id(call.node, call.path("worker_id"))
-    )
-    return service.render_worker(call.node, view)
+    return service.get_worker(call.node, parse_worker_id(call.path("worker_id")))
 
 
 @routes.add(
@@ -32,7 +30,7 @@ async def get_worker(call: ApiRequest[None, Query]) -> wire.WorkerView:
     need=LEAVE,
 )
 async def drain_worker(call: ApiRequest[Empty, Query]) -> wire.WorkerView:
-    return await service.drain_worker(call.node, call.path("worker_id"))
+    return await service.drain_worker(call.node, parse_worker_id(call.path("worker_id")))
 
 
 @routes.add(
@@ -42,7 +40,7 @@ async def drain_worker(call: ApiRequest[Empty, Query]) -> wire.WorkerView:
     need=LEAVE,
 )
 async def remove_worker(call: ApiRequest[None, Query]) -> None:
-    await service.remove_worker(call.node, call.path("worker_id"))
+    await service.remove_worker(call.node, parse_worker_id(call.path("worker_id")))
 
 
 @routes.add(

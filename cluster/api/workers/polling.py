@@ -10,17 +10,15 @@ from functools import partial
 
 from aiohttp import web
 
-from cluster.actors.workers.long_polls import is_stored_without_speaks
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.client_disconnect import on_client_disconnect
 from cluster.api.http.endpoint_framework import ApiRequest, Routes, respond
 from cluster.api.http.large_responses import until_response_fits
 from cluster.services.access.role_permissions import REPORT, WORK
+from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import Query
-from cluster.services.jobs.lookup_and_listing import public_id_of
+from cluster.services.jobs.lookup_and_listing import parse_worker_id
 from cluster.services.workers import polling as service
-from cluster.services.workers.capabilities import missing_speaks
-from cluster.services.workers.management import unknown_worker, visible_worker_id
 from quorate.wire.workers import (
     CheckpointRequest,
     CompleteRequest,
@@ -39,8 +37,6 @@ from quorate.wire.workers import (
 )
 
 routes = Routes("workers", cells=Cells.NAMED)
-# An assignment must be committed first, so a poll that did not wait would never get a job.
-POLL_SECONDS_MIN = 0.1
 
 
 @routes.add(
@@ -65,26 +61,15 @@ async def register_worker(call: ApiRequest[WorkerRequest, Query]) -> web.Respons
     cancels_on_disconnect=True,
 )
 async def poll(call: ApiRequest[PollRequest, Query]) -> PollAnswer:
-    worker_id = visible_worker_id(call.node, call.path("worker_id"))
-    row = call.node.raft.state.tables.workers.get(worker_id)
-    if row is not None and is_stored_without_speaks(row.spec.labels):
-        raise missing_speaks()  # The worker can still finish the jobs that it has.
-    try:
-        wait_s = max(call.body.wait, POLL_SECONDS_MIN)
-        on_client_disconnect(call.request, partial(call.node.polls.wake, worker_id))
-        jobs = await call.node.polls.poll(
-            worker_id,
-            call.body.max,
-            wait_s,
-            call.has_disconnected,
-            partial(until_response_fits, call),
-        )
-    except KeyError:
-        raise unknown_worker(worker_id) from None
-    if jobs:
+    worker_id = parse_worker_id(call.path("worker_id"))
+    service.require_polling_worker(call.node, worker_id)
+    on_client_disconnect(call.request, partial(call.node.polls.wake, worker_id))
+    answer = await service.poll(
+        call.node, worker_id, call.body, call.has_disconnected, partial(until_response_fits, call)
+    )
+    if answer.jobs:
         call.proof.mark_proven()  # each was assigned by a log entry, and is handed out only once
-    answers = [service.assignment_answer(job, public_id_of(call.node, job.job_id)) for job in jobs]
-    return PollAnswer(answers)
+    return answer
 
 
 @routes.add(
@@ -94,7 +79,7 @@ async def poll(call: ApiRequest[PollRequest, Query]) -> PollAnswer:
     need=REPORT,
 )
 async def heartbeat(call: ApiRequest[HeartbeatRequest, Query]) -> HeartbeatAnswer:
-    return await service.heartbeat(call.node, call.path("worker_id"), call.body)
+    return await service.heartbeat(call.node, parse_worker_id(call.path("worker_id")), call.body)
 
 
 @routes.add(
@@ -106,7 +91,7 @@ async def heartbeat(call: ApiRequest[HeartbeatRequest, Query]) -> HeartbeatAnswe
     problems=("stale_attempt",),
 )
 async def complete(call: ApiRequest[CompleteRequest, Query]) -> None:
-    await service.complete(call.node, call.path("job_id"), call.body)
+    await service.complete(call.node, parse_job_id(call.path("job_id")), call.body)
 
 
 @routes.add(
@@ -118,7 +103,7 @@ async def complete(call: ApiRequest[CompleteRequest, Query]) -> None:
     problems=("stale_attempt",),
 )
 async def fail(call: ApiRequest[FailRequest, Query]) -> None:
-    await service.fail(call.node, call.path("job_id"), call.body)
+    await service.fail(call.node, parse_job_id(call.path("job_id")), call.body)
 
 
 @routes.add(
@@ -129,7 +114,7 @@ async def fail(call: ApiRequest[FailRequest, Query]) -> None:
     problems=("stale_attempt",),
 )
 async def progress(call: ApiRequest[ProgressRequest, Query]) -> None:
-    service.progress(call.node, call.path("job_id"), call.body)
+    service.progress(call.node, parse_job_id(call.path("job_id")), call.body)
 
 
 @routes.add(
@@ -151,7 +136,7 @@ async def checkpoint(call: ApiRequest[CheckpointRequest, Query]) -> None:
     problems=("stale_attempt",),
 )
 async def add_log(call: ApiRequest[LogRequest, Query]) -> None:
-    service.add_log(call.node, call.path("job_id"), call.body)
+    service.add_log(call.node, parse_job_id(call.path("job_id")), call.body)
 
 
 @routes.add(
@@ -162,7 +147,7 @@ async def add_log(call: ApiRequest[LogRequest, Query]) -> None:
     problems=("stale_attempt",),
 )
 async def add_pieces(call: ApiRequest[PiecesRequest, Query]) -> PiecesAnswer:
-    return service.add_pieces(call.node, call.path("job_id"), call.body)
+    return service.add_pieces(call.node, parse_job_id(call.path("job_id")), call.body)
 
 
 @routes.add(
@@ -173,4 +158,4 @@ async def add_pieces(call: ApiRequest[PiecesRequest, Query]) -> PiecesAnswer:
     problems=("stale_attempt",),
 )
 async def release(call: ApiRequest[ReleaseRequest, Query]) -> None:
-    await service.release(call.node, call.path("job_id"), call.body)
+    await service.release(call.node, parse_job_id(call.path("job_id")), call.body)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import REPORT
+from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import Query
 from cluster.services.workers import wait_reports_for_deadlocks as service
 from quorate.wire.workers import WaitsRequest
@@ -20,4 +21,4 @@ routes = Routes("workers")
     problems=("stale_attempt", "lock_circle", "too_many_waiting"),
 )
 async def tell_wait(call: ApiRequest[WaitsRequest, Query]) -> None:
-    await service.tell_wait(call.node, call.path("job_id"), call.body)
+    await service.report_wait(call.node, parse_job_id(call.path("job_id")), call.body)

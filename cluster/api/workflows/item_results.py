@@ -1,5 +1,4 @@
-"""Reads the results of a map step's items: from the workflow, or as the jobs with the step's
-tag."""
+"""GET /v1/workflows/{workflow_id}/results: lists the results of a map step's items."""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from aiohttp import web
 
 from cluster.api.http.cell_coverage import Cells
@@ -9,8 +11,6 @@ from cluster.api.http.endpoint_framework import ApiRequest, Empty, ExtraResponse
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.submission_keys import FROM_JOB, IDEMPOTENCY_KEY, KEY_TTL, key_reader
 from cluster.machine.workflows.commands import (
-    CancelWorkflow,
-    PauseWorkflow,
     StepPlan,
 )
 from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
@@ -39,13 +39,13 @@ routes = Routes("workflows", cells=Cells.NAMED)
 )
 async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.Response:
     plans = await service.plans_of_request(call.node, call.body)
-    return await submit_plans(call, plans_with_rule(plans, DEFAULT_RULE))
+    return await submit_plans(call, call.body, plans_with_rule(plans, DEFAULT_RULE))
 
 
 async def submit_plans(
-    call: ApiRequest[wire.WorkflowRequest, Query], plans: tuple[StepPlan, ...]
+    call: ApiRequest[Any, Query], request: wire.WorkflowRequest, plans: tuple[StepPlan, ...]
 ) -> web.Response:
-    submitted = await service.submit_workflow_plans(call.node, call.body, key_reader(call), plans)
+    submitted = await service.submit_workflow_plans(call.node, request, key_reader(call), plans)
     headers = {"Location": f"/v1/workflows/{submitted.result.first}"}
     if submitted.result.replayed:
         headers.update(REPLAYED)
@@ -78,10 +78,7 @@ async def get_workflow(call: ApiRequest[None, WorkflowQuery]) -> wire.WorkflowVi
     problems=("conflict",),
 )
 async def cancel_workflow(call: ApiRequest[Empty, Query]) -> wire.WorkflowView:
-    view = service.find_workflow(call.node, call.path("workflow_id"))
-    return await service.propose_change(
-        call.node, view.id, CancelWorkflow(view.id, "cancelled by a client")
-    )
+    return await service.cancel_workflow(call.node, call.path("workflow_id"))
 
 
 @routes.add(
@@ -104,8 +101,7 @@ async def retry_workflow(call: ApiRequest[wire.WorkflowRetryRequest, Query]) -> 
     problems=("conflict",),
 )
 async def pause_workflow(call: ApiRequest[Empty, Query]) -> wire.WorkflowView:
-    view = service.find_workflow(call.node, call.path("workflow_id"))
-    return await service.propose_change(call.node, view.id, PauseWorkflow(view.id))
+    return await service.pause_workflow(call.node, call.path("workflow_id"))
 
 
 @routes.add(
@@ -116,5 +112,4 @@ async def pause_workflow(call: ApiRequest[Empty, Query]) -> wire.WorkflowView:
     problems=("conflict",),
 )
 async def resume_workflow(call: ApiRequest[Empty, Query]) -> wire.WorkflowView:
-    view = service.find_workflow(call.node, call.path("workflow_id"))
-    return await service.propose_change(call.node, view.id, PauseWorkflow(view.id, paused=False))
+    return await service.resume_workflow(call.node, call.path("workflow_id"))

@@ -1,7 +1,7 @@
 """Deletes a tenant's keys and settings, so that a later tenant of that name starts empty.
 
 The tenant's jobs, schedules and workflows have already ended; see
-`api/access/tenant_encryption_and_deletion`.
+`services/tenants/encryption_and_deletion`.
 """
 
 from __future__ import annotations

@@ -9,14 +9,17 @@ from datetime import UTC, datetime
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.machine import views
+from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import (
     AddKey,
     Key,
     OpenAccess,
+    RevokeKey,
     RotateKey,
 )
 from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.command_results import Rejected
+from cluster.machine.state import State
 from cluster.services.access.principals import (
     PRINCIPAL,
     SECRET_BYTES,
@@ -41,6 +44,7 @@ from cluster.services.base.name_validation import check_label, validation_error
 from cluster.services.base.pagination import collect_in_slices
 from cluster.services.base.times import time_field, to_ms
 from quorate.wire.api_keys import (
+    AccessView,
     FurtherKey,
     InitRequest,
     KeyRequest,
@@ -61,7 +65,7 @@ def _fields(node: NodeParts, row: Key) -> dict[str, object]:
         "name": row.name,
         "role": row.role,
         "tenant": row.tenant or None,
-        "queues": queues_without_prefix(row),
+        "queues": _queues_without_prefix(row),
         "payloads": row.sees_payloads,
         "answers": "answer" in rights_of(row),
         "created_at": time_field(row.created_ms),
@@ -74,7 +78,7 @@ def _fields(node: NodeParts, row: Key) -> dict[str, object]:
     }
 
 
-def new_key_answer(node: NodeParts, key_id: str, secret: ApiKeySecret) -> FurtherKey:
+def new_key_view(node: NodeParts, key_id: str, secret: ApiKeySecret) -> FurtherKey:
     row = views.keys(node.raft.state).find(key_id)
     if row is None:
         raise problem_from_rejection(
@@ -83,7 +87,7 @@ def new_key_answer(node: NodeParts, key_id: str, secret: ApiKeySecret) -> Furthe
     return FurtherKey(**_fields(node, row), key=secret.text)  # type: ignore[arg-type]
 
 
-def queues_without_prefix(row: Key) -> tuple[str, ...]:
+def _queues_without_prefix(row: Key) -> tuple[str, ...]:
     prefix = prefix_for_tenant(row.tenant)
     return tuple(queue.removeprefix(prefix) for queue in row.queues if queue != f"{prefix}*")
 
@@ -105,7 +109,7 @@ def _caller_manages(row: Key) -> bool:
     return PRINCIPAL.get().tenant in ("", row.tenant)
 
 
-def require_key(node: NodeParts, key_id: str) -> Key:
+def _require_key(node: NodeParts, key_id: str) -> Key:
     row = views.keys(node.raft.state).find(key_id)
     if row is None or not _caller_manages(row):
         raise problem_from_rejection(Rejected.UNKNOWN_KEY)
@@ -120,9 +124,30 @@ def require_access_control(node: NodeParts) -> None:
         )
 
 
+def access_view(node: NodeParts, state: State, allowed_routes: tuple[str, ...]) -> AccessView:
+    """Describes the caller's key. `state` is the state that has authenticated the caller."""
+    principal = PRINCIPAL.get()
+    row = views.keys(state).find(principal.id)
+    return AccessView(
+        enabled=views.access_activation(state) is not None,
+        key_id=row.id if row else None,
+        name=row.name if row else None,
+        role=row.role if row else None,
+        tenant=row.tenant or None if row else None,
+        queues=_queues_without_prefix(row) if row else (),
+        payloads="read" in principal.rights and principal.sees_payloads,
+        expires_at=time_field(row.expires_ms) if row else None,
+        sign_on=tuple(sorted(row.name for row in access_views.sign_ons(node.raft.state).rows())),
+        is_session=row is not None and row.is_session,
+        routes=allowed_routes,
+    )
+
+
 async def enable_access(
     node: NodeParts, request: InitRequest, drain_workers: Callable[[set[int]], Awaitable[None]]
 ) -> NewKey:
+    """Turns access control on, and returns the first admin key. `drain_workers` gets the ids of the
+    workers, which have no key yet."""
     secret = new_secret(key_id := new_key_id())
     first = Key(
         key_id, secret.digest, "admin", check_label(request.name, "/name"), sees_payloads=True
@@ -137,7 +162,7 @@ async def enable_access(
     workers = [*views.workers(node.raft.state, 0, views.worker_count(node.raft.state))]
     await drain_workers({view.id for view in workers})
     return NewKey(
-        **_fields(node, require_key(node, key_id)),  # type: ignore[arg-type]
+        **_fields(node, _require_key(node, key_id)),  # type: ignore[arg-type]
         key=secret.text,
         workers=tuple(f"w{view.id} {view.spec.name}" for view in workers[:WORKERS_NAMED_MAX]),
     )
@@ -189,12 +214,12 @@ async def create_key(node: NodeParts, request: KeyRequest) -> FurtherKey:
         may_answer=request.answers,
     )
     await propose(node, AddKey(key))
-    return new_key_answer(node, key_id, secret)
+    return new_key_view(node, key_id, secret)
 
 
-async def rotate_key(node: NodeParts, given_key_id: str, request: RotateRequest) -> FurtherKey:
-    row, now_ms = require_key(node, given_key_id), node.clock.now_ms()
-    key_id, until_ms = row.id, now_ms + to_ms(request.overlap_seconds)
+async def rotate_key(node: NodeParts, key_id: str, request: RotateRequest) -> FurtherKey:
+    row, now_ms = _require_key(node, key_id), node.clock.now_ms()
+    until_ms = now_ms + to_ms(request.overlap_seconds)
     if row.old_until_ms > now_ms and until_ms > now_ms:
         until = f"{datetime.fromtimestamp(row.old_until_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
         raise ProblemError(
@@ -205,7 +230,11 @@ async def rotate_key(node: NodeParts, given_key_id: str, request: RotateRequest)
         )
     secret = new_secret(key_id)
     await propose(node, RotateKey(key_id, secret.digest, until_ms))
-    return new_key_answer(node, key_id, secret)
+    return new_key_view(node, key_id, secret)
+
+
+async def revoke_key(node: NodeParts, key_id: str) -> None:
+    await propose(node, RevokeKey(_require_key(node, key_id).id))
 
 
 def already_enabled_error() -> ProblemError:

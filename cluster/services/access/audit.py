@@ -60,7 +60,7 @@ class AuditAnswer(Struct):
     next_cursor: str | None
 
 
-def _entry_response(node: NodeParts, entry: Entry, *, in_chain: bool = True) -> AuditEntryAnswer:
+def _entry_view(node: NodeParts, entry: Entry, *, in_chain: bool = True) -> AuditEntryAnswer:
     definition = access_views.audit_definition(node.raft.state, entry.number)
     return AuditEntryAnswer(
         entry.number if in_chain else None,
@@ -88,7 +88,7 @@ async def get_audit(node: NodeParts, query: AuditQuery) -> AuditAnswer:
             )
         tenant_entries, next_cursor = await tenant_page(node, tenant, limit, cursor)
         return AuditAnswer(
-            [_entry_response(node, entry, in_chain=False) for entry in tenant_entries],
+            [_entry_view(node, entry, in_chain=False) for entry in tenant_entries],
             next_cursor,
         )
     before = parse_cursor(cursor, b"i", int) if cursor else 0
@@ -97,7 +97,7 @@ async def get_audit(node: NodeParts, query: AuditQuery) -> AuditAnswer:
         found = await signed_page(node, signers, limit + 1, before)
     else:
         found = views.audit(node.raft.state).newest(before, limit + 1)
-    shown = [_entry_response(node, entry) for entry in found[:limit]]
+    shown = [_entry_view(node, entry) for entry in found[:limit]]
     more = len(found) > limit
     return AuditAnswer(shown, make_cursor(b"i%d" % found[limit - 1].number) if more else None)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from contextvars import ContextVar
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
@@ -21,14 +21,11 @@ from cluster.machine.access.role_types import Role
 from cluster.machine.access.views import has_tenants, is_tenant
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.services.access.role_permissions import ROLES, AccessRight, RequiredPermission
-from quorate.wire.cluster import TENANT_HEADER
 
 if TYPE_CHECKING:
     from cluster.clock import Clock
     from cluster.machine.state import State
 
-KEY_HEADER = "X-Quorate-Key"  # For deployments in which a proxy uses Authorization.
-KEY_HEADERS = ("Authorization", KEY_HEADER, TENANT_HEADER)
 KEY_PREFIX, NODE_PREFIX = "qrt_", "qrn_"
 SECRET_BYTES = 32
 CACHED_PRINCIPALS_MAX = 10_000
@@ -141,15 +138,6 @@ def key_id_of(credential: str) -> str:
 def hash_secret(secret: str) -> bytes:
     """Hashes a key's secret. A fast hash is enough, because 256 random bits cannot be guessed."""
     return hashlib.sha256(secret.encode()).digest()
-
-
-def request_api_key(headers: Mapping[str, str]) -> str:
-    """Returns the request's API key, or "" if it has none. Other values of Authorization are
-    ignored, because they may be meant for a proxy."""
-    scheme, _, rest = headers.get("Authorization", "").partition(" ")
-    if scheme.lower() == "bearer" and (token := rest.strip()).startswith((KEY_PREFIX, NODE_PREFIX)):
-        return token
-    return headers.get(KEY_HEADER, "").strip()
 
 
 def within_tenant(principal: Principal, tenant: str) -> Principal:

@@ -8,6 +8,7 @@ from users' text.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from msgspec import UNSET
 
@@ -28,9 +29,8 @@ from cluster.machine.state import State
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.services.access.proposing import propose
-from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection
-from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import collect_in_slices
 from cluster.services.base.times import time_field
@@ -43,6 +43,7 @@ from quorate.wire.parsing.stored_secret_references import (
 )
 from quorate.wire.secrets import (
     ALL_TASKS,
+    JobSecretsAnswer,
     JobSecretsRequest,
     SecretRequest,
     SecretView,
@@ -51,14 +52,46 @@ from quorate.wire.secrets import (
 TENANT = re.compile(r"([a-z0-9][a-z0-9_-]{0,39})\..")
 
 
-def _answer(node: NodeParts, row: Secret) -> SecretView:
+def _secret_view(node: NodeParts, row: Secret) -> SecretView:
     name, tasks = without_tenant(row.name), tasks_bound_to(node.raft.state, row.name)
     return SecretView(
         name, time_field(row.changed_ms), list((ALL_TASKS,) if tasks is None else tasks)
     )
 
 
-def seal_secret(encryption: Encryption, name: str, value: str) -> bytes:
+async def list_secrets(node: NodeParts) -> Items[SecretView]:
+    prefix = PRINCIPAL.get().prefix
+    rows = list(access_views.secrets(node.raft.state).rows())
+    answers = (_secret_view(node, row) for row in rows if row.name.startswith(prefix))
+    return Items[SecretView](await collect_in_slices(node, answers))
+
+
+async def put_secret(
+    node: NodeParts,
+    name: str,
+    request: SecretRequest,
+    encryption: Encryption,
+    require_secure_connection: Callable[[], None],
+) -> SecretView:
+    """Creates or changes a secret. Only a request with a value needs a secure connection."""
+    stored_name = _stored_name(name)
+    box = b""
+    if request.value is not UNSET:
+        require_secure_connection()
+        box = _seal(encryption, stored_name, request.value)
+    return await _store_secret(node, request, stored_name, box)
+
+
+def _stored_name(name: str) -> str:
+    if PRINCIPAL.get().tenant and "." in name:
+        raise ProblemError(
+            "validation",
+            "the name of a tenant's secret cannot contain a dot: the tenant is added automatically",
+        )
+    return with_tenant(name)
+
+
+def _seal(encryption: Encryption, name: str, value: str) -> bytes:
     if len(value) < SECRET_CHARACTERS_MIN or len(value.encode()) > SECRET_BYTES_MAX:
         raise validation_error(
             "/value", "a secret must have at least 8 characters and at most 16 KiB"
@@ -69,14 +102,7 @@ def seal_secret(encryption: Encryption, name: str, value: str) -> bytes:
         raise ProblemError("encryption_unavailable", str(error)) from None
 
 
-async def list_secrets(node: NodeParts) -> Items[SecretView]:
-    prefix = PRINCIPAL.get().prefix
-    rows = list(access_views.secrets(node.raft.state).rows())
-    answers = (_answer(node, row) for row in rows if row.name.startswith(prefix))
-    return Items[SecretView](await collect_in_slices(node, answers))
-
-
-async def store_secret(
+async def _store_secret(
     node: NodeParts, request: SecretRequest, name: str, box: bytes
 ) -> SecretView:
     """Stores the encrypted value in `box`, if there is one, and the tasks that may use it."""
@@ -97,19 +123,35 @@ async def store_secret(
         raise problem_from_rejection(
             Rejected.UNKNOWN_SECRET
         )  # The secret was deleted in the meantime.
-    return _answer(node, row)
+    return _secret_view(node, row)
 
 
-def secret_values(
-    node: NodeParts, encryption: Encryption, stored_names: dict[str, str]
+async def delete_secret(node: NodeParts, name: str) -> None:
+    await propose(node, SetSecret(_stored_name(name)))
+
+
+def job_secrets(
+    node: NodeParts,
+    job_id: int,
+    request: JobSecretsRequest,
+    encryption: Encryption,
+    require_secure_connection: Callable[[], None],
+) -> JobSecretsAnswer:
+    """Returns the values of the secrets that a running job refers to."""
+    stored_names = _stored_names_for_job(node, job_id, request)
+    if stored_names:
+        require_secure_connection()
+    return JobSecretsAnswer(
+        {name: _value(node, encryption, stored) for name, stored in stored_names.items()}
+    )
+
+
+def _stored_names_for_job(
+    node: NodeParts, job_id: int, request: JobSecretsRequest
 ) -> dict[str, str]:
-    return {name: _value(node, encryption, stored) for name, stored in stored_names.items()}
-
-
-def secrets_of_job(node: NodeParts, job_id: str, request: JobSecretsRequest) -> dict[str, str]:
     """Maps the name of each secret that a running job gets to its stored name."""
     state = node.raft.state
-    view = views.job(state, parse_job_id(job_id))
+    view = views.job(state, job_id)
     if view is None or not PRINCIPAL.get().sees(view.spec.queue):
         raise problem_from_rejection(Rejected.UNKNOWN_JOB)
     if view.state != lifecycle.RUNNING or view.attempt != request.attempt:

@@ -1,4 +1,4 @@
-"""Stores the providers for single sign-on, and turns their tokens into API keys.
+"""Stores the issuers for single sign-on, and turns their tokens into API keys.
 
 An issuer's token is exchanged for a short-lived API key. Later requests therefore never wait for
 the issuer, and all rules for keys apply to sessions too.
@@ -6,20 +6,24 @@ the issuer, and all rules for keys apply to sessions too.
 
 from __future__ import annotations
 
+import hashlib
 import json
-from base64 import urlsafe_b64decode
+import secrets
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Annotated, Any
+from urllib.parse import urlencode
 
 from msgspec import Meta, Struct
 
 from cluster.actors.node_parts import NodeParts
+from cluster.actors.payloads.encryption_at_rest import Encryption
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.machine.access import views
 from cluster.machine.access.api_keys import AddKey, Key, RevokeKey
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.command_results import Rejected
 from cluster.machine.views import keys
-from cluster.services.access.api_keys import new_key_answer, require_access_control
+from cluster.services.access.api_keys import new_key_view, require_access_control
 from cluster.services.access.oidc_token_verification import (
     Issuers,
     matching_grant,
@@ -34,6 +38,7 @@ from cluster.services.access.principals import (
 )
 from cluster.services.access.proposing import propose
 from cluster.services.access.role_permissions import SEES_PAYLOADS
+from cluster.services.access.secrets_for_jobs import secret_value
 from cluster.services.access.tenant_name_prefixes import reject_reserved_tenant
 from cluster.services.access.tenant_work import reject_adoption
 from cluster.services.base.errors import CredentialError, ProblemError, problem_from_rejection
@@ -73,7 +78,7 @@ class Attempt(Struct):
     port: int | None = None
 
 
-def sign_on_view(row: SignOn) -> SignOnAnswer:
+def _sign_on_view(row: SignOn) -> SignOnAnswer:
     grants = (
         GrantModel(claim=g.claim, value=g.value, role=g.role, tenant=g.tenant or None)
         for g in row.grants
@@ -89,11 +94,16 @@ def sign_on_view(row: SignOn) -> SignOnAnswer:
     )
 
 
-def require_sign_on(node: NodeParts, name: str) -> SignOn:
+def _require_sign_on(node: NodeParts, name: str) -> SignOn:
     row = views.sign_ons(node.raft.state).find(name)
     if row is None:
         raise problem_from_rejection(Rejected.UNKNOWN_SIGN_ON)
     return row
+
+
+def list_sign_ons(node: NodeParts) -> SignOnsAnswer:
+    rows = sorted(views.sign_ons(node.raft.state).rows(), key=lambda row: row.name)
+    return SignOnsAnswer([_sign_on_view(row) for row in rows])
 
 
 async def put_sign_on(node: NodeParts, name: str, request: SignOnRequest) -> SignOnAnswer:
@@ -112,10 +122,55 @@ async def put_sign_on(node: NodeParts, name: str, request: SignOnRequest) -> Sig
     )
     await node.singletons.of(Issuers).metadata_of(row)
     await propose(node, SetSignOn(row))
-    return sign_on_view(row)
+    return _sign_on_view(row)
+
+
+async def delete_sign_on(node: NodeParts, name: str) -> None:
+    await propose(node, SetSignOn(SignOn(_require_sign_on(node, name).name)))
+
+
+async def begin_attempt(
+    node: NodeParts, name: str, return_url: str, port: int | None
+) -> tuple[Attempt, str]:
+    """Begins a browser's sign-on. Also returns the issuer's URL to which the browser must go."""
+    row = _require_sign_on(node, name)
+    metadata = await node.singletons.of(Issuers).metadata_of(row)
+    attempt = Attempt(
+        sign_on=row.name,
+        state=secrets.token_urlsafe(32),
+        verifier=secrets.token_urlsafe(32),
+        nonce=secrets.token_urlsafe(32),
+        back=return_url,
+        port=port,
+    )
+    digest = hashlib.sha256(attempt.verifier.encode()).digest()
+    parameters = {
+        "response_type": "code",
+        "client_id": row.client_id,
+        "redirect_uri": attempt.back,
+        "scope": row.scopes,
+        "state": attempt.state,
+        "nonce": attempt.nonce,
+        "code_challenge": urlsafe_b64encode(digest).decode().rstrip("="),
+        "code_challenge_method": "S256",
+    }
+    separator = "&" if "?" in metadata.authorization_endpoint else "?"
+    return attempt, f"{metadata.authorization_endpoint}{separator}{urlencode(parameters)}"
+
+
+async def complete_attempt(
+    node: NodeParts, attempt: Attempt, code: str, encryption: Encryption
+) -> FurtherKey:
+    """Exchanges the issuer's authorization code for a token, and the token for a session key."""
+    row = _require_sign_on(node, attempt.sign_on)
+    secret = secret_value(node, encryption, row.client_secret)
+    fields = {"code": code, "code_verifier": attempt.verifier, "redirect_uri": attempt.back}
+    token = await node.singletons.of(Issuers).redeem(row, secret, fields)
+    return await _create_session_key(node, row, token, attempt.nonce)
 
 
 async def login(node: NodeParts, request: LoginRequest) -> FurtherKey:
+    """Exchanges a token for a session key. The token's claims choose the issuer."""
     unverified = _unverified_claims(request.token)
     audience = unverified.get("aud")
     audiences = audience if isinstance(audience, list) else [audience]
@@ -129,7 +184,7 @@ async def login(node: NodeParts, request: LoginRequest) -> FurtherKey:
             f"this cluster knows no issuer {unverified.get('iss')!r:.200} for {audience!r:.200}: "
             "an admin can add it with `quorate access sign-on`"
         )
-    return await create_session_key(node, matching[0], request.token, None)
+    return await _create_session_key(node, matching[0], request.token, None)
 
 
 async def logout(node: NodeParts) -> None:
@@ -138,7 +193,7 @@ async def logout(node: NodeParts) -> None:
         await propose(node, RevokeKey(key.id))
 
 
-async def create_session_key(
+async def _create_session_key(
     node: NodeParts, row: SignOn, token: str, nonce: str | None
 ) -> FurtherKey:
     """Verifies the token and creates a session key for its owner. Raises ProblemError."""
@@ -171,7 +226,7 @@ async def create_session_key(
     )
     SIGNER.set(audit_name_of(key))
     await propose(node, AddKey(key, node.settings.sign_on_keys_max))
-    return new_key_answer(node, key_id, secret)
+    return new_key_view(node, key_id, secret)
 
 
 def _session_name(claims: dict[str, Any]) -> str:

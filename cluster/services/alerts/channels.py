@@ -27,6 +27,7 @@ from cluster.services.base.name_validation import validation_error
 from cluster.services.base.named_writes import refuse_overwrite, write_lock
 from cluster.services.base.times import time_field, time_text
 from cluster.utils.node_warning import NodeWarning
+from quorate.wire.base import Items
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
 from quorate.wire.webhook_signing import SECRET_NOT_BASE64, decode_webhook_secret
@@ -36,7 +37,7 @@ WARNINGS_MAX = 5
 TEST_SECONDS = 30.0  # short, because a person is waiting for the result
 
 
-def channel_view(node: NodeParts, row: Channel) -> ChannelView:
+def _channel_view(node: NodeParts, row: Channel) -> ChannelView:
     row = decrypted_channel(node.data_keys, row)
     state = "works" if row.tried_ms else "untried"
     return ChannelView(
@@ -116,16 +117,29 @@ def _find(node: NodeParts, name: str) -> Channel:
     return row
 
 
+def list_channels(node: NodeParts) -> Items[ChannelView]:
+    rows = channels(node.raft.state).rows()
+    prefix = PRINCIPAL.get().prefix
+    return Items[ChannelView](
+        [_channel_view(node, row) for row in rows if row.name.startswith(prefix)]
+    )
+
+
 async def put_channel(
-    node: NodeParts, given_name: str, name: str, request: ChannelRequest, may_only_create: bool
+    node: NodeParts, name: str, request: ChannelRequest, *, may_only_create: bool
 ) -> ChannelView:
+    stored_name = with_tenant(name)
     _check_url(request)
     _check_secret(request)
-    require_below_count_limit("channels", name, channels(node.raft.state).by_name)
+    require_below_count_limit("channels", stored_name, channels(node.raft.state).by_name)
     row = Channel(
-        name, request.kind, _with_tenant_secrets(request.url), _with_tenant_secrets(request.secret),
-        request.sender or "", tuple(request.receivers or ()),
-    )  # fmt: skip
+        stored_name,
+        request.kind,
+        _with_tenant_secrets(request.url),
+        _with_tenant_secrets(request.secret),
+        request.sender or "",
+        tuple(request.receivers or ()),
+    )
     for pointer, text in (("/url", row.url), ("/secret", row.secret)):
         if len(text) > TEXT_CHARACTERS_MAX:
             raise validation_error(
@@ -134,11 +148,11 @@ async def put_channel(
                 f"secret://name, and {TEXT_CHARACTERS_MAX:,} are allowed. Shorten it, or use "
                 "fewer secret references.",
             )
-    async with write_lock(node, "channel", name):
-        if name in channels(node.raft.state).by_name:
-            refuse_overwrite(may_only_create, f"the channel {given_name!r}")
-        await propose(node, SetChannel(name, row))
-    return channel_view(node, channels(node.raft.state).by_name.get(name) or row)
+    async with write_lock(node, "channel", stored_name):
+        if stored_name in channels(node.raft.state).by_name:
+            refuse_overwrite(may_only_create, f"the channel {name!r}")
+        await propose(node, SetChannel(stored_name, row))
+    return _channel_view(node, channels(node.raft.state).by_name.get(stored_name) or row)
 
 
 def _with_tenant_secrets(text: str | None) -> str:
@@ -176,15 +190,15 @@ def _check_secret(request: ChannelRequest) -> None:
         )
 
 
-async def delete_channel(node: NodeParts, given_name: str) -> None:
-    name = _find(node, given_name).name
-    users = [row.name for row in _channel_users(node.raft.state) if name in row.notify]
+async def delete_channel(node: NodeParts, name: str) -> None:
+    stored_name = _find(node, name).name
+    users = [row.name for row in _channel_users(node.raft.state) if stored_name in row.notify]
     if users:
         raise ProblemError(
             "in_use",
             f"the alert {without_tenant(users[0])!r} uses this channel: change that alert first",
         )
-    await propose(node, SetChannel(name))
+    await propose(node, SetChannel(stored_name))
 
 
 async def test_channel(node: NodeParts, name: str) -> DeliveryView:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hmac
 import secrets
+from functools import partial
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_envelopes import KEY_DELETED_TEXT
@@ -16,13 +17,14 @@ from cluster.machine.checkins import (
     MESSAGE_CHARACTERS_MAX,
     Checkin,
     CheckinSignal,
+    DeleteCheckin,
     HearCheckin,
     PutCheckin,
     checkins,
 )
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.policy.timing import TimingError
-from cluster.services.access.named_rows import named_row
+from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.quota_enforcement import (
@@ -30,11 +32,13 @@ from cluster.services.access.quota_enforcement import (
     require_below_count_limit,
 )
 from cluster.services.access.role_permissions import OPERATE_TENANT
-from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import validation_error
+from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.times import time_field, to_ms
 from cluster.services.jobs.rendering import seconds_or_none
+from quorate.wire.base import Page
 from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.text_encodings import encoding_of
 
@@ -43,7 +47,7 @@ EARLY_PERIOD_DIVISOR = 4  # A ping up to 1/4 of the period early counts for the 
 REPEAT_WINDOW_MS = 1_000
 
 
-def checkin_view(node: NodeParts, row: Checkin) -> CheckinView:
+def _checkin_view(node: NodeParts, row: Checkin) -> CheckinView:
     trigger, planner = row.plan.triggers[0], node.planner
     return CheckinView(
         without_tenant(row.name), row.condition(planner.now_ms), time_field(row.due_ms),
@@ -59,55 +63,60 @@ def _path(row: Checkin) -> str:
     return f"/v1/checkins/{row.name}/{row.secret}"
 
 
-async def put_checkin(
-    node: NodeParts, given_name: str, name: str, request: CheckinRequest
-) -> CheckinView:
+async def list_checkins(node: NodeParts, query: NamesQuery) -> Page[CheckinView]:
+    return await page_of_rows(node, query, checkins(node.raft.state), partial(_checkin_view, node))
+
+
+def get_checkin(node: NodeParts, name: str) -> CheckinView:
+    return _checkin_view(node, named_row(name, checkins(node.raft.state)))
+
+
+async def put_checkin(node: NodeParts, name: str, request: CheckinRequest) -> CheckinView:
+    """Creates or replaces a check-in. The reducer keeps the secret of a replaced one."""
+    stored_name = with_tenant(name)
     planner = node.planner
     table = checkins(node.raft.state)
-    require_below_count_limit("checkins", name, table.by_name, TRIGGER_RESOURCES_MAX)
+    require_below_count_limit("checkins", stored_name, table.by_name, TRIGGER_RESOURCES_MAX)
     every_ms = to_ms(request.every_seconds) if request.every_seconds is not None else 0
     plan = TimingPlan((Trigger(request.schedule or "", every_ms),), timezone=request.timezone)
     try:
-        plan, _ = await planner.plan_put(plan, name, planner.now_ms)
+        plan, _ = await planner.plan_put(plan, stored_name, planner.now_ms)
     except TimingError as error:
         raise validation_error(error.field, str(error)) from None
     row = Checkin(
-        name, secrets.token_urlsafe(SECRET_BYTES), plan, to_ms(request.grace_seconds),
+        stored_name, secrets.token_urlsafe(SECRET_BYTES), plan, to_ms(request.grace_seconds),
         0 if request.longest_seconds is None else to_ms(request.longest_seconds), request.note,
-        _next_ms(node, plan, name, planner.now_ms),
+        _next_ms(node, plan, stored_name, planner.now_ms),
     )  # fmt: skip
     await propose(node, PutCheckin(row))
-    return checkin_view(node, named_row(given_name, table))
+    return get_checkin(node, name)
+
+
+async def delete_checkin(node: NodeParts, name: str) -> None:
+    await propose(node, DeleteCheckin(with_tenant(name)))
 
 
 def _next_ms(node: NodeParts, plan: TimingPlan, name: str, after_ms: int) -> int:
     return expected_ms(plan, name, after_ms, node.planner.calendars)
 
 
-def signal_of(ending: str) -> CheckinSignal:
-    if ending == "start":
-        return "start"
-    return "success" if ending.isdecimal() and not int(ending) else "failure"
-
-
 async def record_ping(
-    node: NodeParts, name: str, given_secret: str, raw: bytes, signal: CheckinSignal
+    node: NodeParts, name: str, sent_secret: str, message: bytes, signal: CheckinSignal
 ) -> None:
     """Records a ping. The name and the secret in the URL authorise it, for any tenant."""
     row = checkins(node.raft.state).find(name)
-    sent_secret = given_secret.encode(errors="replace")
     secret = "" if row is None else node.data_keys.decrypt_text(row.secret)
     if (
         row is None
         or secret == KEY_DELETED_TEXT.decode()
-        or not hmac.compare_digest(secret.encode(), sent_secret)
+        or not hmac.compare_digest(secret.encode(), sent_secret.encode(errors="replace"))
     ):
         raise ProblemError(
             "unknown_checkin",
             "no check-in has this address: check the URL that the program reports to",
         )
     now_ms = node.planner.now_ms
-    text = raw.decode(encoding_of(raw), "replace").strip()  # The signal matters more.
+    text = message.decode(encoding_of(message), "replace").strip()  # The signal matters more.
     is_repeated = signal == "success" and not (row.began_ms or row.failed or text or row.message)
     if is_repeated and 0 <= now_ms - row.heard_ms < REPEAT_WINDOW_MS:
         return  # Drop rapid repeats, which would fill the log.

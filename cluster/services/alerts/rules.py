@@ -113,7 +113,7 @@ def _incident_view(node: NodeParts, row: Incident) -> IncidentView:
     )  # fmt: skip
 
 
-def open_incidents_by_alert(node: NodeParts) -> dict[str, list[Incident]]:
+def _open_incidents_by_alert(node: NodeParts) -> dict[str, list[Incident]]:
     """Returns the open incidents by alert name."""
     found: dict[str, list[Incident]] = {}
     table = incidents(node.raft.state)
@@ -122,7 +122,7 @@ def open_incidents_by_alert(node: NodeParts) -> dict[str, list[Incident]]:
     return found
 
 
-def alert_view(node: NodeParts, row: Alert, open_incidents: Sequence[Incident]) -> AlertView:
+def _alert_view(node: NodeParts, row: Alert, open_incidents: Sequence[Incident]) -> AlertView:
     escalation_row = escalations(node.raft.state).find(row.name)
     escalation = None
     if escalation_row is not None:
@@ -143,7 +143,7 @@ def alert_view(node: NodeParts, row: Alert, open_incidents: Sequence[Incident]) 
     )  # fmt: skip
 
 
-def find_alert(node: NodeParts, name: str) -> Alert:
+def _find_alert(node: NodeParts, name: str) -> Alert:
     row: Alert | None = alerts(node.raft.state).by_name.get(with_tenant(name))
     if row is None:
         raise ProblemError("unknown_alert", f"no alert is called {name:.200}")
@@ -152,14 +152,19 @@ def find_alert(node: NodeParts, name: str) -> Alert:
 
 async def list_alerts(node: NodeParts) -> Items[AlertView]:
     rows, prefix = list(alerts(node.raft.state).rows()), PRINCIPAL.get().prefix
-    open_incidents = open_incidents_by_alert(node)
+    open_incidents = _open_incidents_by_alert(node)
     own_rows = (row for row in rows if row.name.startswith(prefix))
-    answers = (alert_view(node, row, open_incidents.get(row.name, ())) for row in own_rows)
+    answers = (_alert_view(node, row, open_incidents.get(row.name, ())) for row in own_rows)
     return Items[AlertView](await collect_in_slices(node, answers))
 
 
+def get_alert(node: NodeParts, name: str) -> AlertView:
+    row = _find_alert(node, name)
+    return _alert_view(node, row, _open_incidents_by_alert(node).get(row.name, ()))
+
+
 async def put_alert(
-    node: NodeParts, name: str, request: AlertRequest, may_only_create: bool
+    node: NodeParts, name: str, request: AlertRequest, *, may_only_create: bool
 ) -> AlertView:
     async with write_lock(node, "alert", with_tenant(name)):
         if with_tenant(name) in alerts(node.raft.state).by_name:
@@ -167,9 +172,10 @@ async def put_alert(
         return await _store(node, name, request)
 
 
-async def apply_changes(node: NodeParts, name: str, changes: dict[str, Raw]) -> AlertView:
+async def change_alert(node: NodeParts, name: str, changes: dict[str, Raw]) -> AlertView:
+    """Changes the given fields of an alert. A field that is null gets its default."""
     async with write_lock(node, "alert", with_tenant(name)):
-        old = alert_view(node, find_alert(node, name), ())
+        old = _alert_view(node, _find_alert(node, name), ())
         return await _store(node, name, _changed_request(old, changes))
 
 
@@ -187,21 +193,21 @@ def _changed_request(old: AlertView, changes: dict[str, Raw]) -> AlertRequest:
     return _request_decoder.decode(encode_json(kept), None)
 
 
-async def _store(node: NodeParts, given_name: str, request: AlertRequest) -> AlertView:
-    state, name = node.raft.state, with_tenant(given_name)
-    row = _build_alert(node, name, request)
-    require_below_count_limit("alerts", name, alerts(state).by_name)
-    old: Alert | None = alerts(state).by_name.get(name)
+async def _store(node: NodeParts, name: str, request: AlertRequest) -> AlertView:
+    state, stored_name = node.raft.state, with_tenant(name)
+    row = _build_alert(node, stored_name, request)
+    require_below_count_limit("alerts", stored_name, alerts(state).by_name)
+    old: Alert | None = alerts(state).by_name.get(stored_name)
     if old is not None and (old.scope, old.subject) == (row.scope, row.subject):
         row = replace(row, succeeded_ms=old.succeeded_ms)
     await propose(node, _command(node, row, request.escalation))
-    stored = alerts(state).by_name.get(name) or row
-    return alert_view(node, stored, open_incidents_by_alert(node).get(name, ()))
+    stored = alerts(state).by_name.get(stored_name) or row
+    return _alert_view(node, stored, _open_incidents_by_alert(node).get(stored_name, ()))
 
 
 async def delete_alert(node: NodeParts, name: str) -> None:
     async with write_lock(node, "alert", with_tenant(name)):
-        row = find_alert(node, name)
+        row = _find_alert(node, name)
         if resolutions := deletion_commands(node.raft.state, row):
             await node.proposer.propose_all(resolutions)
         await propose(node, SetAlert(row.name))

@@ -49,7 +49,7 @@ from cluster.services.applications.future_calls import (
     step_call,
 )
 from cluster.services.applications.unstarted_runs import Graphs
-from cluster.services.hooks.triggered_jobs import decrypted, job_for_response
+from cluster.services.hooks.triggered_jobs import decrypted, shown_job
 from cluster.services.manifests.stored_manifests import readable_manifest
 from quorate.wire import applications as wire
 from quorate.wire.applications import AffectedWorkView
@@ -394,7 +394,7 @@ class Survey:
             yield
 
     def _note_trigger(self, kind: str, row: Rule | Hook) -> None:
-        job, _ = job_for_response(row)
+        job, _ = shown_job(row)
         task = job.get("name", "")
         name = without_tenant(row.name)
         declared = self._version.outline.tasks.get(task)

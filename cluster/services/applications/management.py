@@ -1,7 +1,9 @@
-"""Shows, pins and deletes named applications."""
+"""Lists, shows, deploys, pins and deletes named applications. Each change holds the lock of the
+deployments."""
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 
 from msgspec.structs import replace
@@ -20,12 +22,15 @@ from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.applications import deploying, releasing
+from cluster.services.applications import deploying, promoting, releasing
 from cluster.services.applications.canary_defaults import store_canary_defaults
+from cluster.services.applications.contract_views import contracts_view
+from cluster.services.applications.plan import plan_deploy
 from cluster.services.applications.release_views import bound_runs, release_views
 from cluster.services.applications.same_code import as_stored
 from cluster.services.applications.task_defaults import list_private_queues
 from cluster.services.base.errors import ProblemError, problem_from_rejection
+from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.times import time_field
 from quorate.wire import applications as wire
@@ -43,43 +48,83 @@ async def list_apps(node: NodeParts, query: NamesQuery) -> Page[wire.AppView]:
     return Page([await _with_stranded(node, each) for each in page.items], page.next_cursor)
 
 
+async def get_app(node: NodeParts, name: str) -> wire.AppView:
+    row = _find_application(node, name)
+    lanes = jobs_by_lane(node.raft.state)
+    view = _view(node, row, lanes)
+    view = replace(view, releases=await release_views(node, row))
+    return await _with_stranded(node, view)
+
+
+async def get_contracts(
+    node: NodeParts, name: str, id_or_release: str | None
+) -> wire.ContractsView:
+    _require_visible_task(node, name)
+    return await contracts_view(node, _find_version(node, name, id_or_release))
+
+
 async def announce_version(
-    node: NodeParts, name: str, given: wire.AnnounceRequest
+    node: NodeParts, name: str, request: wire.AnnounceRequest
 ) -> wire.Announced:
+    """Stores the version of a worker that is about to register."""
+    own_name = _own_name(name)
     async with node.registry.deployments.lock:
-        request = as_stored(node, name, given)
-        return await deploying.announce(node, name, request)
+        return await deploying.announce(node, own_name, as_stored(node, own_name, request))
 
 
-async def deploy_release(
-    node: NodeParts, given_name: str, name: str, request: wire.DeployRequest
-) -> wire.AppView:
+async def plan_version(
+    node: NodeParts, name: str, request: wire.VersionRequest
+) -> wire.DeployPlanView:
+    """Shows what deploying a version would do, and changes nothing."""
+    own_name = _own_name(name)
+    return await plan_deploy(node, own_name, as_stored(node, own_name, request))
+
+
+async def deploy_release(node: NodeParts, name: str, request: wire.DeployRequest) -> wire.AppView:
+    own_name = _own_name(name)
     async with node.registry.deployments.lock:
-        await releasing.deploy(node, name, as_stored(node, name, request))
-    return await application_view(node, given_name)
+        await releasing.deploy(node, own_name, as_stored(node, own_name, request))
+    return await get_app(node, name)
+
+
+async def promote_release(
+    node: NodeParts, name: str, request: wire.PromoteRequest
+) -> wire.PromotionView:
+    async with node.registry.deployments.lock:
+        return await promoting.promote(node, _find_application(node, name), request)
 
 
 async def retire_release(node: NodeParts, name: str, request: wire.RetireRequest) -> wire.AppView:
     async with node.registry.deployments.lock:
-        await releasing.retire(node, find_application(node, name), request.release)
-    return await application_view(node, name)
+        await releasing.retire(node, _find_application(node, name), request.release)
+    return await get_app(node, name)
 
 
-async def delete_app(node: NodeParts, given_name: str) -> None:
-    name, deployments = find_application(node, given_name).name, node.registry.deployments
+async def delete_app(node: NodeParts, name: str) -> None:
+    stored_name = _find_application(node, name).name
+    deployments = node.registry.deployments
     async with deployments.lock:
-        if commands := await list_private_queues(node, find_application(node, given_name)):
+        if commands := await list_private_queues(node, _find_application(node, name)):
             await node.proposer.propose_all(commands)
-        if not is_in_use(node.raft.state, name):
-            await store_canary_defaults(node, find_application(node, given_name), [])
-            deployments.canary_defaults.pop(name, None)
-        await propose(node, DeleteApplication(name))
-        deployments.problems.pop(name, None)
+        if not is_in_use(node.raft.state, stored_name):
+            await store_canary_defaults(node, _find_application(node, name), [])
+            deployments.canary_defaults.pop(stored_name, None)
+        await propose(node, DeleteApplication(stored_name))
+        deployments.problems.pop(stored_name, None)
 
 
-async def pin(node: NodeParts, name: str, command: PinVersion) -> wire.AppView:
+async def pin_version(node: NodeParts, name: str, id_or_release: str | None) -> wire.AppView:
+    version = _find_version(node, name, id_or_release)
+    return await _change_pin(node, name, PinVersion(version.application, version.name))
+
+
+async def unpin_version(node: NodeParts, name: str) -> wire.AppView:
+    return await _change_pin(node, name, PinVersion(_find_application(node, name).name))
+
+
+async def _change_pin(node: NodeParts, name: str, command: PinVersion) -> wire.AppView:
     async with node.registry.deployments.lock:
-        if find_application(node, name).releases:
+        if _find_application(node, name).releases:
             raise ProblemError(
                 "conflict",
                 "This application's current release is chosen by `quorate apps deploy`, so it has "
@@ -87,25 +132,33 @@ async def pin(node: NodeParts, name: str, command: PinVersion) -> wire.AppView:
             )
         await propose(node, command)
         await deploying.reconcile(node, command.name)
-    return await application_view(node, name)
+    return await get_app(node, name)
 
 
-def find_application(node: NodeParts, name: str) -> Application:
+def _own_name(name: str) -> str:
+    """Returns a valid name without the caller's tenant prefix. Raises ProblemError."""
+    name = name.removeprefix(PRINCIPAL.get().prefix)
+    if not re.match(wire.APPLICATION_NAME, name):
+        raise validation_error("/name", f"an application's name has {wire.APPLICATION_NAME_RULE}")
+    return name
+
+
+def _find_application(node: NodeParts, name: str) -> Application:
     return named_row(name, node.raft.state.tables.applications)
 
 
-def require_visible_task(node: NodeParts, name: str) -> None:
+def _require_visible_task(node: NodeParts, name: str) -> None:
     """Hides an application from a key that may use none of its tasks' queues."""
     tables = node.raft.state.tables
-    versions = tables.versions.of(find_application(node, name).name)
+    versions = tables.versions.of(_find_application(node, name).name)
     queues = {task.queue for each in versions for task in each.outline.tasks.values()}
     if not any(map(PRINCIPAL.get().sees, queues or [with_tenant("default")])):
         raise problem_from_rejection(Rejected.UNKNOWN, about=tables.applications)
 
 
-def find_version(node: NodeParts, name: str, id_or_release: str | None) -> Version:
-    """Returns a version of the application in the URL, by default the current one."""
-    row = find_application(node, name)
+def _find_version(node: NodeParts, name: str, id_or_release: str | None) -> Version:
+    """Returns a version of an application, by default the current one."""
+    row = _find_application(node, name)
     wanted = id_or_release or row.current.rpartition("@")[2]
     versions = node.raft.state.tables.versions.of(row.name)
     if row.releases:  # A release also has the versions of its pools and of the CI runner.
@@ -119,14 +172,6 @@ def find_version(node: NodeParts, name: str, id_or_release: str | None) -> Versi
             pointer="/version",
         )
     return found
-
-
-async def application_view(node: NodeParts, name: str) -> wire.AppView:
-    row = find_application(node, name)
-    lanes = jobs_by_lane(node.raft.state)
-    view = _view(node, row, lanes)
-    view = replace(view, releases=await release_views(node, row))
-    return await _with_stranded(node, view)
 
 
 async def _with_stranded(node: NodeParts, view: wire.AppView) -> wire.AppView:

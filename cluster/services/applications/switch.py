@@ -44,10 +44,10 @@ from cluster.services.applications.shard_declarations import require_same_shardi
 from cluster.services.applications.task_defaults import default_changes, private_queues
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.hooks.event_rules import changed_rule, require_own_rule
-from cluster.services.hooks.triggered_jobs import decode_triggered_job, decrypted, job_for_response
+from cluster.services.hooks.triggered_jobs import decode_triggered_job, decrypted, shown_job
 from cluster.services.jobs.declared_task_defaults import DEFAULT_QUEUE, with_defaults
 from cluster.services.manifests.stored_manifests import readable_manifest
-from cluster.services.schedules import create_and_update as schedules
+from cluster.services.schedules import create_and_update
 from cluster.services.schedules.inherited_task_options import (
     nothing_omitted,
     own_retries_of,
@@ -56,7 +56,7 @@ from cluster.services.schedules.inherited_task_options import (
 from cluster.services.schedules.render import field_changes, schedule_definition
 from cluster.services.template_filling import filling
 from cluster.services.template_filling.lookup import require_name_not_shared
-from cluster.services.templates import validation as template_content
+from cluster.services.templates import validation
 from cluster.services.templates.management import require_tenant_quota
 from quorate.wire.applications import DECLARED, AffectedWorkView, PlannedChangeView
 from quorate.wire.event_rules import RuleRequest
@@ -302,16 +302,16 @@ class Switch:
             return
         queue = ""
         if ("schedule", name) not in self._earlier:  # Only a new declaration needs a name.
-            spec, _, _ = await schedules.work_of(node, request, None)
+            spec, _, _ = await create_and_update.work_of(node, request, None)
             queue = spec.queue
         stored_as, action = self._take(
             "schedule", name, queue, lambda each: [(rows[each].spec.name, rows[each].spec.queue)]
         )
-        before = schedules.find_or_none(node, stored_as)
+        before = create_and_update.find_or_none(node, stored_as)
         marked = with_defaults(node, request)  # It only marks the schedule's own retries.
-        draft = await schedules.draft_command(node, marked, stored_as, before)
+        draft = await create_and_update.draft_command(node, marked, stored_as, before)
         put = replace(with_omissions(draft, nothing_omitted(request)), reason=REASON)
-        is_changed = before is None or not schedules.is_unchanged(before, put)
+        is_changed = before is None or not create_and_update.is_unchanged(before, put)
         if not is_changed and action == "change":
             if before is not None and own_retries_of(before) != own_retries_of(put):
                 self._changes.append(put)  # It was stored below level 18, for example.
@@ -335,12 +335,12 @@ class Switch:
         state = self._node.raft.state
         if cells.identity(state) is None or prefix_owner(self._row.name):
             return False
-        spec, _, _ = await schedules.work_of(self._node, request, None)
+        spec, _, _ = await create_and_update.work_of(self._node, request, None)
         return not runs_in_this_cell(state, spec.queue)
 
     async def _resumption(self, before: ScheduleView, put: PutSchedule) -> ResumeSchedule:
         if before.plan == put.plan:
-            return await schedules.resume_command(self._node, before)
+            return await create_and_update.resume_command(self._node, before)
         return ResumeSchedule(before.id, put.next_fire_ms, put.next_nominal_ms)
 
     # -- rules -----------------------------------------------------------------------------------
@@ -351,7 +351,7 @@ class Switch:
         def work_of(stored_as: str) -> list[tuple[str, str]]:
             row = table.find(stored_as)
             assert row is not None
-            job, _ = job_for_response(decrypted(node, row))
+            job, _ = shown_job(decrypted(node, row))
             queue = with_tenant(job.get("queue", DEFAULT_QUEUE))
             return [(job.get("name", ""), queue)] if row.tenant == PRINCIPAL.get().tenant else []
 
@@ -367,7 +367,7 @@ class Switch:
 
     async def _template(self, name: str, request: TemplateContent) -> None:
         node, table = self._node, templates(self._node.raft.state)
-        content = template_content.stored_template(request)
+        content = validation.stored_template(request)
         _, queue = _work_of_content(filling.read_content(content))
         stored_as, action = self._take("template", name, queue, self._work_of_template)
         digest = await filling.run_off_loop(len(content), content_digest, content)
@@ -378,7 +378,7 @@ class Switch:
             if not PRINCIPAL.get().may(DEFINE_TENANT):
                 raise ProblemError("forbidden", "a key for some queues cannot store templates")
             require_name_not_shared(node, without_tenant(stored_as))
-            await template_content.validate_template(node, filling.read_content(content))
+            await validation.validate_template(node, filling.read_content(content))
             author = self._source.created_by
             self._changes.append(StoreTemplate(stored_as, digest, content, author, source=source))
         if is_changed or action != "change":

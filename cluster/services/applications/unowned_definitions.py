@@ -19,7 +19,7 @@ from cluster.machine.state import State
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import ANY
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.hooks.triggered_jobs import decrypted, job_for_response
+from cluster.services.hooks.triggered_jobs import decrypted, shown_job
 from cluster.services.jobs.declared_task_defaults import DEFAULT_QUEUE
 from quorate.wire.applications import DECLARED, FindingView
 
@@ -72,7 +72,7 @@ def _definitions(
             yield Unowned("schedule", row.id, row.spec.name, row.spec.queue, path)
     for rule in [*event_rule_table(state).rows()] if with_rules else ():
         if ("rule", rule.name) not in owned and rule.tenant == PRINCIPAL.get().tenant:
-            job, _ = job_for_response(decrypted(node, rule))
+            job, _ = shown_job(decrypted(node, rule))
             queue = with_tenant(job.get("queue", DEFAULT_QUEUE))
             yield Unowned("rule", rule.name, job.get("name", ""), queue)
 

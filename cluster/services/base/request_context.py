@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 from cluster.actors.node_parts import NodeParts
 
-# The node's services during a request, with which `job_id_of` reads public ids.
+# The node's parts during a request, with which `job_id_of` reads public ids.
 CURRENT_NODE = ContextVar[NodeParts | None]("current_node", default=None)
 # The jobs of the Celery tasks that a request names, by task id.
 TASK_JOBS = ContextVar[Mapping[str, int] | None]("task_jobs", default=None)

@@ -20,8 +20,8 @@ from cluster.services.jobs.description_and_metadata import build_notes_search
 from cluster.services.jobs.lookup_and_listing import (
     PageBuilder,
     decode_cursor,
+    describe_job,
     encode_cursor,
-    job_response,
     list_jobs_page,
     view_bytes,
 )
@@ -94,7 +94,7 @@ async def search_jobs(node: NodeParts, query: SearchQuery) -> wire.FoundJobs:
             break
     views.add_gate_facts(node.raft.state, page.jobs)
     return wire.FoundJobs(
-        [job_response(node, job) for job in page.jobs],
+        [describe_job(node, job) for job in page.jobs],
         encode_cursor(before_id) if before_id else None,
         scanned,
         time_field(oldest_ms),

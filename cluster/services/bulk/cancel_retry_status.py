@@ -47,7 +47,7 @@ from cluster.services.jobs.lookup_and_listing import (
     JobFinder,
     build_job_filter,
     dead_ids,
-    job_response,
+    describe_job,
     list_jobs_page,
     live_ids,
     matching_specs,
@@ -165,6 +165,7 @@ async def status_jobs(
     request: StatusRequest,
     query: ReadQuery,
     ask_peers: PeerStatuses,
+    *,
     wants_jobs: bool,
 ) -> StatusAnswer:
     if request.filter is not None:
@@ -209,7 +210,7 @@ async def _statuses(
             items.append(ItemResult(text, True, lifecycle.STATUS[view.state]))
             is_completed = view.state == lifecycle.COMPLETED
             if wants_jobs and is_completed and view_bytes(view) <= bytes_per_job:
-                jobs.append(job_response(node, view))
+                jobs.append(describe_job(node, view))
     if missing and query.consistency != "stale":
         from_peers = await ask_peers(list(missing))
         for id_text, item in from_peers.items():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from heapq import nlargest
+
 import msgspec
 from msgspec.structs import replace
 
@@ -18,7 +20,7 @@ from cluster.services.dead_letters import grouping_by_cause
 from cluster.services.dead_letters.grouping_by_cause import FailuresQuery
 from cluster.services.jobs.description_and_metadata import build_notes_search
 from cluster.services.jobs.lookup_and_listing import live_ids, matching_specs
-from quorate.wire.bulk_operations import CountAnswer, HeldJobs
+from quorate.wire.bulk_operations import CountAnswer, HeldAnswer, HeldJobs
 
 
 async def count_jobs(node: NodeParts, query: FailuresQuery) -> CountAnswer:
@@ -62,6 +64,11 @@ async def _count_dead_letters(node: NodeParts, query: FailuresQuery) -> int:
         count,
         may_be_old=query.consistency == "stale",
     )
+
+
+async def largest_held_groups(node: NodeParts, limit: int) -> HeldAnswer:
+    blocked = await find_held_jobs(node)
+    return HeldAnswer(nlargest(limit, blocked, key=lambda held: held.ready))
 
 
 async def find_held_jobs(node: NodeParts) -> list[HeldJobs]:

@@ -22,7 +22,7 @@ from cluster.services.access.tenant_name_prefixes import with_tenant, without_te
 from cluster.services.base.job_ids import unknown_job
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.times import time_field
-from cluster.services.dead_letters import grouping_by_cause as failures
+from cluster.services.dead_letters import grouping_by_cause
 from cluster.services.dead_letters.grouping_by_cause import DeadLettersQuery, dead_letter_filter
 from cluster.services.jobs.admission import reserve_job_quota
 from cluster.services.jobs.bulk_selection import (
@@ -36,8 +36,8 @@ from cluster.services.jobs.lookup_and_listing import (
     PageBuilder,
     count_fitting_page,
     decode_cursor,
+    describe_job,
     encode_cursor,
-    job_response,
 )
 from cluster.services.jobs.replay_payload_patch import compare_payloads, edit_examples, require_fit
 from cluster.services.jobs.selection_bounds import Bounds
@@ -74,7 +74,7 @@ async def list_dead(node: NodeParts, query: DeadLettersQuery) -> Page[wire.JobVi
     page_jobs = page.jobs[: count_fitting_page(page.jobs)]
     has_more = has_more or len(page_jobs) < len(page.jobs)
     views.add_gate_facts(node.raft.state, page_jobs)
-    items = [job_response(node, view) for view in page_jobs]
+    items = [describe_job(node, view) for view in page_jobs]
     return Page(items, encode_cursor(page_jobs[-1].id) if has_more else None)
 
 
@@ -86,7 +86,9 @@ async def _dead_letters(
         for letter in views.dead_jobs(node.raft.state, JobFilter(), before_id, query.limit + 1):
             yield letter
         return
-    async for failure in failures.matching_failures(node, dead_letter_filter(query), before_id):
+    async for failure in grouping_by_cause.matching_failures(
+        node, dead_letter_filter(query), before_id
+    ):
         view = views.job(node.raft.state, failure.id)
         if view is not None and view.state == lifecycle.FAILED:
             yield view
@@ -95,10 +97,10 @@ async def _dead_letters(
 async def group_dead(node: NodeParts, query: GroupsQuery) -> FailureGroups:
     require_queue_filter(with_tenant(query.queue))
     dead_filter = dead_letter_filter(query)
-    groups = await node.singletons.of(failures.ScanCache).find(
+    groups = await node.singletons.of(grouping_by_cause.ScanCache).find(
         node,
         ("groups", msgspec.json.encode(dead_filter, order="sorted")),
-        lambda slicer: failures.dead_letter_groups(node, dead_filter, slicer),
+        lambda slicer: grouping_by_cause.dead_letter_groups(node, dead_filter, slicer),
         may_be_old=query.consistency == "stale",
     )
     items = [
@@ -116,7 +118,7 @@ def get_dead(node: NodeParts, job_id: int) -> wire.JobView:
     view = views.job(node.raft.state, job_id)
     if view is None or view.state != lifecycle.FAILED or not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
-    return job_response(node, view)
+    return describe_job(node, view)
 
 
 async def _select_dead_letters(
@@ -129,7 +131,7 @@ async def _select_dead_letters(
     job_ids: list[int] = []
     dead_filter = request.filter or DeadFilterRequest()
     before_id = decode_cursor(request.cursor or "") or bounds.below_id
-    async for failure in failures.matching_failures(node, dead_filter, before_id):
+    async for failure in grouping_by_cause.matching_failures(node, dead_filter, before_id):
         if failure.id in bounds.excluded or bounds.is_too_late(failure.finished_ms):
             continue
         job_ids.append(failure.id)

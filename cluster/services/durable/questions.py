@@ -101,7 +101,7 @@ def question_of(question: wire.Asked | None) -> Question | None:
     )  # fmt: skip
 
 
-def question_view(row: Question) -> wire.QuestionView:
+def _question_view(row: Question) -> wire.QuestionView:
     schema: Any = Raw(row.schema or b"null")
     return wire.QuestionView(
         str(row.id), row.text, row.note, schema, row.end or "open", without_tenant(row.to) or None,
@@ -127,7 +127,7 @@ async def list_questions(node: NodeParts, query: QuestionsQuery) -> Page[wire.Qu
         rows = [table.open[each] for each in ids if each > after]
         found = [row for row in rows if principal.sees(row.queue) and _is_sent_to(row, query.to)]
         return Page(
-            [question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
+            [_question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
         )
     found = []
     while len(found) <= query.limit:
@@ -141,7 +141,7 @@ async def list_questions(node: NodeParts, query: QuestionsQuery) -> Page[wire.Qu
         found += [row for row in rows if _is_sent_to(row, query.to)]
         await slicer.step()
     return Page(
-        [question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
+        [_question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
     )
 
 
@@ -153,7 +153,19 @@ def _next_cursor(found: list[Question], limit: int) -> str | None:
     return make_cursor(b"q%d" % found[limit - 1].id) if len(found) > limit else None
 
 
-def find_question(node: NodeParts, question_id: str) -> Question:
+def get_question(node: NodeParts, question_id: str) -> wire.QuestionView:
+    return _question_view(_find_question(node, question_id))
+
+
+async def answer_question(
+    node: NodeParts, question_id: str, request: wire.AnswerRequest
+) -> wire.QuestionView:
+    row = _find_question(node, question_id)
+    by = PRINCIPAL.get().label or "somebody without a key"
+    return await _record_answer(node, request, row, by)
+
+
+def _find_question(node: NodeParts, question_id: str) -> Question:
     table = questions(node.raft.state)
     row = table.find(job_id_of(question_id) or 0)
     if row is None or not PRINCIPAL.get().sees(row.queue):
@@ -161,7 +173,7 @@ def find_question(node: NodeParts, question_id: str) -> Question:
     return row
 
 
-async def record_answer(
+async def _record_answer(
     node: NodeParts, request: wire.AnswerRequest, row: Question, by: str
 ) -> wire.QuestionView:
     """`by` describes the key or link. The answer records it after the person's name, which the
@@ -185,7 +197,7 @@ async def record_answer(
         _require_open(node, current)
     if isinstance(result, Rejected):
         raise problem_from_rejection(result, about=questions(node.raft.state))
-    return question_view(current)
+    return _question_view(current)
 
 
 def _require_open(node: NodeParts, row: Question) -> None:
@@ -201,8 +213,8 @@ def _require_open(node: NodeParts, row: Question) -> None:
         raise ProblemError("question_over", message)
 
 
-def question_of_link(node: NodeParts, link: str) -> Question:
-    """Returns the question of the link in the URL. Raises ProblemError if its secret is wrong."""
+def _question_of_link(node: NodeParts, link: str) -> Question:
+    """Returns the question of a link. Raises ProblemError if its secret is wrong."""
     question_id, _, secret = link.partition("-")
     table = questions(node.raft.state)
     row = table.find(job_id_of(question_id) or 0)
@@ -222,18 +234,23 @@ def question_of_link(node: NodeParts, link: str) -> Question:
     return row
 
 
-def without_private_fields(view: wire.QuestionView) -> wire.QuestionView:
+def _without_private_fields(view: wire.QuestionView) -> wire.QuestionView:
     """Removes the fields that callers without an API key must not see."""
     return replace(view, to=None, job_id=None, queue=None, told=0)
+
+
+def get_linked(node: NodeParts, link: str) -> wire.QuestionView:
+    return _without_private_fields(_question_view(_question_of_link(node, link)))
 
 
 async def answer_linked(
     node: NodeParts, link: str, request: wire.AnswerRequest
 ) -> wire.QuestionView:
-    row = question_of_link(node, link)
+    """Answers a question without an API key. The secret in the link authorises the answer."""
+    row = _question_of_link(node, link)
     tenant = node.data_keys.owner_of(row.to)
     prefix = "" if tenant == NO_TENANT else f"{tenant}."
     link_description = f"the link sent to {row.to.removeprefix(prefix)}"
     if views.access_activation(node.raft.state) is not None:  # else there is no audit trail
         SIGNER.set(f"{link_description} ({prefix}link)")
-    return without_private_fields(await record_answer(node, request, row, link_description))
+    return _without_private_fields(await _record_answer(node, request, row, link_description))

@@ -6,7 +6,7 @@ A worker reports each operation of a function, such as a finished step or a wait
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import Annotated
 
@@ -67,11 +67,14 @@ from cluster.services.durable.failed_step_tries import answer_failed_try, with_w
 from cluster.services.durable.step_outages import StepOutages, step_error, with_free_try
 from cluster.services.durable.step_tokens import answer_token_moves, needs_tokens
 from cluster.services.durable.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
-from cluster.services.jobs.lookup_and_listing import parse_worker_id
+from cluster.services.jobs.lookup_and_listing import find_job, parse_worker_id
 from cluster.services.jobs.request_to_job_groups import payload_of
 from cluster.services.jobs.shards_of_stored_jobs import LINKING_MOVES, check_move
 from cluster.services.jobs.step_journal_queries import (
     decode_step_name,
+    find_step_journal,
+    load_records,
+    records_before_step,
 )
 from cluster.services.jobs.submission import CAPACITY_ERRORS
 from quorate.wire import decoders
@@ -426,7 +429,28 @@ class StepsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     news: bool = False  # omit the return values of steps
 
 
-def page_of_steps(row: Function, query: StepsQuery) -> list[Record]:
+async def get_steps(
+    node: NodeParts,
+    job_id: int,
+    query: StepsQuery,
+    until_memory_for: Callable[[int], Awaitable[None]],
+) -> wire.StepsAnswer:
+    """Returns one page of a function's steps, and its open waits. `until_memory_for` waits until
+    the node may load that many bytes."""
+    view = await find_job(node, job_id)
+    row = await find_step_journal(node, view) or Function(view.id)
+    if query.from_step:
+        after = max(query.after, records_before_step(node, row, query.from_step))
+        query = replace(query, after=after)
+    row = replace(row)  # The row may change meanwhile.
+    wanted = _page_of_steps(row, query)
+    await until_memory_for(sum([record.size for record in wanted]))
+    page = await load_records(node, view, wanted)
+    with acting_as_job(node, view.spec.queue, view.id):  # shows event names without the tenant
+        return _steps_view(node, view, row, query, page)
+
+
+def _page_of_steps(row: Function, query: StepsQuery) -> list[Record]:
     """Returns the records for one page, limited by count and by size."""
     page, size = list[Record](), 0
     for stored in row.records[query.after :]:
@@ -442,7 +466,7 @@ def page_of_steps(row: Function, query: StepsQuery) -> list[Record]:
     return page
 
 
-def steps_answer(
+def _steps_view(
     node: NodeParts, view: JobView, row: Function, query: StepsQuery, page: list[Record]
 ) -> wire.StepsAnswer:
     state = node.raft.state

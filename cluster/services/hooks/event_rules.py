@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from cluster.machine.event_rules import DeleteRule, PutRule, Rule, event_rule_ta
 from cluster.machine.published_event_table import Event
 from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
 from cluster.services.access.decryption import decrypt_payload
-from cluster.services.access.named_rows import named_row
+from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import follow_up_queues, require_queue_access
@@ -30,14 +31,15 @@ from cluster.services.access.tenant_name_prefixes import with_tenant, without_te
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import check_label, validation_error
+from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.times import time_field
 from cluster.services.hooks.triggered_jobs import (
     TriggeredJobOptions,
     decode_triggered_job,
     decrypted,
     encode_triggered_job,
-    job_for_response,
     report_missing_key,
+    shown_job,
     submit_triggered,
     submitting_principal,
     triggered_job_request,
@@ -54,6 +56,7 @@ from cluster.services.jobs.request_to_job_groups import single_job_group
 from cluster.services.jobs.shard_placement import Shards, home_task_in
 from cluster.services.jobs.submission import IdempotencyKey, submitted_ids
 from cluster.services.manifests.ownership import require_deletable, require_replaceable
+from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView
 from quorate.wire.parsing.encoded_attributes import RULE_TAG, queue_scoped_key
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, LogicalTimeRequest
@@ -70,14 +73,14 @@ RETAINED_EVENTS_MAX = 1_000  # The most retained events that a new rule starts j
 _packed = msgspec.msgpack.encode
 
 
-def rule_view(node: NodeParts, row: Rule) -> RuleView:
-    """Builds a rule's response. Condition values are hidden from keys that may not see payloads."""
+def _rule_view(node: NodeParts, row: Rule) -> RuleView:
+    """Describes a rule. Condition values are hidden from keys that may not see payloads."""
     row, sees_values = decrypted(node, row), PRINCIPAL.get().sees_payloads
     when = [
         ConditionView(each.comparison, each.value if sees_values else None, each.pointer)
         for each in row.when
     ]
-    job, _ = job_for_response(row)
+    job, _ = shown_job(row)
     return RuleView(
         without_tenant(row.name),
         without_tenant(row.event),
@@ -88,18 +91,28 @@ def rule_view(node: NodeParts, row: Rule) -> RuleView:
     )
 
 
-async def put_rule(node: NodeParts, given_name: str, name: str, request: RuleRequest) -> RuleView:
+async def list_rules(node: NodeParts, query: NamesQuery) -> Page[RuleView]:
+    table = event_rule_table(node.raft.state)
+    return await page_of_rows(node, query, table, partial(_rule_view, node))
+
+
+def get_rule(node: NodeParts, name: str) -> RuleView:
+    return _rule_view(node, named_row(name, event_rule_table(node.raft.state)))
+
+
+async def put_rule(node: NodeParts, name: str, request: RuleRequest) -> RuleView:
+    stored_name = with_tenant(name)
     table = event_rule_table(node.raft.state)
     if len(request.event.removesuffix("*")) > LABEL_CHARACTERS_MAX:
         raise validation_error(
             "/event", f"No event can have this name: use at most {LABEL_CHARACTERS_MAX} characters."
         )
-    if (row := changed_rule(node, name, request)) is not None:
-        require_replaceable(node, "rule", name)
+    if (row := changed_rule(node, stored_name, request)) is not None:
+        require_replaceable(node, "rule", stored_name)
         await propose(node, PutRule(row))
     if request.past:
-        await _start_for_retained_events(node, name)
-    return rule_view(node, named_row(given_name, table))
+        await _start_for_retained_events(node, stored_name)
+    return _rule_view(node, named_row(name, table))
 
 
 def changed_rule(node: NodeParts, name: str, request: RuleRequest) -> Rule | None:
@@ -167,8 +180,9 @@ def require_own_rule(node: NodeParts, name: str, old: Rule | None) -> None:
 
 
 async def delete_rule(node: NodeParts, name: str) -> None:
-    require_deletable(node, "rule", name)
-    await propose(node, DeleteRule(name))
+    stored_name = with_tenant(name)
+    require_deletable(node, "rule", stored_name)
+    await propose(node, DeleteRule(stored_name))
 
 
 def rules_for(node: NodeParts, event: str) -> list[Rule]:

@@ -280,7 +280,7 @@ def decode_triggered_job(row: Hook | Rule) -> StoredTriggeredJob:
     return StoredTriggeredJob(encode_json(fields), options)
 
 
-def job_for_response(row: Hook | Rule) -> tuple[dict[str, Any], TriggeredJobOptions]:
+def shown_job(row: Hook | Rule) -> tuple[dict[str, Any], TriggeredJobOptions]:
     """Returns the job and options of a decrypted row, for a response. One bad row must not break a
     list: earlier releases stored numbers such as 1e999, and a job that cannot be read is shown
     empty."""

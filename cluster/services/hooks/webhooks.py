@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+import re
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import Encryption
@@ -21,7 +23,7 @@ from cluster.machine.incoming_webhooks import (
     hooks,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.services.access.named_rows import named_row
+from cluster.services.access.named_rows import named_row, page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.quota_enforcement import (
@@ -32,29 +34,36 @@ from cluster.services.access.secrets_for_jobs import secret_value
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
 from cluster.services.base.name_validation import validation_error
+from cluster.services.base.pagination import NamesQuery
+from cluster.services.base.parameters import BODY_BYTES_MAX
 from cluster.services.base.times import time_field
 from cluster.services.hooks.provider_signatures import (
+    Headers,
     IncomingWebhook,
+    VerificationError,
     VerifiedDelivery,
     body_id,
     documented_headers,
+    verify_delivery,
 )
 from cluster.services.hooks.triggered_jobs import (
     TriggeredJobOptions,
     decode_triggered_job,
     decrypted,
     encode_triggered_job,
-    job_for_response,
     report_missing_key,
+    shown_job,
     submit_triggered,
+    submitting_principal,
     triggered_job_request,
     validated_definition,
 )
-from cluster.services.hooks.webhook_body_parsing import repaired_text
+from cluster.services.hooks.webhook_body_parsing import decompressed, repaired_text
 from cluster.services.jobs.declared_task_defaults import with_defaults
 from cluster.services.jobs.description_and_metadata import keys_and_notes_of
 from cluster.services.jobs.request_to_job_groups import single_job_group
 from cluster.services.jobs.submission import IdempotencyKey, submitted_ids
+from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
 from quorate.wire.parsing.encoded_attributes import HOOK_TAG
 from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, fill_secrets_in_text
@@ -64,6 +73,8 @@ from quorate.wire.parsing.text_encodings import is_charset
 DEDUPLICATION_MS = 7 * 86_400_000
 # The prefix of deliveries' idempotency keys. Users' keys are printable, so they cannot collide.
 IDEMPOTENCY_PREFIX = "\x1dhook"
+REFUSAL_PREFIX = "this delivery is refused: "
+INLINE_BYTES_MAX = 64 << 10  # Larger bodies are checked and parsed in a thread.
 
 
 @dataclass
@@ -85,9 +96,9 @@ class HookCountsByName(dict[str, HookCounts]):
         return self.setdefault(name, HookCounts())
 
 
-def hook_view(node: NodeParts, row: Hook) -> HookView:
+def _hook_view(node: NodeParts, row: Hook) -> HookView:
     counts = node.singletons.of(HookCountsByName).get(row.name) or HookCounts()
-    job, options = job_for_response(decrypted(node, row))
+    job, options = shown_job(decrypted(node, row))
     return HookView(
         without_tenant(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
         len(row.secrets) > 1, counts.refused, counts.refusal, row.version,
@@ -96,13 +107,22 @@ def hook_view(node: NodeParts, row: Hook) -> HookView:
     )  # fmt: skip
 
 
+async def list_hooks(node: NodeParts, query: NamesQuery) -> Page[HookView]:
+    return await page_of_rows(node, query, hooks(node.raft.state), partial(_hook_view, node))
+
+
+def get_hook(node: NodeParts, name: str) -> HookView:
+    return _hook_view(node, named_row(name, hooks(node.raft.state)))
+
+
 async def put_hook(
-    node: NodeParts, given_name: str, name: str, request: HookRequest, encryption: Encryption
+    node: NodeParts, name: str, request: HookRequest, encryption: Encryption
 ) -> HookView:
+    stored_name = with_tenant(name)
     table = hooks(node.raft.state)
-    require_below_count_limit("hooks", name, table.by_name, TRIGGER_RESOURCES_MAX)
+    require_below_count_limit("hooks", stored_name, table.by_name, TRIGGER_RESOURCES_MAX)
     sent_secrets = [each for each in (request.secret, request.old_secret) if each is not None]
-    definition = validated_definition(node, request.job, f"{HOOK_TAG}{without_tenant(name)}")
+    definition = validated_definition(node, request.job, f"{HOOK_TAG}{without_tenant(stored_name)}")
     if request.encoding:
         require_level(node.raft.feature_level, LEVEL_18, "`encoding` needs")
         if not is_charset(request.encoding):
@@ -115,7 +135,9 @@ async def put_hook(
     )
     job = encode_triggered_job(definition, options)
     secrets = tuple(OWN_REFERENCE.sub(_with_tenant_reference, each) for each in sent_secrets)
-    row = Hook(name, request.sender, secrets, job, tuple(request.events), PRINCIPAL.get().tenant)
+    row = Hook(
+        stored_name, request.sender, secrets, job, tuple(request.events), PRINCIPAL.get().tenant
+    )
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:
             raise validation_error(
@@ -124,18 +146,65 @@ async def put_hook(
                 f"added to each secret://name, and {SECRET_CHARACTERS_MAX:,} are allowed. Shorten "
                 "it, or use fewer secret references.",
             )
-        resolve_secret(node, encryption, secret)
+        _resolve_secret(node, encryption, secret)
     await propose(node, PutHook(row))
-    node.singletons.of(HookCountsByName).pop(name, None)
-    return hook_view(node, named_row(given_name, table))
+    node.singletons.of(HookCountsByName).pop(stored_name, None)
+    return _hook_view(node, named_row(name, table))
 
 
 async def delete_hook(node: NodeParts, name: str) -> None:
-    await propose(node, DeleteHook(name))
-    node.singletons.of(HookCountsByName).pop(name, None)
+    stored_name = with_tenant(name)
+    await propose(node, DeleteHook(stored_name))
+    node.singletons.of(HookCountsByName).pop(stored_name, None)
 
 
-def reason_to_ignore(row: Hook, delivery: VerifiedDelivery, data: Any) -> str:
+async def deliver(
+    node: NodeParts, stored_name: str, headers: Headers, raw: bytes, encryption: Encryption
+) -> tuple[HookDelivery, bool]:
+    """Verifies a delivery and starts its job, unless it has done so before. Senders sign their
+    headers too. Also returns whether the sender expects an empty reply."""
+    row = hooks(node.raft.state).find(stored_name)
+    if row is None:
+        raise ProblemError("unknown_hook", f"no webhook is called {stored_name:.200}")
+    row = decrypted(node, row)
+    secrets = [_resolve_secret(node, encryption, each) for each in row.secrets]
+    verify = partial(_verified, node, row, secrets, headers, raw)
+    if len(raw) > INLINE_BYTES_MAX or "Content-Encoding" in headers:
+        received, delivery, data = await asyncio.to_thread(verify)
+    else:
+        received, delivery, data = verify()
+    counts = node.singletons.of(HookCountsByName).of(stored_name)
+    if reason := _reason_to_ignore(row, delivery, data):
+        outcome = _ignored_delivery(counts, reason, challenge=delivery.challenge)
+    else:
+        PRINCIPAL.set(submitting_principal("hook", row.name, row.tenant))
+        outcome = await _start_job(node, row, received, delivery, counts)
+    return outcome, delivery.empty_reply
+
+
+def count_refusal(node: NodeParts, stored_name: str, problem: ProblemError) -> None:
+    if hooks(node.raft.state).find(stored_name) is not None:
+        counts = node.singletons.of(HookCountsByName).of(stored_name)
+        counts.refused += 1
+        counts.refusal = _escape_encryption_marks(problem.detail.removeprefix(REFUSAL_PREFIX))
+
+
+def _verified(
+    node: NodeParts, row: Hook, secrets: list[str], headers: Headers, raw: bytes
+) -> tuple[IncomingWebhook, VerifiedDelivery, object]:
+    """Decompresses the body, checks its signature and parses it. Raises ProblemError."""
+    bytes_max = BODY_BYTES_MAX + node.settings.payload_max_bytes
+    body = decompressed(raw, headers.get("Content-Encoding", ""), bytes_max)
+    compressed = None if body is raw else raw
+    encoding = decode_triggered_job(row).options.encoding
+    received = IncomingWebhook(headers, body, node.clock.now_ms() / 1000, compressed, encoding)
+    try:
+        return received, verify_delivery(row.sender, secrets, received), received.data
+    except VerificationError as error:
+        raise ProblemError("unauthorized", f"{REFUSAL_PREFIX}{error}") from None
+
+
+def _reason_to_ignore(row: Hook, delivery: VerifiedDelivery, data: object) -> str:
     """Returns why the hook does not want this delivery, or "" if it does. Raises ProblemError if
     the event name cannot be read, because the hook may want the delivery."""
     if delivery.is_test:
@@ -153,22 +222,22 @@ def reason_to_ignore(row: Hook, delivery: VerifiedDelivery, data: Any) -> str:
     return f"The event {delivery.event!r:.200} is not among the hook's events."
 
 
-def ignored_delivery(
+def _ignored_delivery(
     counts: HookCounts, reason: str, job_id: str | None = None, challenge: str | None = None
 ) -> HookDelivery:
     counts.ignored += 1
-    counts.ignored_reason = escape_encryption_marks(reason)
+    counts.ignored_reason = _escape_encryption_marks(reason)
     return HookDelivery(job_id, False, challenge, reason)
 
 
-def escape_encryption_marks(reason: str) -> str:
+def _escape_encryption_marks(reason: str) -> str:
     """Alters any text that looks like an encrypted value in the reason why a webhook started no
     job. The reason may quote the sender, whose text must never be decrypted as if it were stored.
     """
     return repaired_text(reason).replace(MARK.decode(), "qbox_")
 
 
-async def start_job(
+async def _start_job(
     node: NodeParts,
     row: Hook,
     received: IncomingWebhook,
@@ -188,7 +257,7 @@ async def start_job(
     result = await submit_triggered(node, [group], key, [keys_and_notes_of(request)])
     job_id = submitted_ids(result)[0]
     if not job_id:
-        return ignored_delivery(
+        return _ignored_delivery(
             counts, "Another job has the same key, and on_conflict is 'reject'."
         )
     if result.replayed:
@@ -205,7 +274,7 @@ async def start_job(
         return HookDelivery(str(job_id), False, reason=reason)
     if not result.count:
         reason = f"Job {job_id} has the same key, and on_conflict is {request.on_conflict!r}."
-        return ignored_delivery(counts, reason, str(job_id))
+        return _ignored_delivery(counts, reason, str(job_id))
     reason = "The body lacks the field that the hook's `key` names, so the job has no key."
     return HookDelivery(str(job_id), True, reason=reason if lacks_key else None)
 
@@ -232,12 +301,12 @@ def _is_wanted(row: Hook, event: str) -> bool:
     )
 
 
-def resolve_secret(node: NodeParts, encryption: Encryption, secret: str) -> str:
+def _resolve_secret(node: NodeParts, encryption: Encryption, secret: str) -> str:
     """Replaces `secret://` references with their values. Raises ProblemError for an unknown
     secret."""
     return fill_secrets_in_text(secret, lambda name: secret_value(node, encryption, name))
 
 
-def _with_tenant_reference(reference: Any) -> str:
+def _with_tenant_reference(reference: re.Match[str]) -> str:
     """Adds the caller's tenant prefix to a `secret://` reference, which binds it to that tenant."""
     return f"secret://{with_tenant(reference[1])}"

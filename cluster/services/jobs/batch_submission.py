@@ -9,49 +9,110 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 
+from msgspec import Struct
+
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobFilter
+from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
-from cluster.services.base.decoding import encode_json
+from cluster.services.access.sending_job import SENDING_JOB
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.parameters import BODY_BYTES_MAX
 from cluster.services.jobs.admission import admission_errors, count_by_queue
 from cluster.services.jobs.attach_keys_and_metadata import KeysOrNotes
-from cluster.services.jobs.batches import GroupedBatch
+from cluster.services.jobs.batches import CompactBatch, GroupedBatch
+from cluster.services.jobs.declared_task_defaults import (
+    batch_with_defaults,
+    has_declarations,
+    sets_retries,
+)
 from cluster.services.jobs.job_dependencies import UnknownJobs
+from cluster.services.jobs.request_to_job_groups import group_jobs
+from cluster.services.jobs.shard_placement import Batch, Shards
 from cluster.services.jobs.submission import (
     AtomicBatchKey,
     IdempotencyKey,
+    KeyReader,
     earlier_local_result,
     earlier_result,
+    queues_named,
     submit_admitted,
     submitted_ids,
-    unique_conflict,
 )
+from cluster.services.jobs.submission_warnings import batch_warnings, payload_warnings
 from cluster.services.jobs.submitting_job import with_parents
-from quorate.wire.bulk_operations import (
-    BatchAnswer,
-    BatchError,
-)
+from quorate.wire.shards import OTHER_CELL
 
 WARNINGS_MAX = 20
-LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
 
 
-def unique_keys_response(result: Submitted) -> tuple[int, bytes]:
-    """Returns the status and body of the response for an array of valid jobs with unique keys."""
-    ids = submitted_ids(result)
-    positions = range(len(ids))
-    errors = [error(at, unique_conflict(ids[at]), "") for at in positions if ids[at] < 1]
-    existing = duplicate_positions(positions, result)
-    body = BatchAnswer(id_texts(positions, result, len(ids)), errors, existing)
-    return 207 if errors else 201, encode_json(body)
+class PreparedBatch(Struct):
+    """A validated batch of `count` jobs. `admission_problems` has one error for each job that does
+    not fit into its queue."""
+
+    count: int
+    grouped: GroupedBatch
+    key: IdempotencyKey
+    admission_problems: list[ProblemError]
+    warnings: list[str]
+
+
+async def prepare_batch(
+    node: NodeParts,
+    slicer: TimeSlicer,
+    items: Batch,
+    read_key: KeyReader,
+    *,
+    is_from_relay: bool,
+    names_shard: bool,
+) -> PreparedBatch:
+    """Applies the tasks' defaults, and validates, groups and admits the jobs. The result is for
+    `submit_atomic` or `submit_fitting`."""
+    if SENDING_JOB.get() is not None:
+        from cluster.services.jobs.tenant_placement import placed_batch
+
+        items = await slicer.run(placed_batch(node, items))
+    elif has_declarations(node) or sets_retries(items):
+        items = await slicer.run(batch_with_defaults(node, items))
+    if (shards := Shards.of(node)) is not None:
+        items = await _within_shard(
+            node, shards, items, is_from_relay=is_from_relay, names_shard=names_shard
+        )
+    heads = [items.head] if isinstance(items, CompactBatch) else items
+    warnings = await slicer.run(batch_warnings(node, heads))
+    warnings += await slicer.run(payload_warnings(node, items))
+    key = read_key(queues_named(heads))
+    grouped = await slicer.run(group_jobs(items, node.clock.now_ms(), node.settings))
+    admission_problems = await slicer.run(_refuse_overflow(node, grouped))
+    return PreparedBatch(len(items), grouped, key, admission_problems, warnings)
+
+
+async def _within_shard(
+    node: NodeParts, shards: Shards, items: Batch, *, is_from_relay: bool, names_shard: bool
+) -> Batch:
+    """An outbox batch is never forwarded, because only this cell knows whether it is a repeat."""
+    try:
+        checked = await shards.checked_batch(items)
+    except ProblemError as problem:
+        if problem.code != "spans_cells" or not is_from_relay:
+            raise
+        raise ProblemError(
+            OTHER_CELL,
+            "This batch of an outbox has a job that does not belong to the cell "
+            f"{shards.own_cell}.",
+        ) from None
+    is_divided = is_from_relay or names_shard or PRINCIPAL.get().is_pinned
+    # A sharded client of release 0.7.0 does not say that it divides its batches.
+    if not is_divided and node.raft.feature_level >= LEVEL_18:
+        shards.require_one_value()
+    return checked
 
 
 @contextmanager
@@ -63,7 +124,7 @@ def with_error_pointers(grouped: GroupedBatch, pointer: str) -> Iterator[None]:
         raise unknown.errors_at(pointer, grouped.accepted) from None
 
 
-def refuse_overflow(node: NodeParts, grouped: GroupedBatch) -> Yielding[list[ProblemError]]:
+def _refuse_overflow(node: NodeParts, grouped: GroupedBatch) -> Yielding[list[ProblemError]]:
     """Rejects all of the batch's jobs for each queue that cannot take them all. Updates `grouped`
     and returns one error per rejected job."""
     problem_by_queue = yield from admission_errors(node, count_by_queue(grouped.groups))
@@ -105,49 +166,6 @@ def _requirement_warnings(
     found = views.jobs_of(state, islice(first_job_ids.values(), WARNINGS_MAX), JobFilter())
     views.add_gate_facts(state, found)
     return [f"job {view.id}: {view.unmet}" for view in found if view.unmet]
-
-
-def error(index: int, problem: ProblemError, pointer: str) -> BatchError:
-    full_pointer = None if problem.pointer is None else f"{pointer}/{index}{problem.pointer}"
-    return BatchError(index, problem.code, problem.detail, full_pointer)
-
-
-def id_texts(accepted: Sequence[int], result: Submitted, count: int) -> list[str | None]:
-    ids: list[str | None] = [None] * count
-    for position, job_id in zip(accepted, submitted_ids(result), strict=True):
-        ids[position] = str(job_id) if job_id > 0 else None
-    return ids
-
-
-def duplicate_positions(accepted: Sequence[int], result: Submitted) -> list[int]:
-    """Returns the positions of duplicates: jobs that existed before or occur earlier in the
-    batch."""
-    if result.ids is None:
-        return []
-    created = set(range(result.first, result.first + result.count))
-    duplicates = []
-    for position, job_id in zip(accepted, result.ids, strict=True):
-        if job_id in created:
-            created.remove(job_id)
-        elif job_id > 0:
-            duplicates.append(position)
-    return duplicates
-
-
-def format_id_runs(first: int, end: int) -> Iterator[str]:
-    """Formats the job ids in [first, end) for a JSON list, and yields them in runs joined by `","`.
-    Up to a thousand consecutive ids differ only in their last three digits, so each run takes a
-    single join.
-    """
-    while first < end:
-        thousands, at = divmod(first, 1_000)
-        until = min(end, first - at + 1_000)
-        if thousands:
-            head = str(thousands)
-            yield head + f'","{head}'.join(LAST_DIGITS[at : at + until - first])
-        else:
-            yield '","'.join(map(str, range(first, until)))
-        first = until
 
 
 async def submit_atomic(
@@ -205,10 +223,25 @@ async def submit_fitting(
             if problem.code != "queue_full":
                 raise
             # A queue filled up meanwhile. Reject its jobs and try again with the others.
-            admission_problems += await slicer.run(refuse_overflow(node, grouped))
+            admission_problems += await slicer.run(_refuse_overflow(node, grouped))
         else:
             return result, _requirement_warnings(node, result, keys)
     earlier = await earlier_result(node, key)
     if earlier is None and admission_problems and len(admission_problems) == count:
         raise admission_problems[0]
     return earlier or Submitted(0, 0), []
+
+
+async def original_grouping(node: NodeParts, items: Batch, result: Submitted) -> GroupedBatch:
+    """Reconstructs which jobs a repeated batch created the first time, when some of them would be
+    rejected now. It validates them at time 0, because their timestamps were valid then."""
+    grouped = await TimeSlicer(node.clock).run(group_jobs(items, 0, node.settings))
+    if len(submitted_ids(result)) == len(grouped.accepted):
+        return grouped
+    last = result.first + result.count - 1
+    raise ProblemError(
+        "conflict",
+        f"this batch repeats an earlier request that was accepted in part, as jobs {result.first} "
+        f"to {last}; the node can no longer match those ids to the items of the batch, so look "
+        "those jobs up instead",
+    )

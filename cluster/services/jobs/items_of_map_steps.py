@@ -17,7 +17,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base import pagination
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.parameters import JobsQuery, PageQuery
-from cluster.services.jobs import lookup_and_listing as listing
+from cluster.services.jobs import lookup_and_listing
 from quorate.wire import jobs as job_wire
 from quorate.wire.base import Page
 
@@ -125,19 +125,19 @@ async def jobs_in_item_order(
         )
         for row in (await read_history(node, read)).rows:
             if row.job_id in missing:
-                rows[row.job_id] = listing.finished_view(row)
-                listing.cut_to_preview(node, [rows[row.job_id]], query.preview)
+                rows[row.job_id] = lookup_and_listing.finished_view(row)
+                lookup_and_listing.cut_to_preview(node, [rows[row.job_id]], query.preview)
         if max(missing) not in rows:
             raise _incomplete(flow, step_id)
-        size = sum(map(listing.view_bytes, rows.values()))
+        size = sum(map(lookup_and_listing.view_bytes, rows.values()))
         while size > pagination.PAGE_BYTES_MAX and len(ids) > 1:  # A later page has the last items.
             has_more = True
             if (dropped := rows.pop(ids.pop(), None)) is not None:
-                size -= listing.view_bytes(dropped)
+                size -= lookup_and_listing.view_bytes(dropped)
     jobs = [rows[each] for each in ids]
-    count = listing.count_fitting_page(jobs)
+    count = lookup_and_listing.count_fitting_page(jobs)
     cursor = cursor_after(results[count - 1], reruns) if has_more or count < len(jobs) else None
-    return Page([listing.job_response(node, job) for job in jobs[:count]], cursor)
+    return Page([lookup_and_listing.describe_job(node, job) for job in jobs[:count]], cursor)
 
 
 async def require_all_items(node: NodeParts, job_filter: JobFilter) -> None:

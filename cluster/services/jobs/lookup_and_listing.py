@@ -190,12 +190,12 @@ def find_in_memory(node: NodeParts, job_id: int) -> JobView | None:
     return None if finished is None else finished_view(finished)
 
 
-async def fetch_job_response(node: NodeParts, job_id: int) -> wire.JobView:
+async def find_and_describe_job(node: NodeParts, job_id: int) -> wire.JobView:
     """Returns the API representation of a job. Raises unknown_job."""
-    return job_response(node, await find_job(node, job_id))
+    return describe_job(node, await find_job(node, job_id))
 
 
-def job_response(node: NodeParts, view: JobView) -> wire.JobView:
+def describe_job(node: NodeParts, view: JobView) -> wire.JobView:
     live = node.live
     return render_job(view, live.progress(view.id), live.ends_ms(view.id))
 

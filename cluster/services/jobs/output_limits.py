@@ -4,9 +4,18 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from cluster.actors.node_parts import NodeParts
+from cluster.actors.payloads.encryption_envelopes import parent_tenant
+from cluster.actors.payloads.tenant_key_cache import tenant_of
+from cluster.machine import views
 from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
 from cluster.raft_state import RaftState
+from cluster.services.access.principals import PRINCIPAL
+from cluster.services.base.errors import ProblemError
+from cluster.services.base.job_ids import unknown_job
+from cluster.services.store.name_prefixes import file_prefixes_of
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep_if_json
+from quorate.wire.workers import OutputLimitAnswer
 
 TOO_LARGE = "output_too_large"
 TOO_DEEP = "output_too_deep"
@@ -61,3 +70,23 @@ class OutputChecker(NamedTuple):
         if is_output_consumed(self.raft.state, job_id):
             return REFERENCE_FROM_BYTES
         return min(self.bytes_max, REFERENCE_FROM_BYTES)
+
+
+def output_limit(node: NodeParts, job_id: int, *, can_encrypt: bool) -> OutputLimitAnswer:
+    """Says from which size a job's worker stores the output externally, and how."""
+    raft = node.raft
+    view = views.job(raft.state, job_id)
+    if view is None or not PRINCIPAL.get().sees(view.spec.queue):
+        raise unknown_job(job_id)
+    outputs = OutputChecker(raft, node.settings.output_max_bytes)
+    tenants = tenant_of(view.spec.queue), parent_tenant(view.payload)
+    encrypt = node.data_keys.encrypts_files(*tenants)
+    if encrypt and not can_encrypt:
+        raise ProblemError(
+            "conflict",
+            "the job's tenant is encrypted, and this worker cannot encrypt large outputs: upgrade "
+            "the worker, and install quorate-scheduler[secrets] there",
+        )
+    mark = file_prefixes_of(node).own
+    threshold, bytes_max = outputs.offload_threshold(job_id), outputs.bytes_max_of(job_id)
+    return OutputLimitAnswer(threshold, mark, encrypt, bytes_max)

@@ -28,7 +28,7 @@ from cluster.services.jobs.keys_and_worker_requirements import (
     requirements_of,
 )
 from cluster.services.jobs.keys_of_changed_payloads import with_key_changes
-from cluster.services.jobs.lookup_and_listing import find_job, job_response
+from cluster.services.jobs.lookup_and_listing import describe_job, find_job
 from cluster.services.jobs.request_to_job_groups import due_ms
 from cluster.services.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.services.jobs.single_jobs import retry_command
@@ -117,7 +117,7 @@ def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
 
 
 async def patch_job(
-    node: NodeParts, patch: JobPatchRequest, job_id: int, expected_version: int
+    node: NodeParts, job_id: int, patch: JobPatchRequest, expected_version: int
 ) -> wire.JobView:
     """Changes a pending job, if it has the expected version. 0 stands for any version."""
     patch = replace(patch, **given_costs(node, patch.costs))
@@ -148,4 +148,4 @@ async def patch_job(
             raise ProblemError("conflict", f"{REJECTION_MESSAGES[result]}; nothing was changed")
         raise problem_from_rejection(result)
     view = await find_job(node, job_id)
-    return replace(job_response(node, view), warnings=warnings or UNSET)
+    return replace(describe_job(node, view), warnings=warnings or UNSET)

@@ -11,7 +11,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.base.decoding import encode_json
-from cluster.services.jobs.lookup_and_listing import job_response
+from cluster.services.jobs.lookup_and_listing import describe_job
 from cluster.services.jobs.merged_chunk_reader import MergedChunkReader
 from cluster.services.jobs.single_jobs import log_texts
 from quorate.wire.parsing.log_tail_diff import appended_text, end_cursor, text_after_cursor
@@ -54,7 +54,7 @@ class JobEvents:
     def new_events(self, view: JobView) -> Iterator[bytes]:
         """Yields events for new state, progress and log text, and for the end of the job."""
         node = self._node
-        job = job_response(node, view)
+        job = describe_job(node, view)
         state = {name: getattr(job, name) for name in ("status", "reason", "attempt", "worker_id")}
         if state != self._state:
             self._state = state

@@ -1,7 +1,8 @@
-"""Lists jobs, and submits, shows or waits for a single job."""
+"""Lists jobs, and submits, shows, waits for or cancels a single job."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from msgspec import UNSET
@@ -17,6 +18,7 @@ from cluster.actors.payloads.tenant_key_cache import (
 )
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, RetryJobs
 from cluster.machine.jobs import lifecycle
@@ -30,13 +32,13 @@ from cluster.machine.workflows.job_tags import without_workflow_tags
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.payload_redaction import require_readable_payloads
 from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import require_queue_access, restrict_to_visible
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import (
     ProblemError,
     problem_from_rejection,
 )
-from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import JobsQuery, WaitQuery, WhileConnected
 from cluster.services.base.times import to_ms
 from cluster.services.jobs.description_and_metadata import build_notes_search, keys_and_notes_of
@@ -48,13 +50,15 @@ from cluster.services.jobs.lookup_and_listing import (
     count_fitting_page,
     cut_to_preview,
     decode_cursor,
+    describe_job,
     encode_cursor,
+    find_and_describe_job,
     find_job,
     find_job_on_any_node,
-    job_response,
     list_jobs_page,
     parse_worker_id,
     public_id_of,
+    require_visible,
 )
 from cluster.services.jobs.rendering import output_json, timeline, total_timeout_seconds
 from cluster.services.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
@@ -67,9 +71,11 @@ from cluster.services.jobs.submission import (
     queues_named,
     submit,
 )
+from cluster.services.jobs.submission_warnings import payload_warnings, warnings_of
 from cluster.services.jobs.tenant_placement import placed
 from cluster.services.jobs.unique_key_scoping import unique_key_holders
 from cluster.services.manifests.job_versions import version_of_attempt
+from cluster.services.undo.records import UndoHandle
 from cluster.settings import Settings
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
@@ -82,14 +88,24 @@ from quorate.wire.schedule_logical_time import LogicalTime
 TIME_DEPENDENT_ERRORS = CAPACITY_ERRORS | {"validation"}
 
 
+async def checked_submission(node: NodeParts, request: JobRequest) -> tuple[JobRequest, list[str]]:
+    """Returns the request for `submit_placed`, and its warnings. Raises ProblemError if the job
+    belongs to another shard."""
+    request = placed(node, request)
+    if (shards := Shards.of(node)) is not None:
+        await shards.require_job_here(request)
+    warnings = warnings_of(node, request)
+    return request, warnings + run_to_end(payload_warnings(node, [request]))
+
+
 async def submit_one_job(
     node: NodeParts, request: JobRequest, read_key: KeyReader, limits: Settings
 ) -> Submitted:
-    return await submit_placed(node, read_key, placed(node, request), limits)
+    return await submit_placed(node, placed(node, request), read_key, limits)
 
 
 async def submit_placed(
-    node: NodeParts, read_key: KeyReader, request: JobRequest, limits: Settings
+    node: NodeParts, request: JobRequest, read_key: KeyReader, limits: Settings
 ) -> Submitted:
     key = read_key(queues_named([request]))
     try:
@@ -140,7 +156,7 @@ async def list_jobs(node: NodeParts, query: JobsQuery) -> Page[wire.JobView]:
     items = []
     slicer = TimeSlicer(node.clock)
     for view in found:
-        items.append(job_response(node, view))
+        items.append(describe_job(node, view))
         await slicer.step()
     return Page(items, encode_cursor(before_id) if before_id else None)
 
@@ -164,7 +180,7 @@ async def _jobs_with_unique_key(node: NodeParts, job_filter: JobFilter, key: str
 
 
 async def wait_for_job(
-    node: NodeParts, query: WaitQuery, while_connected: WhileConnected, job_id: int
+    node: NodeParts, job_id: int, query: WaitQuery, while_connected: WhileConnected
 ) -> JobView:
     """Waits up to `wait` seconds for the job to finish, then returns it. Raises unknown_job."""
     wait_s = query.wait
@@ -179,7 +195,7 @@ async def wait_for_job(
 async def get_result(
     node: NodeParts, job_id: int, query: WaitQuery, while_connected: WhileConnected
 ) -> wire.ResultAnswer:
-    view = await wait_for_job(node, query, while_connected, job_id)
+    view = await wait_for_job(node, job_id, query, while_connected)
     return wire.ResultAnswer(
         str(view.id),
         lifecycle.STATUS[view.state],
@@ -190,15 +206,15 @@ async def get_result(
     )
 
 
-async def get_timeline(node: NodeParts, job_id: str) -> wire.Timeline:
-    view = await find_job(node, parse_job_id(job_id))
+async def get_timeline(node: NodeParts, job_id: int) -> wire.Timeline:
+    view = await find_job(node, job_id)
     events = timeline(view)
     add_waited_event(events, await find_step_journal(node, view))
     return wire.Timeline([_with_version(node, each) for each in events])
 
 
-async def get_public_id(node: NodeParts, job_id: str) -> wire.PublicIdAnswer:
-    view = await find_job(node, parse_job_id(job_id))
+async def get_public_id(node: NodeParts, job_id: int) -> wire.PublicIdAnswer:
+    view = await find_job(node, job_id)
     if (public_id := public_id_of(node, view.id)) is None:
         raise ProblemError("not_ready", "the cluster is about to enable public ids: try again")
     return wire.PublicIdAnswer(str(view.id), public_id)
@@ -207,6 +223,11 @@ async def get_public_id(node: NodeParts, job_id: str) -> wire.PublicIdAnswer:
 def _with_version(node: NodeParts, event: wire.TimelineEvent) -> wire.TimelineEvent:
     version = event.worker_id and version_of_attempt(node, parse_worker_id(event.worker_id))
     return replace(event, app_version=version) if version else event
+
+
+async def get_logs(node: NodeParts, job_id: int) -> wire.Logs:
+    texts = log_texts(node, await find_job(node, job_id))
+    return wire.Logs([wire.LogEntry(attempt, texts[attempt]) for attempt in sorted(texts)])
 
 
 def log_texts(node: NodeParts, view: JobView) -> dict[int, str]:
@@ -220,6 +241,20 @@ def log_texts(node: NodeParts, view: JobView) -> dict[int, str]:
         if a.outcome == "lost":  # The lost worker could not log why the attempt ended.
             texts[a.number] = f"{texts.get(a.number, '')}\n[{a.error_message}]".lstrip()
     return texts
+
+
+async def cancel_job(
+    node: NodeParts,
+    job_id: int,
+    request: wire.JobCancelRequest,
+    open_record: Callable[[], Awaitable[UndoHandle]],
+) -> tuple[wire.JobView, UndoHandle]:
+    """Cancels a job. `open_record` creates the undo record, if the caller wants one."""
+    await require_visible(node, job_id)
+    command_type = cancel_command_type(clean_up=request.clean_up)
+    undo = await open_record()
+    require_accepted(await propose(node, command_type([job_id], "cancelled by a client", undo.id)))
+    return await find_and_describe_job(node, job_id), undo
 
 
 def cancel_command_type(*, clean_up: bool) -> type[CancelJobs]:

@@ -6,7 +6,7 @@ A limit on a key applies to each of its values separately, and a limit on one va
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Any, TypedDict, Unpack
 
 import msgspec
 from msgspec import UNSET
@@ -61,12 +61,6 @@ from quorate.wire.parsing.rates import count_and_period
 from quorate.wire.tasks import NameChange
 
 _decode_cursor_position = msgspec.json.Decoder(tuple[str, str]).decode
-
-
-async def set_breaker(
-    node: NodeParts, kind: Literal["task", "key"], name: str, value: str, request: BreakerRequest
-) -> None:
-    await propose(node, SetBreaker(kind, name, value, request.open, request.note))
 
 
 def _count_and_period(text: str) -> tuple[int, int]:
@@ -275,7 +269,7 @@ def key_limit_view(node: NodeParts, subject: LimitSubject) -> LimitView:
 
 
 async def put_key_limit(
-    node: NodeParts, body: LimitRequest, may_only_create: bool, subject: LimitSubject
+    node: NodeParts, subject: LimitSubject, body: LimitRequest, *, may_only_create: bool
 ) -> LimitView:
     change = LimitChange()
     extra_settings = ExtraLimitSettings()
@@ -294,7 +288,7 @@ async def put_key_limit(
 
 
 async def change_key_limit(
-    node: NodeParts, change: KeyLimitChange, subject: LimitSubject
+    node: NodeParts, subject: LimitSubject, change: KeyLimitChange
 ) -> LimitView:
     extra_settings = breaker_and_adaptive_settings(change)
     if change.weight is not UNSET:
@@ -306,10 +300,17 @@ async def change_key_limit(
 
 
 async def set_key_paused(
-    node: NodeParts, subject: LimitSubject, paused: bool, note: str = ""
+    node: NodeParts, subject: LimitSubject, *, paused: bool, note: str = ""
 ) -> LimitView:
     await propose(node, SetLimit(*subject, paused=paused, note=note))
-    return render_limit(node, views.limit(node.raft.state, subject))
+    return key_limit_view(node, subject)
+
+
+async def set_key_breaker(
+    node: NodeParts, subject: LimitSubject, request: BreakerRequest
+) -> LimitView:
+    await propose(node, SetBreaker("key", subject.name, subject.value, request.open, request.note))
+    return key_limit_view(node, subject)
 
 
 async def remove_key_limit(node: NodeParts, subject: LimitSubject) -> None:

@@ -51,7 +51,7 @@ def has_sharded_jobs(node: NodeParts, queue: str) -> bool:
 
 
 def require_explicit_cell(
-    node: NodeParts, subject: LimitSubject, change: QueueChange | NameChange, has_cell: bool
+    node: NodeParts, subject: LimitSubject, change: QueueChange | NameChange, *, has_cell: bool
 ) -> None:
     """Raises ProblemError if a request limits a sharded task or its queue, and names no cell."""
     if not any(each and each != UNLIMITED for each in (change.concurrency, change.rate)):

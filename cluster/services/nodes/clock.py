@@ -41,6 +41,13 @@ def clock_status(node: NodeParts) -> ClockView:
     )
 
 
+async def accept_clock(node: NodeParts, proof: LeadershipProof) -> ClockView:
+    """Accepts the leader's wall clock although it has jumped or differs from the other clocks."""
+    await confirm_leadership(proof)  # A deposed leader would change its own clock.
+    node.clocks.accept()
+    return clock_status(node)
+
+
 async def correct_clock(
     node: NodeParts, request: ClockCorrectionRequest, proof: LeadershipProof
 ) -> ClockCorrectionView:

@@ -1,15 +1,18 @@
-"""The cluster's counts of jobs and workers."""
+"""The cluster's counts of jobs and workers, and this node's Prometheus metrics."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from cluster.actors.node_parts import NodeParts
+from cluster.consensus import ReadError
 from cluster.machine import views
 from cluster.services.base.decoding import encode_json
 from quorate.wire.stats import QueueCounts, StatsAnswer
 
 QUEUES_MANY = 1_000
+CATCH_UP_MS = 500
 
 
 async def encode_stats(node: NodeParts) -> bytes:
@@ -33,3 +36,13 @@ async def encode_stats(node: NodeParts) -> bytes:
         return encode_json(StatsAnswer(ready_count, workers, by_status, counts, *other_fields))
 
     return await asyncio.to_thread(write) if views.queue_count(state) > QUEUES_MANY else write()
+
+
+async def render_metrics(node: NodeParts) -> bytes:
+    metrics, raft = node.metrics, node.raft
+    # `caught_up` only covers the commits that this node has heard of.
+    if metrics.is_catching_up and raft.caught_up:
+        with suppress(ReadError):  # Without a quorum, a later scrape gets the totals.
+            await raft.read_index(CATCH_UP_MS)
+            metrics.is_catching_up = False
+    return await metrics.rendered()

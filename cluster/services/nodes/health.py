@@ -13,8 +13,10 @@ from cluster.machine import views
 from cluster.machine.alerts.channels import channels
 from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL, STOPPED_UPGRADE
 from cluster.services.access.principals import PRINCIPAL, UNAUTHENTICATED
+from cluster.services.base.errors import ProblemError
 from cluster.services.nodes.founding_warnings import unexplained_founding_warnings
 from cluster.utils.node_warning import NodeWarning
+from quorate.wire.health import HealthAnswer
 
 
 def _channel_warnings(node: NodeParts) -> list[NodeWarning]:
@@ -84,6 +86,26 @@ def _certificate_warnings(node: NodeParts) -> list[NodeWarning]:
 
 
 # The readiness checks of a node. Each failed check gives a reason.
+
+
+def readiness(
+    node: NodeParts, *, is_for_proxy: bool, is_verbose: bool, raises: bool
+) -> HealthAnswer:
+    """Says whether this node is ready. With `raises`, an unready node raises ProblemError."""
+    failures = failing_checks(node, is_for_proxy=is_for_proxy)
+    if failures and raises:
+        raise ProblemError("not_ready", failures)
+    status = "not_ready" if failures else "ok"
+    # Every node has the same steps, so a lack of room is no reason to send clients elsewhere.
+    public_warnings = [each.text for each in node.step_capacity.warnings()]
+    if not is_verbose:
+        return HealthAnswer("ok", warnings=public_warnings or None)
+    checks = {name: not reason for name, reason in readiness_checks(node).items()}
+    # Warnings name other nodes, addresses and folders.
+    if PRINCIPAL.get() == UNAUTHENTICATED:
+        return HealthAnswer(status, checks, public_warnings)
+    warnings = warnings_by_id(node)
+    return HealthAnswer(status, checks, [*warnings.values()], [*warnings] or None)
 
 
 def readiness_checks(node: NodeParts) -> dict[str, str]:

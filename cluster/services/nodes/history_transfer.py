@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Sequence
 
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from cluster.actors.node_parts import NodeParts
+from cluster.history.step_journals import Buffer
 from cluster.history.transfer.fsynced_history_range import durable_range
+from cluster.history.transfer.gaps import LogCursor
+from cluster.history.transfer.send_and_receive_thread import HistoryBusyError, RangeMissingError
+from cluster.services.base.errors import ProblemError
 from cluster.services.base.times import time_field
 from quorate.wire.base import Time
 
@@ -72,7 +76,15 @@ async def history_status(node: NodeParts) -> HistoryAnswer:
     )
 
 
-class HistoryReadRequest(Struct, forbid_unknown_fields=True):
-    """`read` says what to read, in a format that is internal to the nodes."""
-
-    read: Annotated[str, Meta(max_length=1 << 20)]
+async def read_chunk(
+    node: NodeParts, start: LogCursor, last_index: int, since_ms: int
+) -> Sequence[Buffer]:
+    """Returns the next chunk of the history for a peer that lacks it."""
+    try:
+        return await node.history.exchange.next_message(
+            node.fetcher.transfer_codec(), start, last_index, since_ms
+        )
+    except RangeMissingError as error:
+        raise ProblemError("history_lacking", str(error)) from None
+    except HistoryBusyError as error:
+        raise ProblemError("overloaded", str(error)) from None

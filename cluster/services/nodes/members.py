@@ -46,7 +46,7 @@ _CODES = {
 }
 
 
-def members_answer(node: NodeParts) -> MembersAnswer:
+def list_members(node: NodeParts) -> MembersAnswer:
     rows = sorted(members_view(node), key=lambda row: row.id)
     return MembersAnswer(
         node.raft.members_epoch,
@@ -135,7 +135,9 @@ def _refusal(node: NodeParts, error: MembershipError) -> Exception:
     return ProblemError(_CODES[error.code], str(error))
 
 
-async def add(node: NodeParts, request: MemberRequest, proof: LeadershipProof) -> MembersAnswer:
+async def add_member(
+    node: NodeParts, request: MemberRequest, proof: LeadershipProof
+) -> MembersAnswer:
     if not request.learner and request.id in node.raft.guests():
         raise ProblemError(
             "membership_refused",
@@ -149,7 +151,7 @@ async def add(node: NodeParts, request: MemberRequest, proof: LeadershipProof) -
     except MembershipError as error:
         raise _refusal(node, error) from None
     proof.mark_proven()  # the change is in the log
-    return members_answer(node)
+    return list_members(node)
 
 
 class RemoveQuery(Query, forbid_unknown_fields=True, frozen=True):
@@ -214,4 +216,4 @@ async def _remove(node: NodeParts, member_id: str) -> MembersAnswer:
             f"member: {node.raft.leader_id} leads now; ask again to remove this node",
             leader=node.raft.leader_http,
         ) from None
-    return members_answer(node)
+    return list_members(node)

@@ -37,7 +37,6 @@ AGGREGATION_LAG_MS = (
     120_000  # Jobs that finished longer ago than this are normally in the aggregates.
 )
 # Spreadsheets treat a cell with one of these prefixes as a formula.
-FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")
 
 
 class ReportQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
@@ -65,11 +64,6 @@ class _Group(NamedTuple):
     ended: Counter[str]
     total: JobTotals
     micros: Counter[str]  # Keyed by the field names of `Spent`.
-
-
-def escape_csv_cell(text: str) -> str:
-    """Escapes a cell so that a spreadsheet does not evaluate it as a formula."""
-    return f"'{text}" if text.startswith(FORMULA_PREFIXES) else text
 
 
 async def build_report(node: NodeParts, query: ReportQuery) -> ReportAnswer:

@@ -17,14 +17,13 @@ from cluster.machine.durable.steps_kept_on_retry import is_completed_undo
 from cluster.machine.jobs.keys.argument_keys import changed_keys
 from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError
-from cluster.services.base.job_ids import parse_job_id
 from cluster.services.jobs.admission import reserve_job_quota
 from cluster.services.jobs.description_and_metadata import extras_of_clone
 from cluster.services.jobs.keys_of_changed_payloads import with_key_changes
 from cluster.services.jobs.lookup_and_listing import (
-    fetch_job_response,
+    describe_job,
+    find_and_describe_job,
     find_job_on_any_node,
-    job_response,
     require_visible,
 )
 from cluster.services.jobs.shards_of_stored_jobs import require_same_shard
@@ -50,10 +49,10 @@ from quorate.wire.jobs import JobRetryRequest
 from quorate.wire.repairs import RepairPreview
 
 
-async def retry_one(
+async def retry_job(
     node: NodeParts,
-    body: JobRetryRequest,
     job_id: int,
+    body: JobRetryRequest,
     open_record: Callable[[], Awaitable[UndoHandle]],
 ) -> tuple[wire.JobView, UndoHandle]:
     """Retries a job. `open_record` creates the undo record, if the caller wants one."""
@@ -88,7 +87,7 @@ async def retry_one(
     if (problem := repairs.plans[job_id].problem) is not None:
         raise problem
     preview = (await repairs.preview()).answer()
-    answer = _with_preview(await fetch_job_response(node, job_id), preview, warnings)
+    answer = _with_preview(await find_and_describe_job(node, job_id), preview, warnings)
     return answer, undo
 
 
@@ -111,7 +110,7 @@ async def _resume_diverged(node: NodeParts, job_id: int, body: JobRetryRequest) 
             await propose(node, AcceptChanges(job_id))
         # This is rejected if the job has started meanwhile.
         await node.proposer.propose(resuming(node.raft.state, job_id))
-    return _with_preview(await fetch_job_response(node, job_id), preview, [])
+    return _with_preview(await find_and_describe_job(node, job_id), preview, [])
 
 
 class Clone(NamedTuple):
@@ -120,11 +119,11 @@ class Clone(NamedTuple):
     preview: RepairPreview
 
 
-async def clone_one(
-    node: NodeParts, job_id: str, body: wire.RepeatRequest, read_key: KeyReader
+async def clone_job(
+    node: NodeParts, job_id: int, body: wire.RepeatRequest, read_key: KeyReader
 ) -> Clone | wire.JobView:
     """Submits a copy of a job. A dry run returns the original job with the preview."""
-    view = await find_job_on_any_node(node, parse_job_id(job_id))
+    view = await find_job_on_any_node(node, job_id)
     group = await group_for_clone(node, view, body)
     key = read_key([group.spec.queue])
     UnservedJobs(node.raft.state).require_served(view.spec, group.spec.queue)
@@ -144,7 +143,7 @@ async def clone_one(
     await NewJobs(node, described.add, described.warn).add_clone(view, copied)
     if body.dry_run:
         preview = described.confirmed(confirm_of(body))
-        return _with_preview(job_response(node, view), preview, warnings)
+        return _with_preview(describe_job(node, view), preview, warnings)
     preview = await confirmed_clones(node, described, body, key)
     extras = extras_of_clone(replace(view, keys=keys), body)
     result = await submit(node, [group], key, [extras], steps)

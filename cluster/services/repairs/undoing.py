@@ -38,6 +38,7 @@ from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.undo_plans import UndoPlan
 from cluster.services.repairs.workflow_plans import TRIES_MAX
 from cluster.services.undo.records import RIGHTS_BY_ACTION, is_visible_to_caller
+from quorate.wire.base import Items
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView
 
@@ -72,11 +73,19 @@ REPLAYED_REASON = (
 )
 
 
-def undo_log_of(node: NodeParts) -> UndoLog:
-    return node.raft.state.tables.undo_log
+LISTED_MAX = 500
 
 
-def undo_view(log: UndoLog, entry: UndoEntry) -> UndoableView:
+def list_undoable(node: NodeParts) -> Items[UndoableView]:
+    """Lists the operations that the caller may see, newest first."""
+    log = node.raft.state.tables.undo_log
+    visible = [
+        entry for entry in log.entries.values() if entry.jobs and is_visible_to_caller(entry)
+    ]
+    return Items([_undo_view(log, entry) for entry in visible[: -LISTED_MAX - 1 : -1]])
+
+
+def _undo_view(log: UndoLog, entry: UndoEntry) -> UndoableView:
     pages = log.pages.get(entry.id, {}).values() if entry.action == "delete schedule" else ()
     names = (
         without_tenant(decode_schedule(bytes(page.data)).id)
@@ -92,9 +101,9 @@ def undo_view(log: UndoLog, entry: UndoEntry) -> UndoableView:
 def _find(node: NodeParts, undo_id: str) -> UndoEntry:
     """Returns the requested undo record. Raises ProblemError, and treats a record that the caller
     may not see as unknown."""
-    entry = undo_log_of(node).entries.get(int(undo_id))
+    entry = node.raft.state.tables.undo_log.entries.get(int(undo_id))
     if entry is None or not is_visible_to_caller(entry):
-        raise problem_from_rejection(Rejected.UNKNOWN, about=undo_log_of(node))
+        raise problem_from_rejection(Rejected.UNKNOWN, about=node.raft.state.tables.undo_log)
     if not PRINCIPAL.get().may(RIGHTS_BY_ACTION.get(entry.action, SUBMIT_QUEUE)):
         raise ProblemError(
             "forbidden",
@@ -107,7 +116,7 @@ async def undo(
     node: NodeParts, undo_id: str, request: TakeBackRequest, ask_peers: PeerStatuses
 ) -> TakeBackAnswer:
     entry = _find(node, undo_id)
-    log = undo_log_of(node)
+    log = node.raft.state.tables.undo_log
     pages = log.restorable_pages(entry.id)
     plan = UndoPlan(node, confirm_of(request), partial(_completed_dependencies, node, ask_peers))
     preview = await plan.preview(pages)
@@ -155,7 +164,7 @@ def _is_in_undo_log(node: NodeParts, page: UndoPage) -> bool:
     """Returns whether this part (page) of an undo record still exists. A concurrent request may
     have undone it.
     """
-    return undo_log_of(node).pages.get(page.undo_id, {}).get(page.number) is page
+    return node.raft.state.tables.undo_log.pages.get(page.undo_id, {}).get(page.number) is page
 
 
 def _group_pages(pages: list[UndoPage], parts: BulkParts) -> Iterator[list[UndoPage]]:
@@ -177,7 +186,7 @@ def _group_pages(pages: list[UndoPage], parts: BulkParts) -> Iterator[list[UndoP
 
 def _answer(node: NodeParts, undo_id: int, undone: int, waiting: list[UndoPage]) -> TakeBackAnswer:
     """Builds the response. `waiting` holds the pages that another try may still restore."""
-    log, stopping = undo_log_of(node), node.raft.state.tables.stopping.by_job
+    log, stopping = node.raft.state.tables.undo_log, node.raft.state.tables.stopping.by_job
     unrestorable_pages = [
         page for page in log.pages.get(undo_id, {}).values() if page.kind == "left"
     ]

@@ -59,6 +59,7 @@ def _schedule(state: State, schedule_id: str) -> views.ScheduleView:
 
 
 async def record_use(node: NodeParts, schedule_id: str, request: wire.UseRequest) -> None:
+    """Records that a run uses this schedule's data, so that a later run here makes it stale."""
     upstream = _schedule(node.raft.state, schedule_id)
     from_ms, until_ms = timestamp_ms(request.from_, "/from"), timestamp_ms(request.to, "/to")
     if until_ms <= from_ms:
@@ -139,24 +140,25 @@ def _as_recorded(ledger: Ledger, period: RunPeriod, listed: Interval) -> Interva
 
 
 async def rerun_stale(
-    node: NodeParts, given_schedule_id: str, request: wire.RerunStaleRequest
+    node: NodeParts, schedule_id: str, request: wire.RerunStaleRequest
 ) -> wire.StaleRerun:
+    """Starts one backfill for the stale dates of each affected schedule."""
     state = node.raft.state
-    view = _schedule(state, given_schedule_id)
+    view = _schedule(state, schedule_id)
     period = period_of(view.plan.timezone, request.from_, request.to)
     search = StaleDateSearch(state, downstream=request.downstream)
     ledger = ledger_of(state, state.tables.schedules[view.id])
     found = await TimeSlicer(node.clock).run(search.run(ledger, period))
     commands, schedules = list[StartDatedBackfill](), []
     plan = WorkflowPlan(node)
-    for schedule_id, stale in found.items():
-        coming = assured_times(state, schedule_id)
+    for stale_id, stale in found.items():
+        coming = assured_times(state, stale_id)
         if chosen := [each for each in stale if each.nominal_ms not in coming]:
             commands.append(
-                _backfill(state, _schedule(state, schedule_id), chosen, request.max_parallel)
+                _backfill(state, _schedule(state, stale_id), chosen, request.max_parallel)
             )
-            schedules.append(wire.StaleDates(without_tenant(schedule_id), [*map(name_of, chosen)]))
-            await plan.add_backfill(schedule_id, chosen)
+            schedules.append(wire.StaleDates(without_tenant(stale_id), [*map(name_of, chosen)]))
+            await plan.add_backfill(stale_id, chosen)
     plan.preview.warn(*search.warnings)
     preview = plan.preview.confirmed(confirm_of(request))
     if commands and not request.dry_run:

@@ -84,10 +84,12 @@ R = TypeVar("R", bound=wire.RerunRequest)
 
 
 async def rerun_workflow(
-    node: NodeParts, workflow: Workflow, given: wire.RerunRequest
+    node: NodeParts, workflow_id: str, request: wire.RerunRequest
 ) -> wire.RerunAnswer:
+    """Clears steps and everything downstream, so that they run again."""
+    workflow = _find_run(node, workflow_id)
     warnings = list[str]()
-    request = await _with_graph_chosen(node, [workflow], given, warnings)
+    request = await _with_graph_chosen(node, [workflow], request, warnings)
     if request.graph in KEEPS_GRAPH:
         for number, step_id in enumerate(request.steps):
             _require_step(workflow, step_id, f"/steps/{number}")
@@ -97,6 +99,7 @@ async def rerun_workflow(
 async def rerun_dates(
     node: NodeParts, schedule_id: str, request: RerunDatesRequest
 ) -> wire.RerunAnswer:
+    """Clears steps in the latest run of each date in a range: in all of these runs, or in none."""
     schedule = find_schedule(node, schedule_id)
     request = replace(
         request, max_parallel=request.max_parallel or schedule.max_active_runs or None
@@ -116,7 +119,7 @@ async def mark_step(
     node: NodeParts, workflow_id: str, request: wire.MarkRequest
 ) -> wire.WorkflowView:
     state = node.raft.state
-    workflow = find_run(node, workflow_id)
+    workflow = _find_run(node, workflow_id)
     index = _require_step(workflow, request.step, "/step")
     output = b"" if request.output is UNSET else bytes(request.output)
     command = MarkStep(
@@ -149,7 +152,7 @@ def _bypassed_events(workflow: Workflow, marked: set[int]) -> tuple[tuple[str, s
     return tuple(events)
 
 
-def find_run(node: NodeParts, text: str) -> Workflow:
+def _find_run(node: NodeParts, text: str) -> Workflow:
     workflow_id = find_workflow(node, text).id
     return node.raft.state.tables.workflows.by_id[workflow_id]
 

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -20,6 +22,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.commands import DeleteCalendar, PutCalendar
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import ProblemError, enforce_rules, problem_from_rejection
+from cluster.services.base.pagination import NamesQuery, page_by_name
 from cluster.services.base.times import time_field
 from cluster.services.schedules.date_conversion import (
     EPOCH_ORDINAL,
@@ -31,6 +34,7 @@ from cluster.services.schedules.date_conversion import (
 )
 from quorate.wire import calendars as wire
 from quorate.wire import decoders
+from quorate.wire.base import Page
 from quorate.wire.calendars import ImportRequest
 
 CHANGE_TRIES = 5
@@ -42,7 +46,7 @@ def _schedules_using(row: CalendarRow) -> list[str]:
     return sorted(islice(row.users, USERS_SHOWN))
 
 
-def calendar_summary(row: CalendarRow) -> wire.CalendarSummary:
+def _calendar_summary(row: CalendarRow) -> wire.CalendarSummary:
     return wire.CalendarSummary(
         name=row.name,
         description=row.description,
@@ -55,7 +59,7 @@ def calendar_summary(row: CalendarRow) -> wire.CalendarSummary:
     )
 
 
-def calendar_view(row: CalendarRow) -> wire.CalendarView:
+def _calendar_view(row: CalendarRow) -> wire.CalendarView:
     return wire.CalendarView(
         name=row.name,
         description=row.description,
@@ -75,14 +79,50 @@ def _imports(row: CalendarRow) -> Any:
     return decoders.decode(row.source, type=list[wire.ImportRecord]) if row.source else []
 
 
-def find_calendar(node: NodeParts, name: str) -> CalendarRow:
+def _find_calendar(node: NodeParts, name: str) -> CalendarRow:
     row = calendars.calendar(node.raft.state, name)
     if row is None:
         raise ProblemError("unknown_calendar", f"no calendar is called {name!r:.80}")
     return row
 
 
-async def store_calendar(
+async def list_calendars(node: NodeParts, query: NamesQuery) -> Page[wire.CalendarSummary]:
+    find = partial(calendars.calendars, node.raft.state)
+    return Page(*await page_by_name(node, query, find, attrgetter("name"), _calendar_summary))
+
+
+def get_calendar(node: NodeParts, name: str) -> wire.CalendarView:
+    return _calendar_view(_find_calendar(node, name))
+
+
+async def create_calendar(node: NodeParts, request: wire.CalendarRequest) -> wire.CalendarView:
+    labels_by_day = labels_by_day_of(request.days, "/days")
+    if calendars.calendar(node.raft.state, request.name) is not None:
+        raise ProblemError(
+            "conflict", f"the calendar {request.name} exists already", pointer="/name"
+        )
+    return await _overwrite(node, request, labels_by_day)
+
+
+async def put_calendar(
+    node: NodeParts, name: str, content: wire.CalendarContent
+) -> tuple[wire.CalendarView, bool]:
+    """Creates a calendar or replaces its days. Also returns whether the calendar is new."""
+    request = wire.CalendarRequest(name, content.days, content.description)
+    enforce_rules(request)
+    is_new = calendars.calendar(node.raft.state, name) is None
+    return await _overwrite(node, request, labels_by_day_of(request.days, "/days")), is_new
+
+
+async def _overwrite(
+    node: NodeParts, request: wire.CalendarRequest, labels_by_day: LabelsByDay
+) -> wire.CalendarView:
+    row = await _store_calendar(node, request.name, labels_by_day, request.description, [], None)
+    assert row is not None  # No version was expected, so there is no conflict.
+    return _calendar_view(row)
+
+
+async def _store_calendar(
     node: NodeParts,
     name: str,
     labels_by_day: LabelsByDay,
@@ -109,7 +149,7 @@ async def store_calendar(
         return None
     if isinstance(result, Rejected):
         raise problem_from_rejection(result)
-    return find_calendar(node, name)
+    return _find_calendar(node, name)
 
 
 def _labels_by_day(row: CalendarRow) -> LabelsByDay:
@@ -139,16 +179,10 @@ async def import_calendar(node: NodeParts, request: wire.ImportRequest) -> wire.
 
     for _ in range(CHANGE_TRIES):
         current = calendars.calendar(node.raft.state, request.name)
-        row = await store_calendar(node, request.name, *merged(current), current)
+        row = await _store_calendar(node, request.name, *merged(current), current)
         if row is not None:
-            return calendar_view(row)
+            return _calendar_view(row)
     raise _contention_error(request.name)
-
-
-def calendar_request(name: str, content: wire.CalendarContent) -> wire.CalendarRequest:
-    request = wire.CalendarRequest(name, content.days, content.description)
-    enforce_rules(request)
-    return request
 
 
 async def change_calendar(
@@ -164,16 +198,16 @@ async def change_calendar(
             pointer="/remove",
         )
     for _ in range(CHANGE_TRIES):
-        current = find_calendar(node, name)
+        current = _find_calendar(node, name)
         labels_by_day = {
             d: label for d, label in _labels_by_day(current).items() if d not in removed
         } | added
         description = current.description if change.description is None else change.description
-        row = await store_calendar(
+        row = await _store_calendar(
             node, name, labels_by_day, description, _imports(current), current
         )
         if row is not None:
-            return calendar_view(row)
+            return _calendar_view(row)
     raise _contention_error(name)
 
 
@@ -185,11 +219,11 @@ def _contention_error(name: str) -> ProblemError:
 
 
 async def delete_calendar(node: NodeParts, name: str) -> None:
-    found = find_calendar(node, name)
-    with audit_old_definition(lambda: encode_json(calendar_view(found))):
+    found = _find_calendar(node, name)
+    with audit_old_definition(lambda: encode_json(_calendar_view(found))):
         result = await node.proposer.propose(DeleteCalendar(name))
     if result is Rejected.IN_USE:
-        row = find_calendar(node, name)
+        row = _find_calendar(node, name)
         shown = ", ".join(_schedules_using(row)[:5]) + (", ..." if len(row.users) > 5 else "")
         raise ProblemError(
             "in_use",

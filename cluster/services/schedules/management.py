@@ -1,13 +1,14 @@
-"""Lists, pauses, resumes, reverts and deletes schedules."""
+"""Creates, lists, pauses and deletes schedules, and prepares their changes."""
 
 from __future__ import annotations
 
 import hashlib
 import re
 import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
+from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
@@ -20,6 +21,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.commands import DeleteSchedule, PauseSchedule
 from cluster.machine.views import ScheduleView
 from cluster.services.access.key_namespaces import earlier_request_key, key_as_given
+from cluster.services.access.payload_redaction import require_readable_payloads
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -29,6 +31,7 @@ from cluster.services.base.pagination import items_fitting_page
 from cluster.services.jobs.declared_task_defaults import declared_since
 from cluster.services.jobs.lookup_and_listing import truncated_text
 from cluster.services.jobs.submission import IdempotencyKey
+from cluster.services.jobs.submission_warnings import schedule_warnings
 from cluster.services.manifests.ownership import declaring_application, require_deletable
 from cluster.services.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.services.schedules.create_and_update import (
@@ -40,13 +43,14 @@ from cluster.services.schedules.create_and_update import (
     find,
     find_or_none,
     is_unchanged,
+    patched_request,
     requested_schedule,
     require_matching_id,
     stored_definition,
     with_default_failure_rule,
 )
 from cluster.services.schedules.query_parameters import SchedulesQuery
-from cluster.services.schedules.render import render_schedule
+from cluster.services.schedules.render import render_changed, render_schedule
 from cluster.services.schedules.request_to_plan import needs_final_id, plan_of
 from cluster.services.schedules.run_of_request import may_use_schedule
 from cluster.services.undo.records import UndoHandle, open_undo
@@ -54,9 +58,7 @@ from quorate.wire import schedules as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE
 
-
-def etag(view: ScheduleView) -> dict[str, str]:
-    return {"ETag": f'"{view.version}"'}
+PAYLOAD_FIELDS = ("payload", "command", "parameters", "workflow")  # Each replaces stored payloads.
 
 
 async def create_idempotently(
@@ -165,7 +167,17 @@ def _answers(
         yield render_schedule(node.raft.state, view)
 
 
-def revert_warning(node: NodeParts, stored: UpdateResult) -> str | None:
+def describe_change(node: NodeParts, stored: UpdateResult) -> wire.ScheduleChange:
+    change: wire.ScheduleChange = render_changed(
+        node.raft.state, stored.outcome, stored.view, stored.before
+    )
+    change = replace(change, warnings=schedule_warnings(node, stored.view) or UNSET)
+    if change.changes:
+        change = replace(change, warning=_revert_warning(node, stored))
+    return change
+
+
+def _revert_warning(node: NodeParts, stored: UpdateResult) -> str | None:
     """Returns a warning if an application declares the schedule."""
     if owner := declaring_application(node, "schedule", stored.view.id):
         return (
@@ -175,7 +187,7 @@ def revert_warning(node: NodeParts, stored: UpdateResult) -> str | None:
     return None
 
 
-async def delete(node: NodeParts, schedule_id: str, version: int) -> UndoHandle:
+async def delete_schedule(node: NodeParts, schedule_id: str, version: int) -> UndoHandle:
     view = views.schedule(node.raft.state, schedule_id)
     require_deletable(node, "schedule", schedule_id)
     undo = await open_undo(node, "delete schedule", view is not None)
@@ -185,8 +197,8 @@ async def delete(node: NodeParts, schedule_id: str, version: int) -> UndoHandle:
     return undo
 
 
-async def pause(
-    node: NodeParts, request: wire.PauseRequest, schedule_id: str, version: int
+async def pause_schedule(
+    node: NodeParts, schedule_id: str, request: wire.PauseRequest, version: int
 ) -> ScheduleView:
     note = request.note
     if note is None:
@@ -204,3 +216,18 @@ def requested_with_id(
         )
     request = with_default_failure_rule(require_matching_id(given, schedule_id))
     return requested_schedule(node, request)
+
+
+def patch_builder(
+    node: NodeParts, schedule_id: str, fields: dict[str, Raw]
+) -> Callable[[ScheduleView | None], RequestedSchedule]:
+    """Returns the function with which `update` applies these fields to the stored schedule. Raises
+    ProblemError if they replace a payload that the caller may not read."""
+    for name in PAYLOAD_FIELDS:
+        if name in fields:
+            require_readable_payloads(f"/{name}")
+
+    def build(before: ScheduleView | None) -> RequestedSchedule:
+        return patched_request(node, before or find(node, schedule_id), fields)
+
+    return build

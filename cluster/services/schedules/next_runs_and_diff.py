@@ -5,13 +5,12 @@ from __future__ import annotations
 from datetime import datetime
 from typing import NamedTuple
 
-from msgspec import UNSET
+from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from cluster.actors.chore_scheduler import next_slice
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.base.schedule_timing_types import TimingPlan
-from cluster.machine.commands import PutSchedule
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing import (
     TIMING_VERSIONS,
@@ -28,7 +27,7 @@ from cluster.services.jobs.request_to_job_groups import (
     locks_keys_and_notes,
     to_epoch_ms,
 )
-from cluster.services.schedules.create_and_update import find
+from cluster.services.schedules.create_and_update import find, patched_request, put_schedule_command
 from cluster.services.schedules.query_parameters import DiffQuery, NextQuery
 from cluster.services.schedules.render import (
     explain_schedule,
@@ -139,14 +138,16 @@ async def _forecast(
         timezone=plan.timezone,
         explanation=explain_schedule(plan, schedule_id),
         releases=TIMING_VERSIONS,
-        next=[occurrence_answer(each, plan.timezone) for each in found],
+        next=[occurrence_view(each, plan.timezone) for each in found],
         complete=complete,
     )
 
 
-async def diff_of(
-    node: NodeParts, query: DiffQuery, view: ScheduleView, command: PutSchedule
+async def diff_schedule(
+    node: NodeParts, view: ScheduleView, fields: dict[str, Raw], query: DiffQuery
 ) -> wire.ScheduleDiff:
+    """Shows what changing these fields would do to the schedule's next runs."""
+    command = await put_schedule_command(node, patched_request(node, view, fields), view.id, view)
     plan = command.plan
     assert plan is not None
     after_ms = _after_ms(node, query.after)
@@ -171,10 +172,10 @@ async def diff_of(
         changes=field_changes(old_definition, new_definition),
         explanation_before=explain_schedule(view.plan, view.id),
         explanation_after=explain_schedule(plan, view.id),
-        before=[occurrence_answer(each, view.plan.timezone) for each in before],
-        after=[occurrence_answer(each, plan.timezone) for each in after],
-        added=[occurrence_answer(each, plan.timezone) for each in added],
-        removed=[occurrence_answer(each, view.plan.timezone) for each in removed],
+        before=[occurrence_view(each, view.plan.timezone) for each in before],
+        after=[occurrence_view(each, plan.timezone) for each in after],
+        added=[occurrence_view(each, plan.timezone) for each in added],
+        removed=[occurrence_view(each, view.plan.timezone) for each in removed],
         until=time_field(until_ms),
     )
 
@@ -193,7 +194,7 @@ def _after_ms(node: NodeParts, after: datetime | None) -> int:
     return node.clock.now_ms() if after is None else max(to_epoch_ms(after, "/after"), 0)
 
 
-def occurrence_answer(occurrence: Occurrence | OmittedInstant, timezone: str) -> wire.Occurrence:
+def occurrence_view(occurrence: Occurrence | OmittedInstant, timezone: str) -> wire.Occurrence:
     if isinstance(occurrence, OmittedInstant):
         note = wire.Note(occurrence.reason, occurrence.text)
         return wire.Occurrence(

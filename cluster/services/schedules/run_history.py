@@ -30,9 +30,9 @@ from cluster.services.jobs.lookup_and_listing import (
     PageBuilder,
     count_fitting_page,
     decode_cursor,
+    describe_job,
     encode_cursor,
     finished_view,
-    job_response,
 )
 from cluster.services.jobs.request_to_job_groups import to_epoch_ms
 from cluster.services.schedules.create_and_update import unknown_schedule
@@ -135,7 +135,7 @@ async def list_runs(node: NodeParts, schedule_id: str, query: RunsQuery) -> wire
     page_runs = page.jobs[: count_fitting_page(page.jobs)]
     more = more or len(page_runs) < len(page.jobs)
     return wire.RunsPage(
-        [job_response(node, view) for view in page_runs],
+        [describe_job(node, view) for view in page_runs],
         encode_cursor(page_runs[-1].id) if more else None,
     )
 

@@ -41,7 +41,7 @@ from cluster.services.jobs.job_options import request_fields, spec_of
 from cluster.services.jobs.own_retries import without_own_retries
 from cluster.services.jobs.request_to_job_groups import check_payload
 from cluster.services.jobs.shard_placement import require_unsharded
-from cluster.services.template_filling import filling as template_content
+from cluster.services.template_filling import filling
 from cluster.services.template_filling.lookup import find, version_of
 from cluster.services.workflows.failure_rules import text_with_effective_rule
 from cluster.services.workflows.management import require_readable_data
@@ -84,7 +84,7 @@ def with_template_named(node: NodeParts, request: ScheduleRequest) -> ScheduleRe
         return request
     try:
         row = find(node, name)
-        content = template_content.decrypted_content(node, row, version_of(row, None))
+        content = filling.decrypted_content(node, row, version_of(row, None))
     except ProblemError:
         return request
     is_task = find_declaration(node, PRINCIPAL.get().tenant, name) is not None or is_or_was_served(
@@ -131,7 +131,7 @@ async def _build(
         raise
     definition = msgspec.Raw(payload) if is_inline else await _filled_template(node, request)
     try:
-        workflow = await template_content.read_request(node, "workflow", definition)
+        workflow = await filling.read_request(node, "workflow", definition)
         steps = await _steps_of(node, workflow)
     except ProblemError as problem:
         if not is_inline:
@@ -262,8 +262,8 @@ async def _filled_template(node: NodeParts, request: ScheduleRequest) -> Any:
     if requested_version is None and not row.active:
         detail = f"template {name} has drafts only: activate one, or give `template_version`"
         raise validation_error("/template", detail)
-    text = template_content.decrypted_text(node, row, version)
-    content = template_content.read_content(text)
+    text = filling.decrypted_text(node, row, version)
+    content = filling.read_content(text)
     if (kind := kind_of(content)) != "workflow":
         raise validation_error(
             "/template",
@@ -274,9 +274,9 @@ async def _filled_template(node: NodeParts, request: ScheduleRequest) -> Any:
     values |= request.parameters or {}
     try:
         content = _accepting_placeholders(content, values)
-        return await template_content.run_off_loop(
-            len(version.content) + len(encode_json(values)), template_content.filled_request,
-            content, text, values, template_content.template_tag(name, version.number),
+        return await filling.run_off_loop(
+            len(version.content) + len(encode_json(values)), filling.filled_request,
+            content, text, values, filling.template_tag(name, version.number),
             node.settings,
         )  # fmt: skip
     except Unfit as error:

@@ -62,7 +62,7 @@ OVERRIDES = ("payload", "queue", "priority", "max_retries", "timeout_seconds")
 
 
 async def trigger(
-    node: NodeParts, request: wire.TriggerNowRequest, schedule_id: str, version: int
+    node: NodeParts, schedule_id: str, request: wire.TriggerNowRequest, version: int
 ) -> wire.Triggered:
     schedule = find(node, schedule_id)
     changes = _changes(request, node, schedule.payload)
@@ -123,7 +123,7 @@ def _changes(request: wire.TriggerNowRequest, node: NodeParts, stored: bytes) ->
 
 
 async def backfill(
-    node: NodeParts, request: wire.BackfillRequest, schedule_id: str
+    node: NodeParts, schedule_id: str, request: wire.BackfillRequest
 ) -> tuple[wire.Backfill, list[str]]:
     """Starts a backfill, unless this is a dry run or every date has succeeded. Also returns the
     warnings about events."""
@@ -305,6 +305,16 @@ def list_backfills(node: NodeParts, schedule_id: str) -> wire.Backfills:
     return wire.Backfills([_progress(each) for each in found])
 
 
+def get_backfill(node: NodeParts, schedule_id: str, number: int) -> wire.BackfillProgress:
+    for progress in list_backfills(node, schedule_id).items:
+        if progress.backfill_id == number:
+            return progress
+    raise ProblemError(
+        "unknown_backfill",
+        f"this schedule has no backfill {number}: it never existed, or is no longer kept",
+    )
+
+
 def _progress(view: BackfillView) -> wire.BackfillProgress:
     runs = view.runs
     status = "finished" if view.finished_ms else "running"
@@ -350,9 +360,3 @@ class StopQuery(Query, forbid_unknown_fields=True, frozen=True):
 async def stop_backfill(node: NodeParts, schedule_id: str, number: int, query: StopQuery) -> None:
     command_type = CancelBackfill if query.cancel_runs else StopBackfill
     await propose(node, command_type(schedule_id, number))
-
-
-def number_of(text: str) -> int:
-    if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise ProblemError("unknown_backfill", f"no backfill has the number {text:.40}")
-    return int(text)

@@ -47,6 +47,7 @@ def store_view(node: NodeParts, queue: str | None) -> StoreView:
 async def forgotten_jobs(
     node: NodeParts, request: StoredJobsRequest, ask_peers: PeerStatuses
 ) -> StoredJobsAnswer:
+    """Returns the given jobs that the cluster no longer keeps, whatever their tenant."""
     ids = dict.fromkeys(map(parse_job_id, request.job_ids))
     await node.raft.between_entries()
     if not node.history.is_complete:
@@ -69,7 +70,8 @@ def _without_live(node: NodeParts, job_ids: Sequence[int]) -> list[int]:
     return [i for i in job_ids if views.job(state, i) is None and history.get(i) is None]
 
 
-async def used(node: NodeParts, request: StoredFilesRequest) -> StoredFilesAnswer:
+async def files_in_use(node: NodeParts, request: StoredFilesRequest) -> StoredFilesAnswer:
+    """Files that the caller may not clean up count as in use, and so do those of lost work."""
     files = request.files
     prefixes = file_prefixes_of(node)
     cleanable = {*filter(prefixes.covers, files)}

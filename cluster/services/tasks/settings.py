@@ -13,6 +13,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, qualified_task_name
 from cluster.machine.base import pagination as pages
+from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.task_declarations import DeleteDeclaration, row_name
 from cluster.machine.views import JobFilter
@@ -33,12 +34,14 @@ from cluster.services.limits.settings import (
     set_limit,
 )
 from cluster.services.limits.shard_limits import require_explicit_cell
-from cluster.services.queues import limit_fields, set_control
+from cluster.services.queues import limit_fields, pause_note, set_control
 from cluster.services.schedules.task_defaults_sync import sync_schedules_now
 from cluster.services.tasks.declarations import declared_views, effective_queue
 from quorate.wire import tasks as wire
 from quorate.wire.base import Page
+from quorate.wire.limits import BreakerRequest
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
+from quorate.wire.queues import QueuePauseRequest, TaskChange
 
 
 class TasksQuery(NamesQuery, forbid_unknown_fields=True, frozen=True):
@@ -47,24 +50,24 @@ class TasksQuery(NamesQuery, forbid_unknown_fields=True, frozen=True):
     limited: bool = False
 
 
-def stored_task_name(node: NodeParts, url_name: str) -> str:
-    """Returns the name under which the pauses and limits of the task in the URL are stored. The
+def _stored_task_name(node: NodeParts, name: str) -> str:
+    """Returns the name under which the pauses and limits of a task are stored. The
     name includes the tenant, if there is one.
     """
     principal = PRINCIPAL.get()
     state = node.raft.state
-    tenant, task = principal.tenant, url_name
+    tenant, task = principal.tenant, name
     if not tenant:
-        tenant, _, task = url_name.partition(".")
-        if not task or tenant not in access_views.tenants(state) or views.has_task(state, url_name):
-            return url_name
+        tenant, _, task = name.partition(".")
+        if not task or tenant not in access_views.tenants(state) or views.has_task(state, name):
+            return name
     if len(name := qualified_task_name(tenant, task)) > LABEL_CHARACTERS_MAX:
         message = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"
         raise validation_error("/name", message)
     return name
 
 
-def render_task(node: NodeParts, name: str) -> wire.TaskNameView:
+def _render_task(node: NodeParts, name: str) -> wire.TaskNameView:
     state = node.raft.state
     setting, limit = (
         views.control(state, "task", name),
@@ -119,31 +122,56 @@ async def list_tasks(node: NodeParts, query: TasksQuery) -> Page[wire.TaskNameVi
         only_limited=query.limited,
         also=await _limited_for_all(node, tenant) if tenant else (),
     )
-    answer = partial(render_task, node)
+    answer = partial(_render_task, node)
     return Page(*await page_by_name(node, query, find, str, answer))
 
 
+def get_task(node: NodeParts, name: str) -> wire.TaskNameView:
+    return _render_task(node, _stored_task_name(node, name))
+
+
 async def forget_task_options(node: NodeParts, name: str) -> None:
-    tenant, _, task = stored_task_name(node, name).rpartition(TENANT_SEPARATOR)
+    tenant, _, task = _stored_task_name(node, name).rpartition(TENANT_SEPARATOR)
     await propose(node, DeleteDeclaration(row_name(tenant, task)))
     await sync_schedules_now(node, (task,))
 
 
 async def change_task(
     node: NodeParts,
-    given_name: str,
+    name: str,
     request: wire.NameChange,
+    *,
     has_cell: bool,
     may_only_create: bool,
 ) -> wire.TaskNameView:
-    name = stored_task_name(node, given_name)
-    subject = LimitSubject("task", name)
-    require_explicit_cell(node, subject, request, has_cell)
+    stored_name = _stored_task_name(node, name)
+    subject = LimitSubject("task", stored_name)
+    require_explicit_cell(node, subject, request, has_cell=has_cell)
     settings = breaker_and_adaptive_settings(request)
-    async with write_lock(node, "task", with_tenant(given_name)):
+    async with write_lock(node, "task", with_tenant(name)):
         if has_limit(node, subject):
-            refuse_overwrite(may_only_create, f"a limit for the task {given_name!r}")
+            refuse_overwrite(may_only_create, f"a limit for the task {name!r}")
         limit_command(node, subject, request, **settings)  # validates before any change
-        await set_control(node, "task", name, request)
+        await set_control(node, "task", stored_name, request)
         await set_limit(node, subject, request, **settings)
-    return render_task(node, name)
+    return _render_task(node, stored_name)
+
+
+async def pause_task(node: NodeParts, name: str, request: QueuePauseRequest) -> wire.TaskNameView:
+    name = _stored_task_name(node, name)
+    await set_control(node, "task", name, TaskChange(paused=True, note=pause_note(request)))
+    return _render_task(node, name)
+
+
+async def resume_task(node: NodeParts, name: str) -> wire.TaskNameView:
+    name = _stored_task_name(node, name)
+    await set_control(node, "task", name, TaskChange(paused=False))
+    return _render_task(node, name)
+
+
+async def set_task_breaker(
+    node: NodeParts, name: str, request: BreakerRequest
+) -> wire.TaskNameView:
+    name = _stored_task_name(node, name)
+    await propose(node, SetBreaker("task", name, "", request.open, request.note))
+    return _render_task(node, name)

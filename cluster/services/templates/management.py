@@ -10,7 +10,9 @@ from cluster.actors.node_parts import NodeParts
 from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.templates import (
     BYTES_MAX,
+    ActivateTemplate,
     DeleteTemplate,
+    ShareTemplate,
     StoreTemplate,
     TagTemplate,
     Template,
@@ -25,7 +27,7 @@ from cluster.services.access.quota_enforcement import (
     TRIGGER_RESOURCES_MAX,
     require_below_count_limit,
 )
-from cluster.services.access.tenant_name_prefixes import without_tenant
+from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.decoding import escape_pointer_segment
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import check_label, validation_error
@@ -120,6 +122,11 @@ async def list_templates(node: NodeParts, query: NamesQuery) -> Page[wire.Templa
     )
 
 
+def get_template(node: NodeParts, name: str, number_or_tag: str) -> wire.TemplateView:
+    row = find(node, name)
+    return render_template_view(node, row, version_of(row, number_or_tag))
+
+
 def get_template_history(node: NodeParts, name: str) -> wire.TemplateHistory:
     row = find_own(node, name)
     return wire.TemplateHistory(
@@ -161,37 +168,42 @@ def require_tenant_quota(table: Templates, size: int) -> None:
         )
 
 
-async def propose_template_change(node: NodeParts, command: Any) -> None:
+TemplateChange = StoreTemplate | ActivateTemplate | TagTemplate | ShareTemplate | DeleteTemplate
+
+
+async def propose_template_change(node: NodeParts, command: TemplateChange) -> None:
     await propose(node, command)
     if len(node.raft.state.tables.schedule_workflows):
         await sync_schedules_now(node, [command.name])
 
 
 async def put_template(
-    node: NodeParts, given_name: str, name: str, request: wire.TemplateRequest, raw: bytes
+    node: NodeParts, name: str, request: wire.TemplateRequest, raw: bytes
 ) -> wire.TemplateView:
+    """Stores a version, and activates it unless it is a draft. Known content keeps its number."""
+    stored_name = with_tenant(name)
     table = templates(node.raft.state)
-    require_name_not_shared(node, given_name)
-    require_below_count_limit("templates", name, table.by_name, TRIGGER_RESOURCES_MAX)
-    if table.find(name) is None:  # Earlier releases accepted any name.
-        check_label(given_name, "/name")
+    require_name_not_shared(node, name)
+    require_below_count_limit("templates", stored_name, table.by_name, TRIGGER_RESOURCES_MAX)
+    if table.find(stored_name) is None:  # Earlier releases accepted any name.
+        check_label(name, "/name")
     if request.source is not None and (fault := wire.version_tag_error(request.source)):
         raise validation_error("/source", fault)
-    content = await validated_content(node, request, raw, table.find(name))
-    digest = await digest_among(node, table.find(name), content)
-    row, expected = table.find(name), request.if_version or 0
-    if row is not None and declaring_application(node, "template", name):
+    content = await validated_content(node, request, raw, table.find(stored_name))
+    digest = await digest_among(node, table.find(stored_name), content)
+    row, expected = table.find(stored_name), request.if_version or 0
+    if row is not None and declaring_application(node, "template", stored_name):
         # A worker from before its application had a name sends the same template.
         active = row.version(row.active)
         if active is not None and active.digest == digest:
             return render_template_view(node, row, active)
     if row is None or not _is_stored(row, digest, request) or expected not in (0, row.active):
         require_tenant_quota(table, len(content))
-        require_replaceable(node, "template", name)
+        require_replaceable(node, "template", stored_name)
         await propose_template_change(
             node,
             StoreTemplate(
-                name,
+                stored_name,
                 digest,
                 content,
                 PRINCIPAL.get().label,
@@ -201,7 +213,7 @@ async def put_template(
                 request.source or "",
             ),
         )
-    row = find_own(node, given_name)
+    row = find_own(node, name)
     stored = next((one for one in row.versions if one.digest == digest), row.versions[-1])
     return render_template_view(node, row, stored)
 
@@ -217,13 +229,17 @@ async def tag_template(
     return render_template_view(node, find_own(node, name), version)
 
 
+async def untag_template(node: NodeParts, name: str, tag: str) -> None:
+    await propose_template_change(node, TagTemplate(find_own(node, name).name, tag, 0))
+
+
 async def delete_template(node: NodeParts, name: str, query: DeleteQuery) -> None:
     row = find_own(node, name)
     require_deletable(node, "template", row.name)
     await propose_template_change(node, DeleteTemplate(row.name, query.if_version))
 
 
-async def instantiate_template(
+async def _instantiate_template(
     node: NodeParts, name: str, request: wire.FillRequest, raw: bytes
 ) -> tuple[str, int, Any]:
     """Fills in the template and returns its kind, its version and the request. For a bad value,
@@ -289,10 +305,18 @@ def _with_options(
     }
 
 
+async def request_from_template(
+    node: NodeParts, name: str, request: wire.FillRequest, raw: bytes
+) -> tuple[str, Any]:
+    """Returns the template's kind, and the request for a job, a schedule or a workflow."""
+    kind, _, filled_fields = await _instantiate_template(node, name, request, raw)
+    return kind, await read_request(node, kind, filled_fields)
+
+
 async def preview_template(
     node: NodeParts, name: str, request: wire.FillRequest, raw: bytes
 ) -> wire.FilledAnswer:
-    kind, version, filled_fields = await instantiate_template(node, name, request, raw)
+    kind, version, filled_fields = await _instantiate_template(node, name, request, raw)
     await validate_request(node, kind, await read_request(node, kind, filled_fields))
     filled = wire.TemplateContent(**{kind: filled_fields})
     shown = template_with_effective_rule(node.raft.state, filled)

@@ -122,7 +122,7 @@ def _require_tenant(node: NodeParts, name: str) -> None:
         raise ProblemError("unknown_tenant", f"no tenant is named {name}, so nothing was deleted")
 
 
-async def drop_tenant(node: NodeParts, name: str) -> None:
+async def delete_tenant(node: NodeParts, name: str) -> None:
     if name == NO_TENANT:
         raise ProblemError(
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"

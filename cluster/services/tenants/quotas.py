@@ -39,7 +39,9 @@ class TenantAnswer(wire.TenantView):
     quotas: Quotas
 
 
-def _answer(node: NodeParts, name: str, job_counts: tuple[int, int] | None = None) -> TenantAnswer:
+def _tenant_view(
+    node: NodeParts, name: str, job_counts: tuple[int, int] | None = None
+) -> TenantAnswer:
     """Builds a tenant's response. `job_counts` gives its pending and running jobs, if already
     counted."""
     state = node.raft.state
@@ -72,7 +74,7 @@ async def list_tenants(node: NodeParts) -> Items[TenantAnswer]:
     caller_tenant = PRINCIPAL.get().tenant
     visible = [name for name in sorted(access_views.tenants(state)) if caller_tenant in ("", name)]
     job_counts = await TimeSlicer(node.clock).run(access_views.job_counts_by_tenant(state))
-    answers = (_answer(node, name, job_counts.get(name, (0, 0))) for name in visible)
+    answers = (_tenant_view(node, name, job_counts.get(name, (0, 0))) for name in visible)
     return Items[TenantAnswer](await collect_in_slices(node, answers))
 
 
@@ -84,7 +86,7 @@ def get_tenant(node: NodeParts, name: str) -> TenantAnswer:
             f"this API key belongs to the tenant {caller_tenant}, and cannot see the quotas of "
             "other tenants",
         )
-    return _answer(node, name)
+    return _tenant_view(node, name)
 
 
 async def put_tenant(node: NodeParts, name: str, requested: Quotas) -> TenantAnswer:
@@ -110,4 +112,4 @@ async def put_tenant(node: NodeParts, name: str, requested: Quotas) -> TenantAns
     running, weight = requested.running or 0, requested.weight or 0
     if (running, weight) != (limit.concurrency, limit.weight):
         await propose(node, SetLimit("tenant", name, concurrency=running, weight=weight))
-    return _answer(node, name)
+    return _tenant_view(node, name)

@@ -22,7 +22,7 @@ from cluster.services.base.errors import ProblemError
 from cluster.services.base.pagination import items_fitting_page
 from cluster.services.base.parameters import WorkersQuery
 from cluster.services.base.times import time_field
-from cluster.services.jobs.lookup_and_listing import decode_cursor, encode_cursor, parse_worker_id
+from cluster.services.jobs.lookup_and_listing import decode_cursor, encode_cursor
 from quorate.wire import workers as wire
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
@@ -89,12 +89,10 @@ def render_worker(node: NodeParts, view: WorkerView) -> wire.WorkerView:
     )
 
 
-def visible_worker_id(node: NodeParts, given_worker_id: str) -> int:
-    """Returns the worker id in the URL. Raises unknown_worker if the caller may not see it."""
-    worker_id = parse_worker_id(given_worker_id)
+def require_visible_worker(node: NodeParts, worker_id: int) -> None:
+    """Raises unknown_worker if the caller may not see the worker."""
     if PRINCIPAL.get().queues and not may_see_worker(node, worker_id):
         raise unknown_worker(worker_id)
-    return worker_id
 
 
 def find_worker(node: NodeParts, worker_id: int) -> WorkerView:
@@ -114,15 +112,20 @@ async def list_workers(node: NodeParts, query: WorkersQuery) -> wire.WorkersAnsw
     return wire.WorkersAnswer(items, encode_cursor(found[len(items) - 1].id) if more else None)
 
 
-async def drain_worker(node: NodeParts, given_worker_id: str) -> wire.WorkerView:
-    worker_id = visible_worker_id(node, given_worker_id)
+def get_worker(node: NodeParts, worker_id: int) -> wire.WorkerView:
+    require_visible_worker(node, worker_id)
+    return render_worker(node, find_worker(node, worker_id))
+
+
+async def drain_worker(node: NodeParts, worker_id: int) -> wire.WorkerView:
+    require_visible_worker(node, worker_id)
     if not await node.registry.drain(worker_id):
         raise unknown_worker(worker_id)
     return render_worker(node, find_worker(node, worker_id))
 
 
-async def remove_worker(node: NodeParts, given_worker_id: str) -> None:
-    worker_id = visible_worker_id(node, given_worker_id)
+async def remove_worker(node: NodeParts, worker_id: int) -> None:
+    require_visible_worker(node, worker_id)
     started = node.polls.possibly_started(worker_id)
     if not await node.registry.deregister(worker_id, started):
         raise unknown_worker(worker_id)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol
 
 from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.actors.workers.long_polls import is_stored_without_speaks
 from cluster.machine import views
 from cluster.machine.durable.cleanup_on_cancel import is_uninterruptible
 from cluster.machine.jobs import lifecycle
@@ -20,10 +21,10 @@ from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.job_ids import parse_job_id, unknown_job
 from cluster.services.base.times import time_field, to_ms
-from cluster.services.jobs.lookup_and_listing import parse_worker_id
+from cluster.services.jobs.lookup_and_listing import parse_worker_id, public_id_of
 from cluster.services.jobs.output_limits import TOO_LARGE, OutputChecker
-from cluster.services.workers.capabilities import polling_worker_labels
-from cluster.services.workers.management import unknown_worker, visible_worker_id
+from cluster.services.workers.capabilities import missing_speaks, polling_worker_labels
+from cluster.services.workers.management import require_visible_worker, unknown_worker
 from cluster.services.workers.record_cpu_and_memory import propose_final_measurement
 from cluster.services.workers.reports import MESSAGE_CHARACTERS_MAX, truncate_log
 from quorate.wire.frames.from_node import Assignment
@@ -42,6 +43,8 @@ from quorate.wire.workers import (
     LogRequest,
     PiecesAnswer,
     PiecesRequest,
+    PollAnswer,
+    PollRequest,
     ProgressRequest,
     RegisteredAnswer,
     ReleaseRequest,
@@ -53,6 +56,10 @@ NO_ATTEMPT = 0  # Attempts are numbered from 1.
 # The outcomes that the worker reported itself, so no late report can follow.
 SELF_REPORTED_OUTCOMES = ("failed", "released", "postponed")
 ATTEMPTS_AT_ONCE = 100  # converted between yields
+
+
+# An assignment must be committed first, so a poll that did not wait would never get a job.
+POLL_SECONDS_MIN = 0.1
 
 
 async def register(node: NodeParts, request: WorkerRequest, address: str) -> RegisteredAnswer:
@@ -75,7 +82,33 @@ async def register(node: NodeParts, request: WorkerRequest, address: str) -> Reg
     return RegisteredAnswer(f"w{worker_id}", ttl_s)
 
 
-def assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswer:
+def require_polling_worker(node: NodeParts, worker_id: int) -> None:
+    """Raises ProblemError if the caller may not see the worker, or if it may get no jobs."""
+    require_visible_worker(node, worker_id)
+    row = node.raft.state.tables.workers.get(worker_id)
+    if row is not None and is_stored_without_speaks(row.spec.labels):
+        raise missing_speaks()  # The worker can still finish the jobs that it has.
+
+
+async def poll(
+    node: NodeParts,
+    worker_id: int,
+    request: PollRequest,
+    has_disconnected: Callable[[], bool],
+    until_memory_for: Callable[[int], Awaitable[None]],
+) -> PollAnswer:
+    """Waits for jobs. `until_memory_for` waits until the node may load that many bytes."""
+    wait_s = max(request.wait, POLL_SECONDS_MIN)
+    try:
+        jobs = await node.polls.poll(
+            worker_id, request.max, wait_s, has_disconnected, until_memory_for
+        )
+    except KeyError:
+        raise unknown_worker(worker_id) from None
+    return PollAnswer([_assignment_answer(job, public_id_of(node, job.job_id)) for job in jobs])
+
+
+def _assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswer:
     payload, traceparent = split_traceparent(job.payload)
     return AssignmentAnswer(
         str(job.job_id),
@@ -114,10 +147,8 @@ def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
     return Raw(job.checkpoint)
 
 
-async def heartbeat(
-    node: NodeParts, given_worker_id: str, body: HeartbeatRequest
-) -> HeartbeatAnswer:
-    worker_id = visible_worker_id(node, given_worker_id)
+async def heartbeat(node: NodeParts, worker_id: int, body: HeartbeatRequest) -> HeartbeatAnswer:
+    require_visible_worker(node, worker_id)
     registry = node.registry
     if body.has_exited:
         registry.note_exit(worker_id)
@@ -148,25 +179,25 @@ async def heartbeat(
     )
 
 
-class _Report(NamedTuple):
-    """Identifies the attempt that a request reports on."""
+class Report(Protocol):
+    """The fields that all reports about a running job have."""
 
-    worker_id: int  # 0: the worker that holds the attempt
-    job_id: int
-    attempt: int
+    @property
+    def worker_id(self) -> str | None: ...
+
+    @property
+    def attempt(self) -> int | None: ...
 
 
-def identify_report(node: NodeParts, given_id: str, request: Any) -> _Report:
-    """Identifies the worker, job and attempt of a report. The request may omit the attempt if that
-    is unambiguous."""
-    job_id = parse_job_id(given_id)
+def identify_report(node: NodeParts, job_id: int, request: Report) -> tuple[int, int]:
+    """Returns the worker's id and the attempt of a report. The request may omit the attempt if
+    that is unambiguous."""
     view = views.job(node.raft.state, job_id)
     if view is not None and not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
-    worker_id_text: str | None = request.worker_id
-    worker_id = 0 if worker_id_text is None else parse_worker_id(worker_id_text)
+    worker_id = 0 if request.worker_id is None else parse_worker_id(request.worker_id)
     attempt = _reported_attempt(node, job_id, request.attempt, worker_id)
-    return _Report(worker_id, job_id, attempt)
+    return worker_id, attempt
 
 
 def _reported_attempt(node: NodeParts, job_id: int, attempt: int | None, worker_id: int) -> int:
@@ -214,9 +245,9 @@ def require_current_attempt(node: NodeParts, job_id: int, refused: list[int]) ->
     )
 
 
-async def complete(node: NodeParts, given_id: str, request: CompleteRequest) -> None:
+async def complete(node: NodeParts, job_id: int, request: CompleteRequest) -> None:
     output = None if request.output is UNSET else bytes(request.output)
-    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    worker_id, attempt = identify_report(node, job_id, request)
     fault = OutputChecker(node.raft, node.settings.output_max_bytes).fault_of(job_id, output)
     if fault is not None:
         code = "payload_too_large" if fault.code == TOO_LARGE else "validation"
@@ -229,8 +260,8 @@ async def complete(node: NodeParts, given_id: str, request: CompleteRequest) -> 
     require_current_attempt(node, job_id, refused)
 
 
-async def fail(node: NodeParts, given_id: str, request: FailRequest) -> None:
-    worker_id, job_id, attempt = identify_report(node, given_id, request)
+async def fail(node: NodeParts, job_id: int, request: FailRequest) -> None:
+    worker_id, attempt = identify_report(node, job_id, request)
     error = AttemptError(
         job_id,
         attempt,
@@ -250,18 +281,19 @@ async def fail(node: NodeParts, given_id: str, request: FailRequest) -> None:
     require_current_attempt(node, job_id, refused)
 
 
-def progress(node: NodeParts, given_id: str, request: ProgressRequest) -> None:
-    worker_id, job_id, attempt = identify_report(node, given_id, request)
+def progress(node: NodeParts, job_id: int, request: ProgressRequest) -> None:
+    worker_id, attempt = identify_report(node, job_id, request)
     item = (job_id, attempt, request.fraction, request.message)
     require_current_attempt(node, job_id, node.registry.progress(worker_id, [item]))
 
 
-async def checkpoint(node: NodeParts, given_id: str, request: CheckpointRequest) -> None:
+async def checkpoint(node: NodeParts, job_id_text: str, request: CheckpointRequest) -> None:
     state = bytes(request.checkpoint)
     if len(state) > CHECKPOINT_BYTES_MAX:
         detail = f"the checkpoint has {len(state)} bytes; {CHECKPOINT_BYTES_MAX} are allowed"
         raise ProblemError("payload_too_large", detail, pointer="/checkpoint")
-    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    job_id = parse_job_id(job_id_text)
+    worker_id, attempt = identify_report(node, job_id, request)
     item = (job_id, attempt, b"" if state == NULL_TEXT else state)
     refused = await node.registry.checkpoint(worker_id, [item])
     if refused and node.registry.runs(worker_id, job_id, attempt):
@@ -274,46 +306,43 @@ async def checkpoint(node: NodeParts, given_id: str, request: CheckpointRequest)
     require_current_attempt(node, job_id, refused)
 
 
-def add_log(node: NodeParts, given_id: str, request: LogRequest) -> None:
+def add_log(node: NodeParts, job_id: int, request: LogRequest) -> None:
     text = truncate_log(request.text) or ""
-    worker_id, job_id, attempt = identify_report(node, given_id, request)
+    worker_id, attempt = identify_report(node, job_id, request)
     refused = node.registry.log(worker_id, [(job_id, attempt, text, request.is_all)])
     require_current_attempt(node, job_id, refused)
 
 
-def add_pieces(node: NodeParts, given_id: str, request_body: PiecesRequest) -> PiecesAnswer:
+def add_pieces(node: NodeParts, job_id: int, request: PiecesRequest) -> PiecesAnswer:
     streams = node.live.streams
-    worker_id, job_id, attempt = identify_report(node, given_id, request_body)
+    worker_id, attempt = identify_report(node, job_id, request)
     if not node.registry.runs(worker_id, job_id, attempt):
-        if request_body.is_last:  # Readers who have all pieces of the ended attempt get no gap.
-            streams.note_end(job_id, attempt, request_body.number - 1)
+        if request.is_last:  # Readers who have all pieces of the ended attempt get no gap.
+            streams.note_end(job_id, attempt, request.number - 1)
         require_current_attempt(node, job_id, [job_id])
     next_expected = streams.next_chunk_number(job_id, attempt)
-    if (
-        next_expected < request_body.number
-        and (request_body.oldest or request_body.number) < request_body.number
-    ):
+    if next_expected < request.number and (request.oldest or request.number) < request.number:
         return PiecesAnswer(next_expected)
-    step = b"" if request_body.step is UNSET else json.format(request_body.step, indent=-1)
+    step = b"" if request.step is UNSET else json.format(request.step, indent=-1)
     if len(step) > STEP_BYTES_MAX:
         detail = f"the name of a step may have {STEP_BYTES_MAX} bytes at most"
         raise ProblemError("validation", detail, pointer="/step")
-    texts = [json.format(chunk, indent=-1) for chunk in request_body.pieces]
+    texts = [json.format(chunk, indent=-1) for chunk in request.pieces]
     item = PiecesItem(
         job_id,
         attempt,
-        request_body.number,
+        request.number,
         texts,
         step,
-        request_body.restarts,
-        request_body.is_last,
+        request.restarts,
+        request.is_last,
     )
     streams.add_chunks(worker_id, [item], node.data_keys)
     return PiecesAnswer(streams.next_chunk_number(job_id, attempt))
 
 
-async def release(node: NodeParts, given_id: str, request: ReleaseRequest) -> None:
-    worker_id, job_id, attempt = identify_report(node, given_id, request)
+async def release(node: NodeParts, job_id: int, request: ReleaseRequest) -> None:
+    worker_id, attempt = identify_report(node, job_id, request)
     propose_final_measurement(node, worker_id, job_id, attempt, request)
     refused = await node.registry.release(worker_id, [job_id], [attempt])
     require_current_attempt(node, job_id, refused)

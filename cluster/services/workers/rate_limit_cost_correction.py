@@ -20,11 +20,8 @@ from quorate.wire.frames.from_worker import UsedItem
 from quorate.wire.workers import UsedRequest
 
 
-async def correct_costs(services_: NodeParts, given_id: str, request: UsedRequest) -> None:
-    node, (worker_id, job_id, attempt) = (
-        services_,
-        identify_report(services_, given_id, request),
-    )
+async def correct_costs(node: NodeParts, job_id: int, request: UsedRequest) -> None:
+    worker_id, attempt = identify_report(node, job_id, request)
     for name, cost in request.used.items():
         if would_free_slot(node.raft.state, job_id):
             return  # The estimate remains in effect.

@@ -37,9 +37,8 @@ def merge_completed(parts: list[Completed]) -> Completed:
     return combined
 
 
-PARTIAL_SEQ = (
-    1 << 64
-)  # the `seq` of every part of a split frame but the last; no worker can send it
+# The `seq` of every part of a split frame but the last. No worker can send it.
+PARTIAL_SEQ = 1 << 64
 
 
 def split_frame(frame: ResultFrame, items_max: int) -> list[ResultFrame]:

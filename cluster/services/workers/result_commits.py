@@ -15,7 +15,7 @@ from cluster.actors.workers.completion_merging import DEFERRED_JOBS_MAX, Complet
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.services.jobs.output_limits import OutputChecker, OutputRejection, output_rejection
-from cluster.services.workers import reports as frame_codec
+from cluster.services.workers import reports
 from cluster.services.workers.record_cpu_and_memory import StreamMeasurements
 from cluster.services.workers.reports import ResultFrame
 from quorate.wire.frames import encode
@@ -72,7 +72,7 @@ class ResultCommitter:
             return
         self.unacknowledged += len(frame.ids)
         items_max = FRAME_RESULTS_MAX if isinstance(frame, Completed) else ENDS_MAX
-        for part in frame_codec.split_frame(frame, items_max):
+        for part in reports.split_frame(frame, items_max):
             if not self._in_flight:
                 self._start_commit((part,))
             elif self._waiting is not None:
@@ -152,8 +152,8 @@ class ResultCommitter:
     def _build_report(self, successes: Completed, *, may_defer: bool = False) -> CompletionReport:
         """Builds a report whose callback is this committer, so `on_applied` follows the commit."""
         logs = successes.logs
-        if logs and sum(map(len, filter(None, logs))) > frame_codec.LOG_CHARACTERS_MAX:
-            logs = [frame_codec.truncate_log(text) for text in logs]
+        if logs and sum(map(len, filter(None, logs))) > reports.LOG_CHARACTERS_MAX:
+            logs = [reports.truncate_log(text) for text in logs]
         return CompletionReport(
             self._worker_id,
             successes.job_ids,
@@ -176,7 +176,7 @@ class ResultCommitter:
             stale_ids = [job_id for job_id in ids if job_id in stale] if stale else []
             if self._refused:
                 stale_ids = self._refused + stale_ids
-            if frame.seq == frame_codec.PARTIAL_SEQ:
+            if frame.seq == reports.PARTIAL_SEQ:
                 self._refused = stale_ids or None
             else:
                 self._refused = None
@@ -235,7 +235,7 @@ class ResultCommitter:
                 self.measurements.flush_before_results(frame.ids)
             match frame:
                 case Failed():
-                    errors += [frame_codec.to_attempt_error(item) for item in frame.items]
+                    errors += [reports.to_attempt_error(item) for item in frame.items]
                 case Released():
                     released += frame.items
         if errors:
@@ -285,7 +285,7 @@ class ResultCommitter:
 def _merge_successes(frames: Sequence[ResultFrame]) -> Completed | None:
     """Merges the `Completed` frames into one. Returns None if there are no successes."""
     successes = [frame for frame in frames if isinstance(frame, Completed)]
-    combined = frame_codec.merge_completed(successes) if successes else None
+    combined = reports.merge_completed(successes) if successes else None
     return combined if combined is not None and combined.job_ids else None
 
 
@@ -293,7 +293,7 @@ def _errors(successes: Completed, faults: dict[int, OutputRejection]) -> list[At
     return [
         AttemptError(
             successes.job_ids[i], successes.attempts[i], fault.code, fault.message, False,
-            frame_codec.truncate_log(successes.logs[i]) if successes.logs else None,
+            reports.truncate_log(successes.logs[i]) if successes.logs else None,
         )
         for i, fault in faults.items()
     ]  # fmt: skip

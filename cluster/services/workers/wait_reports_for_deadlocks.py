@@ -40,8 +40,9 @@ RESOURCE_TEXTS = {
 }
 
 
-async def tell_wait(node: NodeParts, given_id: str, body: WaitsRequest) -> None:
-    worker_id, waiter, attempt = identify_report(node, given_id, body)
+async def report_wait(node: NodeParts, waiter: int, body: WaitsRequest) -> None:
+    """Records what the running job `waiter` waits for. Raises ProblemError for a deadlock."""
+    worker_id, attempt = identify_report(node, waiter, body)
     is_running = node.registry.runs(worker_id, waiter, attempt)
     require_current_attempt(node, waiter, [] if is_running else [waiter])
     if body.lock is not None:

@@ -146,7 +146,7 @@ async def submit_workflow_plans(
         result = earlier
     view = views.workflow(node.raft.state, result.first)
     if view is None and views.end_of_key(node.raft.state, command.key)[0]:
-        pruned = await _pruned_workflow_response(node, command, request, result.first)
+        pruned = await _pruned_workflow_view(node, command, request, result.first)
         return SubmittedWorkflow(pruned, result, is_new=False)
     answer = await render_workflow(node, _require_visible(view, str(result.first)))
     answer = msgspec.structs.replace(answer, warnings=warnings or UNSET)
@@ -183,7 +183,7 @@ def _key_ttl_ms(node: NodeParts, request: wire.WorkflowRequest) -> int:
     return to_ms(node.settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
 
 
-async def _pruned_workflow_response(
+async def _pruned_workflow_view(
     node: NodeParts, command: SubmitWorkflow, request: wire.WorkflowRequest, workflow_id: int
 ) -> wire.WorkflowView:
     """Builds the response for a pruned workflow whose key is still known, from the job history."""
@@ -299,13 +299,13 @@ def _start_payload(node: NodeParts, workflow_id: int) -> bytes:
 
 
 async def get_workflow(
-    node: NodeParts, text: str, query: WorkflowQuery, while_connected: WhileConnected
+    node: NodeParts, workflow_id: str, query: WorkflowQuery, while_connected: WhileConnected
 ) -> wire.WorkflowView:
-    view = find_workflow(node, text)
+    view = find_workflow(node, workflow_id)
     if query.wait and not view.ended_ms:
         async with while_connected():
             await node.waiters.workflow_over(view.id, query.wait)
-        view = find_workflow(node, text)
+        view = find_workflow(node, workflow_id)
     answer = await render_workflow(node, view)
     if not query.payload:
         return answer
@@ -363,7 +363,22 @@ REFUSALS = {
 }
 
 
-async def propose_change(
+async def cancel_workflow(node: NodeParts, workflow_id: str) -> wire.WorkflowView:
+    view = find_workflow(node, workflow_id)
+    return await _propose_change(node, view.id, CancelWorkflow(view.id, "cancelled by a client"))
+
+
+async def pause_workflow(node: NodeParts, workflow_id: str) -> wire.WorkflowView:
+    view = find_workflow(node, workflow_id)
+    return await _propose_change(node, view.id, PauseWorkflow(view.id))
+
+
+async def resume_workflow(node: NodeParts, workflow_id: str) -> wire.WorkflowView:
+    view = find_workflow(node, workflow_id)
+    return await _propose_change(node, view.id, PauseWorkflow(view.id, paused=False))
+
+
+async def _propose_change(
     node: NodeParts, workflow_id: int, command: CancelWorkflow | PauseWorkflow
 ) -> wire.WorkflowView:
     require_follow_ups(node.raft.state, command)
@@ -443,7 +458,7 @@ async def render_workflow(node: NodeParts, view: WorkflowView) -> wire.WorkflowV
         reason = with_explanation(visible_cause(step.reason)) or _pending_reason(node, step)
         if waits_for_memory(node.raft.state, view.id, index):
             reason = f"memory_full; {reason}" if reason else "memory_full"
-        steps.append(step_answer(step, reason, output_json(output)))
+        steps.append(render_step(step, reason, output_json(output)))
     return wire.WorkflowView(**summary_fields(view), steps=steps, graph_version=view.graph_version)
 
 
@@ -511,7 +526,7 @@ def _edge_view(edge: EdgeView) -> wire.EdgeView:
     return wire.EdgeView(edge.step, edge.on, edge.at_least or None, when)
 
 
-def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire.StepView:
+def render_step(step: StepView, reason: str | None, output: msgspec.Raw) -> wire.StepView:
     counts = step.counts
     return wire.StepView(
         step.id,

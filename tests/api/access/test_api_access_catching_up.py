@@ -11,7 +11,7 @@ from api_fakes import NOW_MS, Api, until
 from cluster.api.auth import auth_middleware
 from cluster.api.auth.api_keys_from_unapplied_log import changes_in, with_changes
 from cluster.api.http.forwarding import ForwardingMiddleware
-from cluster.api.nodes import raft_log_stream_route
+from cluster.api.nodes import raft_log_stream
 from cluster.consensus import read_only_views
 from cluster.machine import cells, views
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
@@ -75,7 +75,7 @@ async def test_a_stream_on_a_follower_ends_when_the_keys_arrive(
 async def test_a_reader_of_the_log_without_a_key_does_not_get_the_secret_of_the_nodes(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raft_log_stream_route, "SILENT_S", 0.01)
+    monkeypatch.setattr(raft_log_stream, "SILENT_S", 0.01)
     path = f"/v1/cluster/log/entries?after={api.node.raft.applied_index}"
     async with asyncio.timeout(60), api.client.get(path) as stream:
         assert await stream.content.readany()

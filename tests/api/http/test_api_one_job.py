@@ -17,7 +17,7 @@ from cluster.api.fast_connections import validated_options_cache as one
 from cluster.api.fast_connections.new_job_answer import NewJobAnswers
 from cluster.machine.commands import AssignJobs, RegisterWorker, RemoveWorker
 from cluster.machine.shared_value_types import WorkerSpec
-from cluster.services.jobs.lookup_and_listing import fetch_job_response, public_id_of
+from cluster.services.jobs.lookup_and_listing import find_and_describe_job, public_id_of
 from quorate import Client
 
 ORDINARY = "X-Nobody-Knows: this"
@@ -223,7 +223,7 @@ async def test_a_new_job_is_encoded_as_the_reference_renders_it(served: Served) 
     for assigned in ([], ids[:1]):
         await served.node.proposer.propose(AssignJobs(1, assigned))
         for job_id in ids:
-            shown = await fetch_job_response(services, job_id)
+            shown = await find_and_describe_job(services, job_id)
             shown = msgspec.structs.replace(shown, public_id=public_id_of(services, job_id))
             assert answers.encode(job_id, "") == msgspec.json.encode(shown)
             reasons.add(shown.reason)

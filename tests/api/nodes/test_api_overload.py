@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 from api_fakes import Api
 
-from cluster.api.nodes.cluster_status_and_leadership import FRESH_PER_WINDOW, WINDOW_MS
+from cluster.services.nodes.cluster_status_and_leadership import FRESH_PER_WINDOW, WINDOW_MS
 
 
 async def test_overload_stages_hold_back_and_then_refuse_jobs(api: Api) -> None:

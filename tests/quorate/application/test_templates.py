@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.services.templates import job_migration as following
+from cluster.services.templates import job_migration
 from quorate import Client, Conflict, Handle, Scheduler, SyncClient, Worker
 from quorate.clients.resources.workflows import Run
 from quorate.testing import local_node
@@ -67,8 +67,8 @@ async def test_rollbacks_go_step_by_step(client: Client) -> None:
 async def test_a_long_rollback_does_not_undo_what_others_apply_meanwhile(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "PART_JOBS", 1)
-    monkeypatch.setattr(following, "JOBS_MAX", 1)
+    monkeypatch.setattr(job_migration, "PART_JOBS", 1)
+    monkeypatch.setattr(job_migration, "JOBS_MAX", 1)
     for priority in (1, 2):
         await client.templates.set("t", job={"name": "t", "priority": priority})
     for _ in range(3):

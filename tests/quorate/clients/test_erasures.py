@@ -16,8 +16,7 @@ from observed_nodes import ObservedCluster, simulation
 from cluster.actors.payloads.referenced_file_scan import _scan
 from cluster.machine.erasures.table import erasures
 from cluster.services.erasures import large_files
-from cluster.services.store import cleanup as payload_store_cleanup
-from cluster.services.store import name_prefixes
+from cluster.services.store import cleanup, name_prefixes
 from quorate import Context, NonRetryable, OutcomeUnknown, SyncClient
 from quorate.clients.large_outputs import LargeOutputStore
 from quorate.clients.transport import Transport
@@ -143,7 +142,7 @@ async def test_workers_delete_the_files_that_nobody_shares(
     monkeypatch.setattr(name_prefixes, "is_incarnation_id", lambda _: True)
     # Virtual time does not wait for the worker's own threads.
     monkeypatch.setattr(erased_files, "run_in_thread", AsyncMock(side_effect=lambda work: work()))
-    for module in (large_files, payload_store_cleanup):
+    for module in (large_files, cleanup):
         monkeypatch.setattr(module, "used_files", scan_without_fork)
     client = cluster.app.client
     store = LargeOutputStore(f"file://{tmp_path}")

@@ -12,8 +12,7 @@ from cluster.api.workers.frame_codec import HEARTBEAT
 from cluster.api.workers.stream_websocket import FrameQueue
 from cluster.machine import broker_records
 from cluster.machine.broker_records import PutRecord, records_of
-from cluster.services.broker import broadcasts, common
-from cluster.services.broker import records as record_routes
+from cluster.services.broker import broadcasts, common, records
 
 RECORDS, BROADCASTS = "/v1/broker/records", "/v1/broker/broadcasts"
 
@@ -75,7 +74,7 @@ async def test_pinned_records_are_counted_listed_and_deleted_by_prefix(api: Api)
 async def test_the_largest_tenant_loses_its_oldest_records_but_no_pinned_one(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(record_routes, "MEMORY_BYTES_MAX", 1_600)  # three records
+    monkeypatch.setattr(records, "MEMORY_BYTES_MAX", 1_600)  # three records
     monkeypatch.setattr(broker_records, "MEMORY_SHARE", 0)
     await api.node.proposer.propose(PutRecord("red.a", b"1", 0, False, False, 1_600, 100))
     assert [await put(api, name, pinned=True) for name in "wxyzw"] == [204, 204, 204, 409, 204]
@@ -112,7 +111,7 @@ async def test_a_flood_on_one_topic_displaces_only_its_own_messages(
 async def test_many_small_results_do_not_displace_the_records_that_have_no_copy(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(record_routes, "MEMORY_BYTES_MAX", 2_600)  # five records
+    monkeypatch.setattr(records, "MEMORY_BYTES_MAX", 2_600)  # five records
     await put(api, "large", "x" * broker_records.SMALL_BYTES, final=True)
     await put(api, "group")
     for name in "abcdef":

@@ -10,15 +10,14 @@ from typing import Any
 import pytest
 
 from cluster.api.jobs.batch_body import decode_batch
-from cluster.api.jobs.batch_submission import accepted_response
+from cluster.api.jobs.batch_responses import accepted_response
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Submitted
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.services.access.principals import ANYBODY, PRINCIPAL
 from cluster.services.base.decoding import BodyDecoder
 from cluster.services.base.errors import ProblemError
-from cluster.services.jobs import batches as alike
-from cluster.services.jobs import request_to_job_groups
+from cluster.services.jobs import batches, request_to_job_groups
 from cluster.services.jobs.batches import GroupedBatch
 from cluster.services.jobs.description_and_metadata import KeysAndNotes, encode_notes, notes_of
 from cluster.services.jobs.keys_and_worker_requirements import job_keys_of, keys_of
@@ -78,7 +77,7 @@ def test_the_homogeneous_fast_path_agrees_with_the_plain_path(
     bodies = [body(random.Random(seed)) for seed in range(400)]
     together = [told(grouped(raw)) for raw in bodies]
     assert sum(len(groups) == 1 for groups, *_ in together) > 100
-    monkeypatch.setattr(alike, "take_payloads", lambda requests, bytes_max: None)
+    monkeypatch.setattr(batches, "take_payloads", lambda requests, bytes_max: None)
     assert together == [told(grouped(raw)) for raw in bodies]
 
 

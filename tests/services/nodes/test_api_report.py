@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from cluster.api.nodes.outcome_and_cost_report import escape_csv_cell
 from cluster.history import pruning_and_merging as upkeep
 from cluster.history.hourly_and_daily_totals import JobTotals
 from cluster.machine.workers.attempt_cost import Spent
-from cluster.services.nodes.outcome_and_cost_report import _notes, escape_csv_cell
+from cluster.services.nodes.outcome_and_cost_report import _notes
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
 

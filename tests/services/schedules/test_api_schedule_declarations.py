@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api, continuing, serving
 from tenants_rig import Tenants
 
-from cluster.services.schedules import inherited_task_options as omissions
+from cluster.services.schedules import inherited_task_options
 from cluster.services.schedules.task_defaults_sync import TaskDefaultsSyncer
 
 PATH = "/v1/schedules/s"
@@ -127,7 +127,7 @@ async def test_payloads_stay_encrypted(tmp_path: Path) -> None:
 async def test_the_leader_updates_the_schedules_that_a_declaration_left_over(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(omissions, "IN_REQUEST_MAX", 0)
+    monkeypatch.setattr(inherited_task_options, "IN_REQUEST_MAX", 0)
     await api("PUT", PATH, HOURLY)
     await api("PUT", "/v1/schedules/deleted", HOURLY)
     undo_id = (await api("DELETE", "/v1/schedules/deleted")).headers["X-Quorate-Undo"]
@@ -149,7 +149,9 @@ async def test_a_longer_chain_does_not_enlarge_the_record_of_options(api: Api, j
     for length in (20, 200):
         await api("PUT", PATH, {**HOURLY, "on_success": chain_of(job, length)})
         assert str(await api.get(PATH)).count("'on_success': {") == length
-        sizes.append(sum(map(len, omissions.omitted_options(api.node.parts, "s").given)))
+        sizes.append(
+            sum(map(len, inherited_task_options.omitted_options(api.node.parts, "s").given))
+        )
     assert sizes[0] == sizes[1]
 
 

@@ -11,8 +11,7 @@ from api_fakes import Api, serving
 from tenants_rig import Tenants
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.services.templates import job_migration as following
-from cluster.services.templates import management as template_routes
+from cluster.services.templates import job_migration, management
 
 ACTIVATE = "/v1/templates/report/activate"
 PARAMETERS = {"day": {"type": "date"}, "pages": {"type": "integer", "default": 3}}
@@ -41,7 +40,7 @@ async def submit(api: Api, day: str, **more: Any) -> Any:
 async def test_what_waits_and_what_has_failed_follow_a_rollback(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "PART_JOBS", 2)
+    monkeypatch.setattr(job_migration, "PART_JOBS", 2)
     await api("PUT", "/v1/templates/report", {**GOOD, "job": {**GOOD["job"], "max_retries": 0}})
     worker = await api.worker(tasks=("report", "reprot"))
     old = await submit(api, "2026-12-01")
@@ -79,7 +78,7 @@ async def test_what_waits_and_what_has_failed_follow_a_rollback(
 async def test_the_old_version_starts_no_more_while_thousands_follow(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(following, "PART_JOBS", 2)
+    monkeypatch.setattr(job_migration, "PART_JOBS", 2)
     await api("PUT", "/v1/templates/report", GOOD)
     await api("PUT", "/v1/templates/report", BAD)
     jobs = [await submit(api, f"2026-12-{day}") for day in range(10, 15)]
@@ -231,7 +230,7 @@ async def test_a_tenants_templates_have_a_size_limit(
     encrypted: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await encrypted("red", "PUT", "/v1/templates/report", BAD)).status == 200
-    monkeypatch.setattr(template_routes, "TENANT_BYTES_MAX", 1_200)
+    monkeypatch.setattr(management, "TENANT_BYTES_MAX", 1_200)
     full = await encrypted("red", "PUT", "/v1/templates/other", BAD)
     assert (full.status, full.json["code"]) == (429, "quota_exceeded"), full.json
     monkeypatch.undo()

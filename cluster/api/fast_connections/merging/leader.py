@@ -24,11 +24,12 @@ from cluster.api.fast_connections.fast_submission import store_keys
 from cluster.api.fast_connections.merging import frames
 from cluster.api.fast_connections.merging.frames import Answers, Outcome, Part
 from cluster.api.fast_connections.validated_options_cache import ValidatedOptions
+from cluster.api.http.api_key_headers import request_api_key
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.minimal_http import common_headers
 from cluster.machine.command_results import Submitted
-from cluster.services.access.principals import PRINCIPAL, Keyring, Principal, request_api_key
+from cluster.services.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.services.access.role_permissions import NODE
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.parameters import Query

@@ -1,4 +1,4 @@
-"""Reads `If-Match` and `If-None-Match` for the routes that change a schedule."""
+"""A schedule's version in headers: `ETag`, `If-Match` and `If-None-Match`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.api.http.endpoint_framework import Header
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.views import ScheduleView
 from cluster.services.base.errors import ProblemError
 from cluster.services.schedules.create_and_update import VersionPrecondition
 
@@ -20,6 +21,10 @@ IF_MATCH = Header(
     Annotated[str, Meta(pattern=r'^(\*|(W/)?"?(?!0+"?$)[0-9]{1,10}"?)$')],
 )
 ETAG = Header("ETag", "The version of the schedule, for If-Match.")
+
+
+def etag(view: ScheduleView) -> dict[str, str]:
+    return {"ETag": f'"{view.version}"'}
 
 
 def precondition_of(request: web.Request) -> VersionPrecondition:
