@@ -116,9 +116,8 @@ class ApiServers:
         if recovery_key is not None:
             await add_recovery_key(self._node, recovery_key)
             assert self._runner is not None
-            self._runner.app[
-                AUTH_MIDDLEWARE
-            ].unapplied.recovery_key = None  # It can be revoked from now on.
+            # The key can be revoked from now on.
+            self._runner.app[AUTH_MIDDLEWARE].unapplied.recovery_key = None
         if worker_key is not None:
             await add_worker_key(self._node, worker_key)
 

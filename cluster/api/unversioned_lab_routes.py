@@ -34,7 +34,7 @@ from cluster.services.jobs.rendering import NULL, format_worker_id
 from cluster.services.jobs.request_to_job_groups import definition_payload, empty_group_for
 from cluster.services.jobs.submission import submit, submitted_ids
 from cluster.services.nodes.counts_and_metrics import encode_stats
-from cluster.services.schedules import management
+from cluster.services.schedules.management import create_idempotently
 from cluster.services.workers.management import render_worker
 from quorate.wire import decoders
 from quorate.wire.base import JsonValue, Time
@@ -325,7 +325,7 @@ async def _submit_recurring(
     )
     key = request_key(call.request, call.raw, call.node)
     try:
-        view, replayed = await management.create_idempotently(call.node, schedule, key)
+        view, replayed = await create_idempotently(call.node, schedule, key)
     except ProblemError as problem:
         if problem.pointer == "/schedule":
             problem.pointer = "/cron_expression"

@@ -73,6 +73,9 @@ from quorate.wire.template_parameters import NO_CHOICE, Unfit
 TENANT_BYTES_MAX = BYTES_MAX // 8
 
 
+TemplateChange = StoreTemplate | ActivateTemplate | TagTemplate | ShareTemplate | DeleteTemplate
+
+
 class DeleteQuery(Query, forbid_unknown_fields=True, frozen=True):
     if_version: Annotated[
         int,
@@ -166,9 +169,6 @@ def require_tenant_quota(table: Templates, size: int) -> None:
             "total, counting "
             "all versions: delete unused templates",
         )
-
-
-TemplateChange = StoreTemplate | ActivateTemplate | TagTemplate | ShareTemplate | DeleteTemplate
 
 
 async def propose_template_change(node: NodeParts, command: TemplateChange) -> None:

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import ClientPayloadError, web
 from aiohttp.test_utils import TestClient, TestServer
 
-from cluster.api.http import sendfile_responses as extents
+from cluster.api.http import sendfile_responses
 from cluster.backup.errors import BackupError
 from cluster.backup.tar_format import FileExtent
 
@@ -32,7 +32,7 @@ def _served(
 
     async def answer(request: web.Request) -> web.StreamResponse:
         with path.open("rb") as file:
-            return await extents.send_file_parts(
+            return await sendfile_responses.send_file_parts(
                 request, web.StreamResponse(), parts(file), size + 11, rest_s
             )
 
@@ -42,7 +42,7 @@ def _served(
 
 
 async def test_all_parts_arrive_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(extents, "SLICE_BYTES", 300_000)
+    monkeypatch.setattr(sendfile_responses, "SLICE_BYTES", 300_000)
     content = os.urandom(5_000_000)
     (tmp_path / "file").write_bytes(content + b"more")
     async with _served(tmp_path / "file", len(content)) as client:
@@ -54,7 +54,7 @@ async def test_all_parts_arrive_in_order(tmp_path: Path, monkeypatch: pytest.Mon
 async def test_the_sender_can_pause_after_each_slice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(extents, "SLICE_BYTES", 400)
+    monkeypatch.setattr(sendfile_responses, "SLICE_BYTES", 400)
     (tmp_path / "file").write_bytes(bytes(1_000))
     asked = list[int]()
     async with _served(tmp_path / "file", 1_000, lambda sent: asked.append(sent) or 0.0) as client:

@@ -8,7 +8,7 @@ import random
 import msgspec
 import pytest
 
-from cluster.api.http import incremental_json_decoding as pieces
+from cluster.api.http import incremental_json_decoding
 from cluster.api.jobs import batch_body
 from cluster.api.jobs.batch_body import decode_batch
 from cluster.machine.base.yielding_generators import run_to_end
@@ -34,7 +34,7 @@ TRAPS = [
 def _short(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_body, "LONG_BYTES", PIECE)
     monkeypatch.setattr(batch_body, "CHUNK_BYTES", PIECE)
-    monkeypatch.setattr(pieces, "CHUNK_BYTES", PIECE)
+    monkeypatch.setattr(incremental_json_decoding, "CHUNK_BYTES", PIECE)
 
 
 def _given(job: object) -> dict[str, object]:
@@ -83,7 +83,7 @@ def test_chunked_and_whole_decoding_agree(seed: int, monkeypatch: pytest.MonkeyP
     whole = [read(body.encode(), kind) for body, kind in bodies]
     monkeypatch.setattr(batch_body, "LONG_BYTES", PIECE)
     monkeypatch.setattr(batch_body, "CHUNK_BYTES", PIECE)
-    monkeypatch.setattr(pieces, "CHUNK_BYTES", PIECE)
+    monkeypatch.setattr(incremental_json_decoding, "CHUNK_BYTES", PIECE)
     assert [read(body.encode(), kind) for body, kind in bodies] == whole
 
 
