@@ -560,13 +560,16 @@ class VersionConverter:
             self.problem = f"{detail}: {RESUBMIT_ADVICE}"
         after = {k: v for k, v in after.items() if k not in LINK_FIELDS | TIME_FIELDS}
         self._job = RequestConverter(versions, "job", before, after)
+        costs = before.get("costs")
+        self._keys_with_costs = set(costs) if isinstance(costs, dict) else set()
         self._schedule = RequestConverter(versions, kind, *trees) if kind == "schedule" else None
 
     def job(
         self, current: CurrentDefinition, payload: bytes, now_ms: int, node: NodeParts
     ) -> MigratedDefinition:
         """Returns the job's definition under the new version. Raises Unfit and ProblemError."""
-        return self._job.job(_placeholder_fields(current, payload), now_ms, node)
+        fields = _placeholder_fields(current, payload, self._keys_with_costs)
+        return self._job.job(fields, now_ms, node)
 
     def schedule(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the schedule's request under the new version. Raises Unfit and ProblemError."""
@@ -580,9 +583,12 @@ def _as_integer(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _placeholder_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any]:
-    """Returns a job's request with the values that it implies, such as a cost of 1, because the
-    template may have a placeholder in their place."""
+def _placeholder_fields(
+    current: CurrentDefinition, payload: bytes, keys_with_costs: set[str]
+) -> dict[str, Any]:
+    """Returns a job's request with the values that it implies, because the template may have a
+    placeholder in their place. A cost of 1 is implied only for the keys that the template gives a
+    cost, since a given cost counts against a budget."""
     needs = Needs((), KeySet(current.keys, current.wants), current.notes)
     fields: dict[str, Any] = dict.fromkeys(JOB_FIELDS - LINK_FIELDS - TIME_FIELDS)
     fields |= msgspec.to_builtins(request_fields(Callback(current.spec, needs=needs)))
@@ -590,7 +596,8 @@ def _placeholder_fields(current: CurrentDefinition, payload: bytes) -> dict[str,
     if current.spec.name == "command" and isinstance(value, dict):
         fields["command"] = value.get("command")
     if current.keys:
-        fields["costs"] = dict.fromkeys(fields["keys"], 1) | (fields["costs"] or {})
+        implied = dict.fromkeys(keys_with_costs.intersection(fields["keys"]), 1)
+        fields["costs"] = implied | (fields["costs"] or {})
     if requires := fields["requires"]:
         fields["release"] = requires.pop(RELEASE_LABEL, None)
         fields["requires"] = requires or None
