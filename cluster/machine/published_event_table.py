@@ -61,6 +61,9 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
     origin: EventOrigin | None = None
     sent_by: str = ""
     before_job: int = 0  # from level 18 on: the next id of a job or workflow when it was sent
+    # From level 18 on: see `workflows/expected_events.py`.
+    outlasts_ttl: bool = False
+    is_overdue: bool = False  # Its ttl has passed, and `expires_ms` is the time of the next check.
 
 
 class SendEvent(Struct, array_like=True, frozen=True, gc=False, tag=84):
@@ -85,6 +88,7 @@ class PublishEvent(SendEvent, array_like=True, frozen=True, gc=False, tag=210):
     job_ids: list[Id] = []
     origin: EventOrigin | None = None
     sent_by: str = ""
+    outlasts_ttl: bool = False  # from level 18 on: the sender has not chosen the ttl
 
 
 class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
@@ -203,6 +207,10 @@ class Events(KeyedTable[str, Event]):
                 if not self._by_date[date]:
                     del self._by_date[date]
 
+    def is_within_ttl(self, name: str) -> bool:
+        """Return whether an event of this name is kept for new runs, too."""
+        return name in self.by_name and not self.by_name[name].is_overdue
+
     def sent_by(self, schedule_id: str, nominal_ms: int) -> list[Event]:
         """Return the kept events that the runs of this date have sent."""
         names = self._by_date.get((schedule_id, nominal_ms), ())
@@ -240,7 +248,12 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_13: (HandledEvents, WorkflowTopics, DroppedTopics),
         LEVEL_14: ("Event.origin", "PublishEvent.origin"),
         LEVEL_16: ("Event.sent_by", "PublishEvent.sent_by"),
-        LEVEL_18: ("Event.before_job",),
+        LEVEL_18: (
+            "Event.before_job",
+            "Event.outlasts_ttl",
+            "Event.is_overdue",
+            "PublishEvent.outlasts_ttl",
+        ),
     },
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},

@@ -34,7 +34,8 @@ def add(verbs: Subparsers) -> None:
         send,
         "--ttl",
         scope="events",
-        help="how long the event is kept for steps that wait later (default: 1d)",
+        help="how long the event is kept for steps that wait later (default: 1d, and longer for "
+        "workflow runs that exist already)",
     )
     on_parser = add_client_command(
         verbs, "on", run_on, "create a rule that starts a job for each matching event"

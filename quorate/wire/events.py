@@ -18,13 +18,13 @@ JOB_HEADER = "X-Quorate-Job"  # The id of the job of a scheduled run that sends 
 class EventRequest(Request):
     payload: Payload = UNSET
     ttl_seconds: Annotated[
-        float,
+        Annotated[float, Meta(ge=0, le=TTL_SECONDS_MAX)] | None,
         Meta(
-            ge=0,
-            le=TTL_SECONDS_MAX,
-            description="How long the event is kept for steps and functions that do not wait yet.",
+            description="How long the event is kept for steps and functions that do not wait yet. "
+            "By default, it is kept for one day, and after that for the workflow runs that "
+            "existed when it was sent."
         ),
-    ] = TTL_SECONDS
+    ] = None
     logical_time: Annotated[
         LogicalTimeRequest | None, Meta(description="The jobs that rules start get this time.")
     ] = None

@@ -46,6 +46,7 @@ from cluster.machine.time.replicated_timers import (
 )
 from cluster.machine.undo.log import PREFIX as UNDO
 from cluster.machine.workflows.event_delivery import expire_wait
+from cluster.machine.workflows.expected_events import expire_event
 from cluster.machine.workflows.table import WAIT_TIMER_PREFIX
 
 EXPIRED_TEXT = "nobody started it before expires_at"
@@ -70,12 +71,6 @@ def _keys_due(state: State, due_ms: int, members: list[Any], effects: Effects) -
             yield from steps
 
 
-def _event_expired(state: State, name: str, due_ms: int, effects: Effects) -> None:
-    event = state.tables.events.by_name.get(name)
-    if event is not None and event.expires_ms <= due_ms:
-        state.tables.events.drop(name)
-
-
 def _undo_expired(state: State, undo_id: str, due_ms: int, effects: Effects) -> None:
     state.tables.undo_log.drop(int(undo_id))
 
@@ -84,7 +79,7 @@ def _undo_expired(state: State, undo_id: str, due_ms: int, effects: Effects) -> 
 EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Yielding[None] | None]] = {
     LOCK: locks.expire,
     broker_records.TIMER_PREFIX: broker_records.expire,
-    EVENT: _event_expired,
+    EVENT: expire_event,
     WAIT_TIMER_PREFIX: expire_wait,
     CHECKIN: on_due_timer,
     PAST_EVENT: drop_expired_events,

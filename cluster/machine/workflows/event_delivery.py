@@ -140,7 +140,8 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
     sent_by = command.sent_by if isinstance(command, PublishEvent) else ""
     row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms, origin, sent_by)
     if state.level >= LEVEL_18:
-        row = replace(row, before_job=state.next_job_id)
+        outlasts_ttl = isinstance(command, PublishEvent) and command.outlasts_ttl
+        row = replace(row, before_job=state.next_job_id, outlasts_ttl=outlasts_ttl)
     waiting, is_consumed = _receivers(state, name, origin)
     if is_consumed:
         events.drop(name)
@@ -204,7 +205,7 @@ def name_event(state: State, command: NameAwaitedEvent, effects: Effects) -> Yie
     if (wait := flow.plans[index].wait) is not None and wait.event == command.old:
         table.stop_awaiting(flow, index)
         plan = replace(flow.plans[index], wait=replace(wait, event=command.new))
-        flow.plans = (*flow.plans[:index], plan, *flow.plans[index + 1 :])
+        table.set_plans(flow, (*flow.plans[:index], plan, *flow.plans[index + 1 :]))
         begin_waiting(state, flow, index)
         yield from advance(state, flow, effects, index)
     return DONE

@@ -87,7 +87,8 @@ def replace_graph(
     if state.level >= LEVEL_14:
         flow.replaced_graphs += 1
     table.usage.add(flow.owner, -1)
-    flow.plans, table.graphs[flow.id] = plans, graph_of(plans)
+    table.set_plans(flow, plans)
+    table.graphs[flow.id] = graph_of(plans)
     table.usage.add(flow.owner)
     protect_topics(state, flow)
     for plan, step in zip(plans, flow.steps, strict=True):

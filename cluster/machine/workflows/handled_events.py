@@ -17,6 +17,7 @@ from cluster.machine.durable.unconsumed_event_backlogs import (
 )
 from cluster.machine.published_event_table import PREFIX, HandledEvent
 from cluster.machine.state import State
+from cluster.machine.workflows.expected_events import is_expected
 from cluster.machine.workflows.table import Workflow
 
 
@@ -50,7 +51,7 @@ def evict_one(state: State, new_name: str) -> bool:
     name = tables.events.handled.next_to_evict(tenant_of(state, new_name))
     if name is None:
         return False
-    if _is_awaited(state, name):
+    if _is_awaited(state, name) or is_expected(state, tables.events.by_name[name]):
         tables.events.handled.drop(name)
         return True
     state.timers.forget_key(PREFIX + name, tables.events.by_name[name].expires_ms)

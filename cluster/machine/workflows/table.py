@@ -24,6 +24,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, 
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.dag_index import Graph, graph_of
 from cluster.machine.workflows.item_results import ItemResults
+from cluster.machine.workflows.wait_index import WaitIndex
 from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
@@ -342,6 +343,7 @@ class WorkflowTable:
             int, None
         ] = {}  # ids of workflows that ended with a failed undo
         self.results = ItemResults()
+        self.waits = WaitIndex()
         self.warm = WarmRows()  # shared with `Tables`
         self._watched = watched
         self._stopping = stopping  # jobs of cancelled workflows
@@ -424,8 +426,14 @@ class WorkflowTable:
         self.warm.note_workflow(row.id)
         self.usage.add(row.owner)
         self.graphs[row.id] = graph_of(row.plans)
+        self.waits.add(row.id, row.plans)
         if row.key:
             self.by_key[row.key] = row.id
+
+    def set_plans(self, row: Workflow, plans: tuple[StepPlan, ...]) -> None:
+        self.waits.drop(row.id, row.plans)
+        row.plans = plans
+        self.waits.add(row.id, plans)
 
     def end(self, row: Workflow, *, evicts: bool = True) -> None:
         """Register a workflow as finished, and evict older ones if too many are kept."""
@@ -533,6 +541,7 @@ class WorkflowTable:
         self.reopen(row)
         del self.by_id[row.id], self.graphs[row.id]
         self.results.drop(row.id)
+        self.waits.drop(row.id, row.plans)
         self.usage.add(row.owner, -1)
         if self.by_key.get(row.key) == row.id:
             del self.by_key[row.key]
@@ -595,7 +604,9 @@ class WorkflowTable:
 
     def check(self) -> None:
         awaited: dict[str, dict[tuple[int, int], None]] = {}
+        waits = WaitIndex()
         for row in self.by_id.values():
+            waits.add(row.id, row.plans)
             name = f"workflow {row.id}"
             is_held = row.state != RUNNING and self._must_hold(row)
             assert is_held == (row.id in self.held), f"{name}: wrong hold"
@@ -630,6 +641,7 @@ class WorkflowTable:
                     assert may_be_running, f"{name}: step {step_index} is running without open jobs"
         assert self.results.bytes_by_workflow.keys() <= self.by_id.keys(), "orphaned item results"
         assert awaited == self._awaited, "the index of awaited events is wrong"
+        assert waits.by_key == self.waits.by_key, "the index of wait steps is wrong"
         assert self._finished_bytes.total == sum(self._finished_sizes.values()), (
             "wrong size of kept workflows"
         )

@@ -12,6 +12,7 @@ from cluster.machine.schedules.sent_events import awaited_names, dated_waits, re
 from cluster.machine.schedules.unmet_waits import assume_sensors, record_wait
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.expected_events import is_sent_during
 from cluster.machine.workflows.step_ending import NULL, complete_step, end_step
 from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
 from cluster.machine.workflows.which_failures_are_handled import TIMEOUT_REASON
@@ -71,9 +72,12 @@ def _earlier_event(state: State, flow: Workflow, step_index: int, name: str) -> 
     plan = flow.plans[step_index]
     assert plan.wait is not None
     event = state.tables.events.by_name.get(name)
-    if event is not None and event.expires_ms > state.now_ms:
-        is_new = (event.sent_ms, event.before_job) > (flow.created_ms, flow.id)
-        return event if is_new or not _needs_new_event(state, flow, plan) else None
+    if event is not None:
+        is_new = is_sent_during(event, flow)
+        if event.expires_ms > state.now_ms and not event.is_overdue:
+            return event if is_new or not _needs_new_event(state, flow, plan) else None
+        if is_new and event.outlasts_ttl:
+            return event
     date = date_of_workflow(state, flow)
     if date is None or plan.wait.takes or plan.id not in dated_waits(state, flow.schedule_id):
         return None

@@ -285,6 +285,7 @@ async def _start_for_retained_events(node: NodeParts, name: str) -> None:
         each
         for each in node.raft.state.tables.events.rows()
         if each.sent_ms <= row.began_ms
+        and not each.is_overdue
         and _matches_event(row, each.name)
         and tenant_of(each.name) not in tenants
     ]

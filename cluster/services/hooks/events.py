@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import published_event_table, views
+from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected, Result
 from cluster.machine.durable import event_retention as retention
@@ -47,7 +48,7 @@ async def publish_event(
     `count_bytes` charges the payloads of the jobs that it starts to the caller's quota."""
     state = node.raft.state
     payload = _payload(node, request)
-    ttl_ms = to_ms(request.ttl_seconds)
+    ttl_ms = to_ms(wire.TTL_SECONDS if request.ttl_seconds is None else request.ttl_seconds)
     # The state machine checks this, too, but a repetition must not start the job of a new rule.
     if key.key and (earlier := stored_result(state, key.key, key.fingerprint)) is not None:
         if isinstance(earlier, Rejected):
@@ -74,6 +75,7 @@ async def publish_event(
         job_ids,
         origin,
         sent_by=PRINCIPAL.get().label,
+        outlasts_ttl=request.ttl_seconds is None and state.level >= LEVEL_18,
     )
     result = await _propose(node, command)
     if isinstance(result, EventAlreadyDelivered):

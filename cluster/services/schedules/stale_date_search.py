@@ -254,7 +254,7 @@ class StaleDateSearch:
         """Returns the dates that must run again for an event to arrive, or None if its sender is
         unknown."""
         events = self._state.tables.events
-        if used.event != UNKNOWN_EVENT and used.event in events.by_name:
+        if used.event != UNKNOWN_EVENT and events.is_within_ttl(used.event):
             return []
         if (upstream := self._state.tables.ledgers.by_id.get(used.schedule_id)) is None:
             return None
@@ -266,7 +266,9 @@ class StaleDateSearch:
             whole = yield from self._widened(upstream, each)
             for sender in (yield from self._dates_of(upstream, whole)):
                 is_known, at_ms = True, sender.nominal_ms
-                is_kept = used.event == UNKNOWN_EVENT and events.sent_by(used.schedule_id, at_ms)
+                is_kept = used.event == UNKNOWN_EVENT and any(
+                    not event.is_overdue for event in events.sent_by(used.schedule_id, at_ms)
+                )
                 is_coming = at_ms in coming or at_ms in self._found.get(used.schedule_id, ())
                 if not (is_kept or is_coming or sender.state == RUNNING):
                     needed.append((upstream, whole))

@@ -25,10 +25,11 @@ class Events(Resource[SentEvent]):
     ) -> SentEvent:
         """Sends an event. It takes effect once, even if the request is retried.
 
-        Each workflow step that waits for the event, now or within `ttl` (default one day, at most
-        90), returns `payload`. A durable function receives every event sent since its job was
-        created. If a job of a scheduled run sends the event, the jobs that it starts get the run's
-        date.
+        Each workflow step that waits for the event, now or within `ttl` (at most 90 days), returns
+        `payload`. Without `ttl`, a run that exists now gets the event however late its wait begins,
+        and later runs get it for one day. A durable function receives every event sent since its
+        job was created. If a job of a scheduled run sends the event, the jobs that it starts get
+        the run's date.
         """
         body = EventRequest(payload)
         if ttl is not None:
