@@ -78,13 +78,14 @@ class Site:
     async def _start_quorate(self) -> None:
         admin_key = f"qrt_0_{secrets.token_hex(32)}"
         (self._folder / "admin.key").write_text(admin_key)
+        (self._folder / "encryption.key").write_text(secrets.token_hex(32))
         home = await self._start_cluster("home", 3 if self._setup is Setup.THREE_NODES else 1)
         self._env["QUORATE_NODES"] = home
         self._env["QUORATE_KEY"] = admin_key
         if self._setup is Setup.CELLS:
             self._env["QUORATE_KEY"] = await self._add_cell(home, admin_key)
         worker = ["-m", "quorate", "worker", "bench.breadth.catalogue:app", *QUIET]
-        worker += ["--slots", str(SLOTS)]
+        worker += ["--slots", str(SLOTS), "--command-queues", "default"]
         if self._setup is Setup.POSTGRES:
             worker += ["--outbox", await self._start_database()]
         await self._start_worker(worker)
@@ -96,6 +97,7 @@ class Site:
             env["PYTHONPATH"] += f"{os.pathsep}{CALL_COUNTER}"
             env["PEERS_CALLS"] = str(self._folder)
         flags = [*QUIET, "--access-key-file", str(self._folder / "admin.key")]
+        flags += ["--encryption-key-file", str(self._folder / "encryption.key")]  # for secrets
         program = self._code / "node.py"
         cluster = LocalCluster(self._folder / name, nodes, flags, env, program=program)
         await self._stack.enter_async_context(cluster)

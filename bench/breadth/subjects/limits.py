@@ -40,7 +40,13 @@ def _by_customer(key: str) -> Callable[[int], dict[str, Any]]:
     return lambda number: {"keys": {key: f"c{number % CUSTOMERS}"}}
 
 
-@workload("limits.calls", "job", COUNTS, setup=Setup.OPERATOR_LIMIT, also_on=[Setup.DECLARED_LIMIT])
+@workload(
+    "limits.calls",
+    "job",
+    {1: 80, 500: 12},
+    setup=Setup.OPERATOR_LIMIT,
+    also_on=[Setup.DECLARED_LIMIT],
+)
 async def calls(run: Run, sdk: Sdk) -> None:
     await sdk.result(double, 1)  # The worker has made its declarations by then.
     if not IS_DECLARED:

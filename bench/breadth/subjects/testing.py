@@ -58,3 +58,16 @@ async def interruptions_test(run: Run, sdk: Sdk) -> None:
     with run.timed(run.count):
         results = [await survives_interruptions(many_steps, run.size) for _ in range(run.count)]
     expect(results, [sum(range(run.size))] * run.count)
+
+
+@workload("testing.simulated", "test", {1: 1, 100: 1}, setup=Setup.NO_SERVER)
+async def simulated_test(run: Run, sdk: Sdk) -> None:
+    from quorate.testing import simulated
+
+    with run.timed(1):
+        async with simulated(app, seed=7) as world:
+            for _ in range(run.size):
+                await add.submit(1, 2)
+            await world.settle()
+            names = [job.name for job in world.jobs]
+    expect(names, ["add"] * run.size)
