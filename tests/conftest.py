@@ -143,3 +143,10 @@ def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixtur
 
     with caplog.filtering(is_of_this_test):
         yield caplog
+
+
+@pytest.fixture
+def may_share_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets two applications have one task in one queue, as after an upgrade from 0.7.0."""
+    check = "cluster.services.applications.deploying.require_no_new_sharing"
+    monkeypatch.setattr(check, lambda *arguments: None)

@@ -285,9 +285,10 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
 
 
 class WorkflowRequest(Request):
-    """Submits a workflow. If another workflow holds `key`, that one is returned instead. A key is
-    held until `key_ttl_seconds` after its workflow ends, unless the workflow was cancelled or has
-    failed without effects. While another failed workflow holds the key, the response is 409."""
+    """Submits a workflow. If a run of this workflow holds `key`, that run is returned instead. A
+    key is held until `key_ttl_seconds` after its run ends, unless the run was cancelled or has
+    failed without effects. If a failed run or another workflow holds the key, the response is 409.
+    """
 
     RULES = FieldRules(only_with("key_ttl_seconds", "key", "key_ttl_seconds needs a key"))
 

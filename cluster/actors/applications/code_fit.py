@@ -55,6 +55,7 @@ class _Index(NamedTuple):
     basis: object
     declarers: dict[tuple[str, str], list[str]]  # applications by tenant and workflow
     checks_every_job: bool
+    shared_tasks: frozenset[str]  # the names that several applications without a tenant have
     run_owners: dict[int, list[str]]  # of the submitted runs that several applications declare
 
 
@@ -74,7 +75,7 @@ class CodeFit:
         self._as_current = as_current
         self._state, self._data_keys = state, data_keys
         self._comparisons: dict[tuple[int, str], tuple[tuple[StepPlan, ...], Differences]] = {}
-        self._cached_index = _Index(None, {}, False, {})
+        self._cached_index = _Index(None, {}, False, frozenset(), {})
         self.arguments = ArgumentChecks(state)
         self.kept_graphs: dict[int, str] = {}  # by run, the version whose graph it cannot take
 
@@ -91,7 +92,9 @@ class CodeFit:
             owned = (each for _, each in tables.applications.owners.values())
             has_kept_rule = any(each.kind == "rule" and each.kept_for for each in owned)
             has_shared_task = max(homes.values(), default=0) > 1
-            self._cached_index = _Index(basis, declarers, has_kept_rule or has_shared_task, {})
+            shared = frozenset(task for (tenant, task), n in homes.items() if n > 1 and not tenant)
+            checks_every_job = has_kept_rule or has_shared_task
+            self._cached_index = _Index(basis, declarers, checks_every_job, shared, {})
         return self._cached_index
 
     @property
@@ -99,6 +102,10 @@ class CodeFit:
         """Whether the job of a rule could reach the wrong code: two applications of one tenant have
         a task of the same name, or a current version lacks a rule that still applies."""
         return self._index().checks_every_job
+
+    def is_shared_name(self, task: str) -> bool:
+        """Return whether several applications without a tenant have a task of this name."""
+        return task in self._index().shared_tasks
 
     def version_of_worker(self, worker_id: int) -> Version | None:
         tables = self._state().tables
@@ -231,7 +238,9 @@ class CodeFit:
         if flow.schedule_id:
             found = owners.get(("schedule", flow.schedule_id))
             return [] if found is None else [found[0]]
-        _, declarers, _, known = self._index()
+        index = self._index()
+        declarers = index.declarers
+        known = index.run_owners
         names = declarers.get((flow.owner, flow.name)) or declarers.get(("", flow.name), [])
         if len(names) < 2:
             return names

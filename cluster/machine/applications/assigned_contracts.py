@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from cluster.machine.applications.standing import current_versions
-from cluster.machine.applications.tables import Version
+from cluster.machine.applications.tables import Version, application_of
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
@@ -42,6 +42,17 @@ def lane_owner(state: State, spec: JobSpec) -> LaneOwner:
     if lane not in known:
         known[lane] = _find_owner(state, *lane)
     return known[lane]
+
+
+def lane_application(state: State, spec: JobSpec) -> str:
+    """Return the application of `lane_owner`, or else one whose first canary has the task in that
+    queue, or ""."""
+    if version := lane_owner(state, spec).version:
+        return application_of(version)
+    tables = state.tables
+    new_names = (row.name for row in tables.applications.rows() if not row.current)
+    canaries = (each for name in new_names for each in tables.versions.of(name))
+    return next((each.application for each in canaries if each.has_lane(spec.queue, spec.name)), "")
 
 
 def _find_owner(state: State, queue: str, task: str) -> LaneOwner:

@@ -19,6 +19,8 @@ from cluster.machine.workflows.table import RUNNING, Workflow
 
 RESULTS_MAX = 100
 TTL_MS = 86_400_000  # for workflows submitted below level 9
+# From level 18 on, a key's results begin with this mark and the workflow's name. No step id has it.
+NAME_MARK = "\n"
 
 
 def stored_key(key: str) -> str:
@@ -47,6 +49,13 @@ def taken_by(state: State, key: str) -> int:
         end == lifecycle.FAILED and not _may_have_had_effects(state, holder_id)
     )
     return 0 if is_free else holder_id
+
+
+def name_of_ended(state: State, key: str) -> str:
+    """Return the name of the finished workflow that holds this key, or "" if it is unknown."""
+    record = state.tables.uniques.get(stored_key(key))
+    first = record.results[0][0] if record is not None and record.results else ""
+    return first.removeprefix(NAME_MARK) if first.startswith(NAME_MARK) else ""
 
 
 def has_lost_key(state: State, flow: Workflow) -> bool:
@@ -95,7 +104,10 @@ def start_key_ttl(state: State, flow: Workflow) -> None:
     """Record a finished workflow's result under its key, and start the key's ttl."""
     if flow.key and state.level >= LEVEL_9 and holder(state, flow.key) == flow.id:
         expires_ms = flow.ended_ms + (flow.key_ttl_ms or TTL_MS)
-        record = UniqueRecord(flow.id, expires_ms, flow.state, _results(state, flow))
+        results = _results(state, flow)
+        if state.level >= LEVEL_18:
+            results = ((NAME_MARK + flow.name, 0), *results)
+        record = UniqueRecord(flow.id, expires_ms, flow.state, results)
         keep_until_expiry(state, UNIQUE, stored_key(flow.key), record)
 
 

@@ -15,7 +15,7 @@ from cluster.machine.workflows.outline import version_of
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.machine.workflows.step_readiness import map_step_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
-from cluster.machine.workflows.unique_keys import stored_key
+from cluster.machine.workflows.unique_keys import NAME_MARK, stored_key
 from cluster.machine.workflows.which_failures_are_handled import (
     FAILED_STATES,
     failure_of,
@@ -148,7 +148,8 @@ def end_of_key(state: State, key: str) -> tuple[str, Sequence[tuple[str, int]]]:
     record = state.tables.uniques.get(stored_key(key))
     if record is None or not record.end:
         return "", ()
-    return lifecycle.STATUS[record.end & ~ERASED], record.results
+    results = tuple(each for each in record.results if not each[0].startswith(NAME_MARK))
+    return lifecycle.STATUS[record.end & ~ERASED], results
 
 
 def is_over(state: State, workflow_id: int) -> bool:

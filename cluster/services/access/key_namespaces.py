@@ -38,13 +38,14 @@ CHOICES_MAX = 10_000  # A choice is needed only until its request has been commi
 def namespace(tenant: str, queues: frozenset[str]) -> str:
     """Returns the prefix of the keys that an API key with these queues stores for this tenant."""
     prefix = prefix_for_tenant(tenant)
-    if _covers(queues, prefix + "*"):
+    if covers(queues, prefix + "*"):
         return prefix and prefix + SCOPE_SEPARATOR
     names = "\n".join(sorted(each for each in queues if each.startswith(prefix)))
     return f"{tenant}.{hashlib.sha256(names.encode()).hexdigest()[:16]}{SCOPE_SEPARATOR}"
 
 
-def _covers(queues: frozenset[str], queue: str) -> bool:
+def covers(queues: frozenset[str], queue: str) -> bool:
+    """Returns whether an API key that is limited to `queues` may use this queue."""
     beginnings = tuple(each[:-1] for each in queues if each.endswith("*"))
     return not queues or queue in queues or queue.startswith(beginnings)
 
@@ -65,7 +66,7 @@ def _namespaces(keys: Keys, version: object, tenant: str, queue: str) -> list[st
     limits = _queue_limits(keys, version)
     candidates = {frozenset[str](), *limits.get(tenant, ()), *limits.get("", ())}
     return sorted(
-        {namespace(tenant, each) for each in candidates if not queue or _covers(each, queue)}
+        {namespace(tenant, each) for each in candidates if not queue or covers(each, queue)}
     )
 
 
@@ -75,7 +76,7 @@ def _tenant_of(node: NodeParts, names: Iterable[str]) -> str:
     return owners.pop() if len(owners) == 1 and NO_TENANT not in owners else ""
 
 
-def _first_choice(node: NodeParts, request: object, stored: str) -> str:
+def first_choice(node: NodeParts, request: object, stored: str) -> str:
     """Returns the form that the first of several equal requests has chosen. The state does not show
     that form while the first request is being committed."""
     choices = node.key_choices
@@ -133,7 +134,7 @@ def stored_request_key(
             return prefix + key
     if not (names or event):
         return own
-    chosen = _first_choice(node, (tenant, key, fingerprint, hash(names)), own)
+    chosen = first_choice(node, (tenant, key, fingerprint, hash(names)), own)
     return chosen if chosen == own or not find(chosen) else own
 
 
@@ -152,7 +153,7 @@ def _may_read(node: NodeParts, record: KeyRecord, tenant: str, named: Collection
     principal = PRINCIPAL.get()
     if queues := _live_queues(node, record) or named:
         return all(map(principal.sees, queues))
-    return _covers(principal.queues, prefix_for_tenant(tenant) + "*")
+    return covers(principal.queues, prefix_for_tenant(tenant) + "*")
 
 
 def _live_queues(node: NodeParts, record: KeyRecord) -> set[str]:
@@ -173,7 +174,7 @@ async def stored_workflow_key(node: NodeParts, key: str, plans: Sequence[StepPla
     own = (namespace(tenant, principal.queues) or SCOPE_SEPARATOR) + key
     prefixes = _namespaces(api_keys, api_keys.cache_token, tenant, min(queues, default=""))
     others = [each + key for each in (prefix, *prefixes)]
-    sees_tenant = _covers(principal.queues, prefix + "*")
+    sees_tenant = covers(principal.queues, prefix + "*")
     if (job := SENDING_JOB.get()) is not None and tenant == job.acting.tenant:
         outside, earlier = earlier_request_key(job.key, key), prefix + key
         is_in_tenant = any(holder(state, form) for form in (own, *others))
@@ -198,7 +199,7 @@ async def stored_workflow_key(node: NodeParts, key: str, plans: Sequence[StepPla
         raise ProblemError("conflict", text, pointer="/key")
     if not (principal.id and all(map(principal.sees, queues))):
         return free
-    chosen = _first_choice(node, (tenant, key, hash(queues)), free)
+    chosen = first_choice(node, (tenant, key, hash(queues)), free)
     return free if holder(state, chosen) else chosen
 
 

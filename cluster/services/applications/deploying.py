@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from typing import Any
 
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixe
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.applications.reducers import is_switched_to, widened
 from cluster.machine.applications.resource_type import DeployRelease, StoreVersion, SwitchVersion
-from cluster.machine.applications.tables import Application, Outline, Version
+from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.cells import HOME, own_cell
 from cluster.machine.command_results import Rejected, Result
@@ -28,6 +29,7 @@ from cluster.services.applications.manifest import (
 )
 from cluster.services.applications.other_pools import Pool, read_pools
 from cluster.services.applications.shard_declarations import require_same_sharding, require_shard_by
+from cluster.services.applications.shared_tasks import require_no_new_sharing
 from cluster.services.applications.switch import Switch, runs_in_this_cell
 from cluster.services.applications.task_defaults import queues_to_record
 from cluster.services.applications.worker_warnings import worker_warnings
@@ -46,7 +48,8 @@ async def announce(node: NodeParts, name: str, request: wire.AnnounceRequest) ->
     could not be deployed, and then stores nothing."""
     version, deployments = version_without_outline(name, request), node.registry.deployments
     known = node.raft.state.tables.versions.find(version.name)
-    warnings = await store(node, version, request.manifest)
+    row = node.raft.state.tables.applications.find(version.application)
+    warnings = await store(node, version, request.manifest, row.accepted if row else ())
     if request.starts_worker:
         require_shard_by(node, version, request.manifest)
     await _share_queues(node, version)
@@ -67,12 +70,17 @@ async def announce(node: NodeParts, name: str, request: wire.AnnounceRequest) ->
     return wire.Announced(version.id, without_tenant(version.name), is_current, schedules, warnings)
 
 
-async def store(node: NodeParts, version: Version, manifest: wire.ManifestRequest) -> list[str]:
-    """Stores a new version or the queues of a known one. Returns warnings about a new version."""
-    if node.raft.state.tables.versions.find(version.name) is not None:
+async def store(
+    node: NodeParts, version: Version, manifest: wire.ManifestRequest, accepted: Collection[str]
+) -> list[str]:
+    """Stores a new version or the queues of a known one. Returns warnings about a new version.
+    `accepted` has the ids of accepted findings. Raises ProblemError."""
+    if (known := node.raft.state.tables.versions.find(version.name)) is not None:
+        require_no_new_sharing(node.raft.state, replace(version, outline=known.outline), accepted)
         await _add_queues(node, version)
         return []
     version, warnings = await _validated(node, version, manifest)
+    require_no_new_sharing(node.raft.state, version, accepted)
     await propose(node, StoreVersion(version))
     return warnings
 
@@ -110,28 +118,7 @@ async def _validated(
     except ProblemError as problem:
         if problem.code != "forbidden":  # Workers with keys for the other queues may follow.
             raise
-    return version, [*warnings, *switch.warnings, *shared_task_warnings(state, row.name, outline)]
-
-
-def shared_task_warnings(state: State, application: str, outline: Outline) -> list[str]:
-    """Warns of the tasks that another application has under the same name in the same queue."""
-    tables, warnings = state.tables, list[str]()
-    for other in tables.applications.rows():
-        current = tables.versions.find(other.current)
-        is_neighbour = prefix_owner(other.name) == prefix_owner(application)
-        if current is None or other.name == application or not is_neighbour:
-            continue
-        theirs = current.outline.tasks
-        names = [
-            n for n, task in outline.tasks.items() if n in theirs and theirs[n].queue == task.queue
-        ]
-        if listed := ", ".join(names)[:200]:
-            warnings.append(
-                f"the application {without_tenant(other.name)} also has {listed} in the same "
-                "queue. Scheduled jobs and those of rules stay with their application, but "
-                "either one may run a submitted job: give these tasks a queue of their own"
-            )
-    return warnings
+    return version, [*warnings, *switch.warnings]
 
 
 def version_to_switch_to(node: NodeParts, row: Application) -> Version | None:

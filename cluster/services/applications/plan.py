@@ -35,7 +35,6 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.affected_work import Survey
 from cluster.services.applications.caller_record import CallerRecord
-from cluster.services.applications.deploying import shared_task_warnings
 from cluster.services.applications.future_calls import FutureCalls
 from cluster.services.applications.limit_changes import (
     limit_changes,
@@ -58,6 +57,7 @@ from cluster.services.applications.plan_warnings import (
     workflow_warnings,
 )
 from cluster.services.applications.shard_declarations import require_same_sharding, shard_findings
+from cluster.services.applications.shared_tasks import sharing_findings
 from cluster.services.applications.skipped_steps import runs_that_skip_steps
 from cluster.services.applications.switch import Switch
 from cluster.services.applications.unowned_definitions import unowned_definitions
@@ -130,6 +130,7 @@ async def plan_deploy(
     )
     warnings = [
         *unowned,
+        *sharing_findings(state, version, accepted=()),
         *schedule_warnings(state, row, changes),
         *shard_findings(node, row, request.manifest),
     ]
@@ -156,7 +157,6 @@ async def plan_deploy(
         *switch.warnings,
         *unowned_notes,
         *override_notes(state, prefix_owner(row.name), tasks),
-        *shared_task_warnings(state, row.name, outline),
         *removed_key_notes(state, prefix_owner(row.name), current_tasks, tasks),
         *record.notes,
         *_when_it_takes_effect(node, row, version, current),

@@ -42,6 +42,7 @@ from cluster.services.applications.manifest import (
 )
 from cluster.services.applications.release_readiness import ReadyRelease, ready_release
 from cluster.services.applications.shard_declarations import require_same_sharding
+from cluster.services.applications.shared_tasks import require_accepted_sharing
 from cluster.services.applications.skipped_steps import require_accepted, runs_that_skip_steps
 from cluster.services.applications.switch import Switch
 from cluster.services.applications.unfit_after_promotion import unfit_work
@@ -69,12 +70,13 @@ async def promote(
         require_same_sharding(node, row, manifest)
         version = replace(version, served=reduce(widened, ready.pools).served)
         outlined = replace(version, outline=outline)
+        require_accepted_sharing(node.raft.state, outlined, accepted)
         trial = Switch(node, row, outlined)
         await trial.build(declared)
         graphs = Graphs(node, {version.name: manifest})
         require_accepted(await runs_that_skip_steps(node, graphs, previous, outlined), accepted)
         if not request.dry_run:
-            await deploying.store(node, version, manifest)
+            await deploying.store(node, version, manifest, accepted)
     if not request.dry_run:
         stored = node.raft.state.tables.versions.find(version.name)
         if stored is None:

@@ -33,7 +33,7 @@ async def deploy(node: NodeParts, name: str, request: wire.DeployRequest) -> Non
         return  # A pipeline runs again, and the release's workers already get jobs.
     if current is not None and not request.queues:
         version = replace(version, served=_inherited_queues(state, current, request.manifest))
-    await deploying.store(node, version, request.manifest)
+    await deploying.store(node, version, request.manifest, request.accept)
     shard_warnings(node, version, request.manifest)  # The map may be newer than the version.
     if row is not None and request.canary:
         require_same_sharding(node, row, request.manifest)

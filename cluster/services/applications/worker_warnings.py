@@ -5,15 +5,23 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine.applications.tables import Application, Version
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.deploy_differences import deploy_differences
+from cluster.services.applications.shared_tasks import sharing_findings
 
 
 async def worker_warnings(node: NodeParts, row: Application, version: Version) -> list[str]:
     warnings = [*_standing_warnings(node, row, version)]
+    if (stored := node.raft.state.tables.versions.find(version.name)) is not None:
+        starting = replace(version, outline=stored.outline)
+        warnings += [
+            each.text for each in sharing_findings(node.raft.state, starting, row.accepted)
+        ]
     if row.state_of(version.release_name) != "current" or version.name == row.current:
         return warnings
     comparison = deploy_differences(node, row, starting=version.name)

@@ -39,6 +39,8 @@ def uncontested_keys(
         return None
     if "." in queue and node.data_keys.owner_of(queue) != NO_TENANT:
         return None if table.has_any(wide) else scoped
+    if state.tables.applications.by_name and node.registry.code_fit.is_shared_name(group.spec.name):
+        return None
     is_held = not table.plain.keys().isdisjoint(wide)
     if is_held and (has_tenants(state) or node.data_keys.is_on):
         return None

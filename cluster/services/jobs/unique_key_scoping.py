@@ -4,6 +4,9 @@ A stored key is either *scoped* to one queue, or *wide*. The keys in a tenant's 
 and so are those from an API key that is limited to queues. Any other key is wide: it covers all
 queues without a tenant. An earlier release also stored wide keys for tenants.
 
+If several applications have a task of one name, the first to use a key gets the wide form. The key
+is then scoped in the queues of the others.
+
 Invariant: within a queue, a key finds the same job whichever form holds it. This module looks up
 both forms, also for finished jobs. `form_in_use` in the state machine settles concurrent requests.
 
@@ -22,6 +25,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.access import views as access_views
+from cluster.machine.applications.assigned_contracts import lane_application
 from cluster.machine.commands import JobGroup
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_CACHE,
@@ -30,6 +34,7 @@ from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_RETURN,
 )
 from cluster.services.access.finished_jobs import queue_of_finished
+from cluster.services.access.key_namespaces import first_choice
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.jobs.cached_result_fit import is_result_outdated
 from quorate.wire.parsing.encoded_attributes import (
@@ -71,7 +76,9 @@ async def _store_keys(node: NodeParts, group: JobGroup, keys: list[str], suffix:
     own, other = (scope, "") if is_scoped else ("", scope)
     earlier = scope if is_limited else ""
     has_tenants = access_views.has_tenants(state) or node.data_keys.is_on
-    has_both_forms = is_scoped or has_tenants or state.tables.keys.usage.total
+    has_applications = bool(state.tables.applications.by_name)
+    has_both_forms = is_scoped or has_tenants or has_applications or state.tables.keys.usage.total
+    is_shared = not is_scoped and node.registry.code_fit.is_shared_name(group.spec.name)
     checks_owner = has_tenants and not is_scoped
     wide_keys = [key + suffix for key in keys]
     # Without a tenant, only a live holder is checked, so that a repeat does not read the history.
@@ -79,6 +86,7 @@ async def _store_keys(node: NodeParts, group: JobGroup, keys: list[str], suffix:
     has_legacy = table.has_any([*map(earlier.__add__, keys)])
     if not (
         has_legacy
+        or is_shared
         or "" in keys
         or (has_both_forms and table.has_any([*map(other.__add__, wide_keys)]))
         or (checks_owner and any(map(holders.__contains__, wide_keys)))
@@ -90,11 +98,26 @@ async def _store_keys(node: NodeParts, group: JobGroup, keys: list[str], suffix:
             continue
         if has_legacy and await _is_legacy_key_held(node, earlier + key, group):
             keys[position] = earlier + key
+        elif is_shared and await _is_of_other_application(node, group, wide):
+            keys[position] = scope + wide
         elif (checks_owner and wide in holders) or other + wide in table:
             is_wide = await _matches_wide(node, group, wide, is_limited=is_limited)
             keys[position] = wide if is_wide else scope + wide
         else:
             keys[position] = own + wide
+
+
+async def _is_of_other_application(node: NodeParts, group: JobGroup, wide: str) -> bool:
+    """Returns whether another application holds a wide key, or has just submitted it."""
+    state = node.raft.state
+    if not (own := lane_application(state, group.spec)):
+        return False
+    if not (holder := views.key_holder(state, wide)):
+        return first_choice(node, wide, own) != own
+    queue = views.queue_of(state, holder) or await queue_of_finished(node, holder)
+    if queue is None:
+        return False
+    return lane_application(state, replace(group.spec, queue=queue)) not in ("", own)
 
 
 async def _matches_wide(node: NodeParts, group: JobGroup, wide: str, *, is_limited: bool) -> bool:
@@ -210,16 +233,18 @@ def unique_key_holders(
     API key without `in_queue`, `in_tenants` says whether the queues of tenants are searched."""
     state, principal = node.raft.state, PRINCIPAL.get()
     tables, wide = state.tables, stored_key(key, name)
+    is_shared = node.registry.code_fit.is_shared_name(name)
     if principal.queues:
         queues = [in_queue, ""] if in_queue else [*filter(principal.sees, tables.queues), ""]
     elif in_queue:
         queues = ["", in_queue]
-    elif views.key_holder(state, wide) in tables.jobs:
+    elif views.key_holder(state, wide) in tables.jobs and not is_shared:
         queues = [""]
     else:  # A list finds finished holders in the history.
+        has_scoped = principal.id or node.data_keys.is_on or is_shared
         queues = [""] + [
             queue
-            for queue in (tables.queues if principal.id or node.data_keys.is_on else ())
+            for queue in (tables.queues if has_scoped else ())
             if queue_scoped_key(queue, wide) in tables.uniques.plain
             and (in_tenants or node.data_keys.owner_of(queue) == NO_TENANT)
         ]

@@ -63,6 +63,7 @@ from cluster.services.jobs.submitting_job import steps_with_parent
 from cluster.services.jobs.tenant_placement import placed
 from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.workflow_plans import TRIES_MAX, WorkflowPlan, keeps_changing
+from cluster.services.workflows.key_holders import require_same_workflow
 from cluster.services.workflows.new_events import require_level_for_waits
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
@@ -146,9 +147,13 @@ async def submit_workflow_plans(
         result = earlier
     view = views.workflow(node.raft.state, result.first)
     if view is None and views.end_of_key(node.raft.state, command.key)[0]:
+        require_same_workflow(node.raft.state, command, result.first)
         pruned = await _pruned_workflow_view(node, command, request, result.first)
         return SubmittedWorkflow(pruned, result, is_new=False)
-    answer = await render_workflow(node, _require_visible(view, str(result.first)))
+    view = _require_visible(view, str(result.first))
+    if not result.count:
+        require_same_workflow(node.raft.state, command, result.first)
+    answer = await render_workflow(node, view)
     answer = msgspec.structs.replace(answer, warnings=warnings or UNSET)
     return SubmittedWorkflow(answer, result, is_new=result.count > 0)
 
@@ -164,6 +169,7 @@ async def _propose_submission(node: NodeParts, command: SubmitWorkflow) -> Submi
         if problem.code != "conflict" or not has_failed_holder(state, command.key):
             raise
         run_id = holder(state, command.key)
+        require_same_workflow(state, command, run_id)
         repair = f"Continue it with `quorate workflows retry {run_id}`, or use another key."
         if run_id not in state.tables.workflows.by_id:
             repair = "That run is no longer kept, so check its effects and use another key."

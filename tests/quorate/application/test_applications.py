@@ -45,6 +45,7 @@ def test_an_invalid_name_is_refused() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_own_queues", [True, False])
+@pytest.mark.usefixtures("may_share_tasks")
 async def test_two_applications_each_keep_their_schedule_and_rule(
     site: Site, has_own_queues: bool
 ) -> None:

@@ -124,6 +124,7 @@ async def test_the_queue_applies_only_while_a_worker_serves_it(site: Site) -> No
 
 
 @pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.usefixtures("may_share_tasks")
 async def test_the_declaration_of_another_program_wins(site: Site, is_first: bool) -> None:
     site.task(program := site.app("billing"), "payout", "other", max_retries=5)
     await roll_out(site, "1", site.with_tasks("ship"))

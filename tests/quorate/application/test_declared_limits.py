@@ -345,6 +345,7 @@ async def test_a_release_that_was_never_admitted_adds_no_limit(site: Site) -> No
 
 
 @pytest.mark.parametrize(("before", "after"), [(None, 2), (1, 4), (5, 1)])
+@pytest.mark.usefixtures("may_share_tasks")
 async def test_an_application_without_workers_yields_to_its_successor(
     site: Site, before: int | None, after: int
 ) -> None:

@@ -380,6 +380,7 @@ async def test_a_plan_names_each_scheduled_run_that_the_deploy_cancels(
 
 
 @pytest.mark.parametrize("queue", ["default", "bank"])
+@pytest.mark.usefixtures("may_share_tasks")
 async def test_a_deploy_leaves_the_runs_of_another_applications_workflow_of_the_same_name(
     site: Site, queue: str
 ) -> None:
@@ -401,6 +402,7 @@ async def test_a_deploy_leaves_the_runs_of_another_applications_workflow_of_the_
 
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("keeps_rule", [True, False])
+@pytest.mark.usefixtures("may_share_tasks")
 async def test_the_job_of_a_rule_stays_with_an_application_that_has_renamed_its_task(
     site: Site, keeps_rule: bool
 ) -> None:
@@ -430,6 +432,7 @@ async def test_the_job_of_a_rule_stays_with_an_application_that_has_renamed_its_
 
 @pytest.mark.matrix(1)
 @pytest.mark.parametrize("old_queue", ["default", "low"])
+@pytest.mark.usefixtures("may_share_tasks")
 async def test_a_plan_checks_the_arguments_in_every_queue_that_the_workers_serve(
     site: Site, old_queue: str
 ) -> None:

@@ -62,7 +62,7 @@ class KeyRecord(Struct, array_like=True, gc=False):
 class UniqueRecord(Struct, array_like=True, gc=False):
     """The job or workflow that holds a unique key. `expires_ms` is 0 while the holder is live. A
     finished workflow may be pruned before its key expires, so `end` keeps its outcome, and
-    `results` the job id of each result step.
+    `results` its name and the job id of each result step.
 
     From level 18 on, `end` is FAILED for a job that has ended in any way but completion: see
     `dead_holders`. An erasure adds the flag `ERASED` to it, so that the key stays taken."""

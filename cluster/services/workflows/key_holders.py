@@ -1,0 +1,55 @@
+"""Refuses a submission whose key is held by a run of another workflow.
+
+Unlike the key of a job, the stored key of a workflow does not include a name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cluster.machine.applications.assigned_contracts import lane_application
+from cluster.machine.state import State
+from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
+from cluster.machine.workflows.unique_keys import name_of_ended
+from cluster.machine.workflows.views import end_of_key
+from cluster.services.base.errors import ProblemError
+
+
+def require_same_workflow(state: State, command: SubmitWorkflow, holder_id: int) -> None:
+    """Raises ProblemError. The caller must be allowed to read the key's holder."""
+    if difference := _difference(state, command, holder_id):
+        detail = (
+            f"Run {holder_id} {difference} has this key, so nothing was submitted. All workflows "
+            "share their keys. Use another key, for example one that includes the workflow's name."
+        )
+        raise ProblemError("conflict", detail, pointer="/key")
+
+
+def _difference(state: State, command: SubmitWorkflow, holder_id: int) -> str:
+    """A new release may change a workflow's steps, so only steps with nothing in common differ.
+    Steps must be compared because all chains have one name, and two applications may have one."""
+    flow = state.tables.workflows.by_id.get(holder_id)
+    name = name_of_ended(state, command.key) if flow is None else flow.name
+    if name not in ("", command.name):
+        return f"of the workflow {name}"
+    if flow is None:  # It was pruned.
+        final_steps = {step_id for step_id, _ in end_of_key(state, command.key)[1]}
+        step_ids = {plan.id for plan in command.steps}
+        return "with other final steps" if _differ(final_steps, step_ids) else ""
+    if _differ(_tasks(flow.plans), _tasks(command.steps)):
+        return "with other tasks"
+    if _differ(_applications(state, flow.plans), _applications(state, command.steps)):
+        return "of another application"
+    return ""
+
+
+def _differ(held: set[str], submitted: set[str]) -> bool:
+    return bool(held and submitted) and held.isdisjoint(submitted)
+
+
+def _tasks(plans: Iterable[StepPlan]) -> set[str]:
+    return {plan.spec.name for plan in plans if plan.has_job}
+
+
+def _applications(state: State, plans: Iterable[StepPlan]) -> set[str]:
+    return {lane_application(state, plan.spec) for plan in plans if plan.has_job} - {""}

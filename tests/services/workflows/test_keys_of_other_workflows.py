@@ -1,0 +1,76 @@
+"""A key never returns the run of another workflow."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from api_fakes import Api
+
+from tests.services.workflows.workflow_helpers import anybody, begin, end
+
+
+async def submit(api: Api, name: str, task: str = "charge") -> Any:
+    body = {"name": name, "key": "order-7", "steps": [{"id": task, "name": task}]}
+    return await api("POST", "/v1/workflows", body)
+
+
+async def checkout(api: Api, **outcome: object) -> str:
+    """Starts a run with the key. With an `outcome`, its only step ends."""
+    await anybody(api)
+    run_id = await begin(api, {"id": "charge"}, name="checkout", key="order-7")
+    if outcome:
+        await end(api, "charge", **outcome)
+    return run_id
+
+
+def prune(api: Api, run_id: str) -> None:
+    table = api.node.raft.state.tables.workflows
+    table.forget(table.by_id[int(run_id)])
+
+
+@pytest.mark.parametrize("stage", ["running", "completed", "pruned"])
+@pytest.mark.parametrize(("name", "task"), [("refund", "charge"), ("checkout", "refund")])
+async def test_the_key_of_another_workflow_is_refused(
+    api: Api, stage: str, name: str, task: str
+) -> None:
+    run_id = await (checkout(api) if stage == "running" else checkout(api, output="charged"))
+    if stage == "pruned":
+        prune(api, run_id)
+    refusal = await submit(api, name, task)
+    assert refusal.status == 409
+    assert f"Run {run_id} " in refusal.json["detail"]
+    repeat = await submit(api, "checkout")
+    assert (repeat.status, repeat.json["id"]) == (200, run_id)
+    assert [step["id"] for step in repeat.json["steps"]] == ["charge"]
+
+
+async def test_a_pruned_run_of_an_earlier_release_is_known_by_its_final_steps(api: Api) -> None:
+    run_id = await checkout(api, output="charged")
+    prune(api, run_id)
+    uniques = api.node.raft.state.tables.uniques
+    ((key, record),) = uniques.items()
+    record.results = tuple(each for each in record.results if each[0] == "charge")
+    uniques[key] = record
+    assert (await submit(api, "refund", "refund")).status == 409
+    assert (await submit(api, "checkout")).json["id"] == run_id
+
+
+async def test_one_of_two_concurrent_workflows_is_refused(api: Api) -> None:
+    answers = await asyncio.gather(submit(api, "checkout"), submit(api, "refund"))
+    assert sorted(each.status for each in answers) == [201, 409]
+
+
+async def test_the_refusal_does_not_advise_retrying_another_workflow(api: Api) -> None:
+    await anybody(api)
+    steps = {"id": "charge"}, {"id": "ship", "after": ["charge"]}
+    await begin(api, *steps, name="checkout", key="order-7")
+    await end(api, "charge", output=1)
+    await end(api, "ship", error="no stock")
+    assert "of the workflow checkout" in (await submit(api, "refund")).json["detail"]
+
+
+async def test_a_freed_key_is_free_for_any_workflow(api: Api) -> None:
+    await checkout(api, error="declined")
+    assert (await submit(api, "refund", "refund")).status == 201
