@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from aiohttp import web
@@ -32,6 +33,7 @@ from quorate import (
     ValidationError,
 )
 from quorate.clients.job_request_builder import job_request
+from quorate.clients.resources.jobs import Jobs
 from quorate.clients.response_types import JobView, Page, read
 from quorate.clients.transport import Response
 from quorate.errors import error_from_problem
@@ -499,3 +501,15 @@ async def test_a_purge_in_parts_counts_all_its_jobs(
 
     cluster.scripted["/v1/queues/mail/purge"] = purge_part
     assert await app.client.queues.purge("mail") == 7
+
+
+@pytest.mark.parametrize(("limit", "page_limits"), [(None, [None, 500, 500]), (300, [300] * 2)])
+@simulation()
+async def test_a_long_iteration_reads_large_pages_unless_it_has_a_limit(
+    cluster: ObservedCluster, app: Scheduler, limit: int | None, page_limits: list[int | None]
+) -> None:
+    jobs = await app.submit_many([JobRequest(name="unserved")] * 599)
+    with mock.patch.object(Jobs, "list", autospec=True, side_effect=Jobs.list) as read:
+        found = [job.id async for job in app.client.jobs.iterate(name="unserved", limit=limit)]
+    assert found == [job.id for job in reversed(jobs)]
+    assert [call.kwargs["limit"] for call in read.call_args_list] == page_limits
