@@ -153,7 +153,7 @@ class ForkBrake:
                     )
                     pause, self.is_on = loop.create_future(), True
                     pause_applying(pause)
-                if free <= budgets.copy_bytes and vitals.is_limit_enforced:
+                if free <= budgets.copy_bytes and vitals.exceeds_container(budgets.copy_bytes):
                     pause_applying(asyncio.create_task(self._until_forks_have_exited()))
                     raise SnapshotError(
                         "the snapshot was abandoned, because it would have exceeded the memory "

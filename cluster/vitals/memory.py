@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -25,22 +25,26 @@ MACHINE_SHARE = 0.8  # The rest is for the kernel and other programs.
 class MemoryLimit:
     """A memory limit in bytes and its source. Only a simulated node has the limit 0, which means
     none. `usage` names the file and the key that report the use; if it is None, this process's
-    resident memory counts."""
+    resident memory counts. `container` is the cgroup's limit, if the setting is lower."""
 
     limit: int = 0
     source: str = "none"
     usage: tuple[Path, str] | None = None
+    container: MemoryLimit | None = None
 
 
 def effective_limit(setting_mb: int, proc: Path = PROC, cgroups: Path = CGROUPS) -> MemoryLimit:
-    """Return the configured limit, or else the tightest limit of this process's cgroups, or else a
+    """Return the lowest of the configured limit and the limits of this process's cgroups, or else a
     share of the machine's memory. A cgroup that allows more than the machine has is no limit."""
-    if setting_mb:
-        return configured_limit(setting_mb)
     machine = machine_bytes()
     limits = [bound for bound in _cgroup_limits(proc, cgroups) if 0 < bound.limit < machine]
-    default = MemoryLimit(int(machine * MACHINE_SHARE), MACHINE)
-    return min(limits, key=lambda bound: bound.limit, default=default)
+    container = min(limits, key=lambda bound: bound.limit, default=None)
+    if not setting_mb:
+        return container or MemoryLimit(int(machine * MACHINE_SHARE), MACHINE)
+    configured = configured_limit(setting_mb)
+    if container is not None and container.limit <= configured.limit:
+        return container
+    return replace(configured, container=container)
 
 
 def configured_limit(setting_mb: int) -> MemoryLimit:

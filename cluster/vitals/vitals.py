@@ -123,15 +123,19 @@ class Vitals:
             return self.budgets.copy_bytes
         return self.budgets.copy_bytes if 2 * self.memory.real_share >= WARN_SHARE else 0
 
-    @property
-    def is_limit_enforced(self) -> bool:
-        """Whether the memory limit is the kernel's, and not only the node's own."""
-        return self._memory_limit.usage is not None
+    def exceeds_container(self, size: int) -> bool:
+        """Return whether `size` more bytes would reach a limit that the kernel enforces."""
+        bound = self._memory_limit.container or self._memory_limit
+        return bound.usage is not None and memory.used_bytes(bound) + size >= bound.limit
 
     def free_memory(self) -> int:
         """Return how much more the node and its forks may take now. It needs a memory limit."""
-        forks = 0 if self.is_limit_enforced else self._fork_bytes
-        return self.memory.limit - memory.used_bytes(self._memory_limit) - forks
+        bound = self._memory_limit
+        forks = self._fork_bytes if bound.usage is None else 0
+        free = self.memory.limit - memory.used_bytes(bound) - forks
+        if bound.container is None:
+            return free
+        return min(free, bound.container.limit - memory.used_bytes(bound.container))
 
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""

@@ -38,9 +38,17 @@ def groups(tmp_path: Path, membership: str, files: dict[str, str]) -> tuple[Path
     return proc, cgroups
 
 
-def test_the_setting_comes_first(tmp_path: Path) -> None:
-    proc, cgroups = groups(tmp_path, "0::/a", {"a/memory.max": f"{GIB}\n"})
-    assert effective_limit(100, proc, cgroups) == MemoryLimit(100 << 20, "memory_limit_mb")
+def test_the_lower_of_the_setting_and_the_container_counts(tmp_path: Path) -> None:
+    folders = groups(tmp_path, "0::/a", {"a/memory.max": f"{GIB}\n"})
+    container = effective_limit(0, *folders)
+    assert effective_limit(4096, *folders) == container
+    assert effective_limit(1024, *folders) == container
+    lower = effective_limit(100, *folders)
+    assert lower == MemoryLimit(100 << 20, "memory_limit_mb", container=container)
+
+
+def test_the_setting_may_exceed_the_default_share_of_the_machine(tmp_path: Path) -> None:
+    assert effective_limit(9 * 1024, *groups(tmp_path, "0::/", {})).limit == 9 * GIB
 
 
 def test_the_tightest_of_nested_cgroups_counts(tmp_path: Path) -> None:

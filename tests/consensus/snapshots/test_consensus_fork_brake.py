@@ -52,6 +52,25 @@ async def test_the_brake_pauses_writes_and_then_gives_up(used: list[int]) -> Non
     assert all(pause.done() for pause in pauses) and not brake.is_on
 
 
+async def test_a_lower_setting_does_not_hide_the_limit_of_the_container(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    container = memory.MemoryLimit(200 * MIB, "cgroup", (Path("memory.stat"), "anon"))
+    setting = memory.MemoryLimit(150 * MIB, "memory_limit_mb", container=container)
+    used = {setting: 155 * MIB, container: 155 * MIB}
+    monkeypatch.setattr(memory, "used_bytes", used.__getitem__)
+    brake = ForkBrake(Vitals(read_limit=lambda: setting, budgets=Budgets(150 * MIB)))
+    pauses = list[asyncio.Future[None]]()
+    watch = asyncio.create_task(brake.watch(pauses.append))
+    await asyncio.sleep(2)
+    assert brake.is_on
+    assert not watch.done()
+    used[container] = 198 * MIB
+    with pytest.raises(SnapshotError, match="would have exceeded the memory limit"):
+        await asyncio.wait_for(watch, 2)
+    await asyncio.wait(pauses)
+
+
 async def test_writes_wait_for_a_slow_fork_until_it_ends(used: list[int]) -> None:
     brake, pauses = ForkBrake(Vitals(budgets=Budgets(200 * MIB))), list[asyncio.Future[None]]()
     watch = asyncio.create_task(brake.watch(pauses.append))
