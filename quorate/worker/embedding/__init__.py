@@ -366,7 +366,7 @@ def embedded(
     slots: int | None = None,
     processes: int | None = None,
     queues: Sequence[str] | None = None,
-    grace: Duration = DEFAULT_GRACE_SECONDS,
+    grace: Duration | None = DEFAULT_GRACE_SECONDS,
     thread: bool | Literal["node"] = False,
     built_in: Sequence[str] = (),
     without: Sequence[str] = (),
@@ -377,14 +377,15 @@ def embedded(
         quorate.embedded(app, data="jobs").start()  # on a thread, for blocking hosts
 
     The node listens on free loopback ports, unless QUORATE_HTTP and QUORATE_LISTEN are set. Its
-    other settings also come from the environment. `slots`, `processes`, `queues` and `grace` are
-    passed to `Worker`.
+    other settings also come from the environment. `slots`, `processes` and `queues` are passed to
+    `Worker`.
 
     Args:
         app: The application.
         data: The data folder, "data" by default. Processes with the same folder share one node.
         settings: The node's complete settings, instead of `data` and the environment.
         worker: Whether this process runs jobs.
+        grace: How long jobs may keep running when the worker stops. With None, it waits for them.
         thread: For `async with` in a host that blocks its loop. "node" moves only the node to
             another thread and event loop. True also moves the worker, and so your async tasks.
         built_in: Turns on the built-in tasks "command" and "http", as in `["http"]`.
