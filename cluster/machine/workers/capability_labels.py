@@ -11,6 +11,7 @@ from quorate.wire.frames import (
     ALL_REPORTS,
     AWAITED_LABEL,
     ENCRYPTED,
+    LACKS_SANDBOX,
     ONCE_LABEL,
     SECRETS,
     STORED,
@@ -69,6 +70,12 @@ def explanation(label: str) -> str:
         return (
             "its workers have another version of its workflow, in which this step has other "
             "inputs. Start a worker with the run's version"
+        )
+    if label == LACKS_SANDBOX:
+        return (
+            "it is a tenant's command, and could read the API key of its workers, which are shared "
+            "and have no sandbox. Start a worker with --sandbox or with a key of this tenant, or "
+            "name this queue in a worker's --command-queues"
         )
     return EXPLANATIONS.get(label, "")
 

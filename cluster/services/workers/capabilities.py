@@ -6,11 +6,12 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from cluster.machine.workers.capability_labels import CELERY_LABEL, PREFIX, VALUE, version_label
+from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import ProblemError
 from cluster.services.workers.reports import BadFrame
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, BROKER, ENCRYPTED, SECRETS, STORED
+from quorate.wire.frames import ALL_REPORTS, BROKER, ENCRYPTED, LACKS_SANDBOX, SECRETS, STORED
 
 if TYPE_CHECKING:
     from quorate.wire.frames.from_worker import Offer
@@ -21,7 +22,7 @@ def stream_worker_labels(offer: Offer) -> dict[str, str]:
     """Raises BadFrame if the worker lists no capabilities."""
     if not offer.speaks:
         raise BadFrame(_missing_speaks_text(f'["{ALL_REPORTS}"]'))
-    labels = _with_version(offer.labels) | _lacking((SECRETS, STORED), offer.speaks)
+    labels = _for_key(offer.labels) | _lacking((SECRETS, STORED), offer.speaks)
     if BROKER in offer.speaks:
         labels[CELERY_LABEL] = VALUE
     return labels
@@ -31,7 +32,7 @@ def polling_worker_labels(request: WorkerRequest) -> dict[str, str]:
     """Raises ProblemError if the worker does not state its capabilities."""
     if request.speaks is None:
         raise missing_speaks()
-    return _with_version(request.labels) | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
+    return _for_key(request.labels) | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
 
 
 def missing_speaks() -> ProblemError:
@@ -44,6 +45,14 @@ def _missing_speaks_text(example: str) -> str:
         f'a worker must list its capabilities when it registers: send "speaks": {example}, and add '
         f'"{SECRETS}" or "{STORED}" if the worker resolves those references (docs/use/protocol.md)'
     )
+
+
+def _for_key(labels: dict[str, str]) -> dict[str, str]:
+    """A tenant's own worker needs no sandbox, because its key reaches no other tenant."""
+    principal = PRINCIPAL.get()
+    if principal.tenant and principal.shared_key is None:
+        labels = {name: value for name, value in labels.items() if name != LACKS_SANDBOX}
+    return _with_version(labels)
 
 
 def _with_version(labels: dict[str, str]) -> dict[str, str]:

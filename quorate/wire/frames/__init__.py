@@ -17,6 +17,8 @@ TURNS_LABEL = "quorate.turns"  # The queues of a worker with this label take tur
 AWAITED_LABEL = "quorate.awaited"  # If such a worker is lost, its last attempts wait for it.
 ONCE_LABEL = "quorate.once"  # A JSON array of the worker's tasks that have `on_shutdown="fail"`.
 NO_RETRIES_LABEL = "quorate.once.no_retries"  # The same for the tasks that declare `max_retries=0`.
+# The worker runs commands without a sandbox, and its owner has not named their queues.
+LACKS_SANDBOX = "quorate.lacks.sandbox"
 SUBPROTOCOL = "quorate.msgpack.v1"
 
 COLUMNS = "columns"  # Frames `like` and `completed`: jobs in columns, at half the cost.
