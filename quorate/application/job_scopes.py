@@ -9,9 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .context import WAIT_FOR_RESULT, Context
+
+if TYPE_CHECKING:
+    from .attempts.checkpoints import Step
 
 Call = Callable[[], Any]
 
@@ -74,8 +77,13 @@ class JobScope:
 
 def save_external_checkpoint(context: Context, state: Any) -> None:
     """Saves the progress of work that runs outside the worker. Unlike `Context.checkpoint`, it is
-    allowed in every job scope, because a scope's rollback does not undo such work."""
+    allowed in every scope, because a scope's rollback does not undo such work."""
     context._checkpoints().keep(state)
+
+
+def external_step(context: Context, name: str) -> Step:
+    """Like `Context.step`, for progress that covers no rows, such as the start of a wait."""
+    return context._checkpoints().step(name, lambda: context._has_seen_stop, lambda: None)
 
 
 def _refusal_of_steps(name: str) -> str:

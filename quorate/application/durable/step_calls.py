@@ -2,6 +2,9 @@
 
 A scope ends before the step's result is saved, so the rows of a saved step are committed. A return
 that counts as `ThreadStopped` is raised inside the scopes, so they roll back an unfinished step.
+
+A checkpoint would outlast the rollback of a scope. So it is refused there, unless the scope is
+declared with `steps_commit`.
 """
 
 from __future__ import annotations
@@ -16,17 +19,33 @@ from contextlib import (
     ExitStack,
 )
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...errors import NonRetryable
 from ..attempts.seen_stop import end_step_call, is_thread_interrupted
 from .calls_from_sync_functions import in_thread
+from .step_threads import STEP
 
 if TYPE_CHECKING:
     from ..context import Context
 
 Call = Callable[[], Any]
 AsyncCall = Callable[[], Awaitable[Any]]
+
+
+class StepScope(NamedTuple):
+    make: Call
+    name: str
+    steps_commit: bool
+
+    @property
+    def refusal_of_checkpoints(self) -> str:
+        return (
+            f"a checkpoint cannot be saved in the step scope {self.name}. If that scope holds a "
+            "transaction, the next try would skip the rows that a rollback has removed. Make each "
+            "part a step of its own. Or commit before each checkpoint, and pass "
+            "steps_commit=True to step_scope"
+        )
 
 
 def run_async_step(context: Context, step: AsyncCall) -> Awaitable[Any]:
@@ -44,11 +63,13 @@ async def run_plain_step(context: Context, step: Call) -> Any:
 
 async def _await_in_scopes(context: Context, step: AsyncCall) -> Any:
     async with AsyncExitStack() as stack:
-        for scope in map(_new_scope, context._step_scopes):
-            if isinstance(scope, AbstractContextManager):
-                stack.enter_context(scope)
+        for scope in context._step_scopes:
+            manager = _new_manager(scope)
+            if isinstance(manager, AbstractContextManager):
+                stack.enter_context(manager)
             else:
-                await stack.enter_async_context(scope)
+                await stack.enter_async_context(manager)
+            _note_entered(scope)
         return await _await(context, step)
 
 
@@ -63,9 +84,11 @@ async def _await(context: Context, step: AsyncCall) -> Any:
 
 def _call_in_scopes(context: Context, step: Call) -> Any:
     with ExitStack() as stack:
-        for scope in map(_new_scope, context._step_scopes):
-            if isinstance(scope, AbstractContextManager):
-                stack.enter_context(scope)
+        for scope in context._step_scopes:
+            manager = _new_manager(scope)
+            if isinstance(manager, AbstractContextManager):
+                stack.enter_context(manager)
+                _note_entered(scope)
         return _call(context, step)
 
 
@@ -76,11 +99,19 @@ def _call(context: Context, step: Call) -> Any:
     return value
 
 
-def _new_scope(make: Call) -> AbstractContextManager[Any] | AbstractAsyncContextManager[Any]:
-    scope = make()
-    if not isinstance(scope, AbstractContextManager | AbstractAsyncContextManager):
+def _note_entered(scope: StepScope) -> None:
+    current_try = STEP.get()
+    if current_try is not None and not scope.steps_commit:
+        current_try.refusing_scope = scope
+
+
+def _new_manager(
+    scope: StepScope,
+) -> AbstractContextManager[Any] | AbstractAsyncContextManager[Any]:
+    manager = scope.make()
+    if not isinstance(manager, AbstractContextManager | AbstractAsyncContextManager):
         raise NonRetryable(
-            f"a step scope must return a context manager, not {type(scope).__name__}: decorate a "
+            f"a step scope must return a context manager, not {type(manager).__name__}: decorate a "
             "generator with @contextlib.contextmanager"
         )
-    return scope
+    return manager

@@ -10,11 +10,14 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
 from ..library_settings import with_thread_settings
+
+if TYPE_CHECKING:
+    from .step_calls import StepScope
 
 REINTERRUPT_SECONDS = 5.0  # between two attempts to interrupt a thread
 POLL_SECONDS = 0.05
@@ -65,6 +68,7 @@ class StepThreads(Struct, eq=False):
     calls: set[Future[Any]] | None = None  # its unfinished `to_thread` and `run_in_executor` calls
     has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
     has_read_key: bool = False
+    refusing_scope: StepScope | None = None  # It allows no checkpoint.
 
     def note_call(self, call: Future[Any]) -> None:
         if self.calls is None:
