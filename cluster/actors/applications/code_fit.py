@@ -33,7 +33,12 @@ from cluster.actors.applications.outdated_graphs import awaits_current_graph, ou
 from cluster.actors.applications.unfit_arguments import UNFIT, ArgumentChecks
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.applications.assigned_contracts import lane_owner
-from cluster.machine.applications.standing import Standing, declaring_version, standing_of
+from cluster.machine.applications.standing import (
+    Standing,
+    declaring_version,
+    is_deployed,
+    standing_of,
+)
 from cluster.machine.applications.tables import ChosenGraphs, Owned, Version
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.schedules.following_runs import has_no_results, has_progress
@@ -336,7 +341,11 @@ class CodeFit:
         found = self.release_differences(declaring, flow)
         if found and not continued_runs.is_inherited(state, self, declaring, flow):
             return None
-        return found
+        return found if not found.added or self.may_skip_steps(version.application) else None
+
+    def may_skip_steps(self, application: str) -> bool:
+        """Only a deploy shows which runs would skip a new step, and asks for a yes."""
+        return self._as_current or is_deployed(self._state(), application)
 
     def _may_take_graph(self, flow: Workflow) -> bool:
         """A run that has not started gets the new steps, instead of skipping them."""

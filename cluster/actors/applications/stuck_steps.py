@@ -41,7 +41,8 @@ def advice_for_step(
     is_same = has_code and not _has_moved(state, version, plan) and index not in differences.changed
     is_overtaken = overtaking_version(state, fit, version, flow, index) is not None
     could_continue = is_same and not is_overtaken and not fit.rest_problem(differences, flow, index)
-    if could_continue and is_inherited(state, fit, version, flow):
+    may_skip = not differences.added or fit.may_skip_steps(version.application)
+    if could_continue and may_skip and is_inherited(state, fit, version, flow):
         return f'a current release with `workflow("{flow.name}", continue_runs=True)` can run it'
     pairs = zip(flow.plans, flow.steps, strict=True)
     unfinished = (each.id for each, step in pairs if not step.is_over)

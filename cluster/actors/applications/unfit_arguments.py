@@ -2,8 +2,8 @@
 
 Only the code can tell whether arguments fit. A worker refuses such a job before its function
 starts, and the job then avoids that version, as a stopped function does. When no other live version
-is left, the job of a deployed application waits if some release can be expected to fit it. Any
-other job goes to a worker that may not refuse it, where it runs with a warning or fails.
+is left, the job waits if some release can be expected to fit it, unless a deploy has accepted the
+harm. Any other job goes to a worker that may not refuse it, where it runs with a warning or fails.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from cluster.machine.applications.standing import (
     Standing,
     current_versions,
     has_accepted,
-    is_deployed,
     standing_of,
 )
 from cluster.machine.applications.tables import Version, WorkerVersions
@@ -140,16 +139,15 @@ def _derive_facts(state: State, version_name: str, spec: JobSpec) -> _TaskFacts:
     # A finding is about the code that was deployed, so no other release may use its acceptance.
     is_current = version_name in current_versions(state, application)
     is_accepted = is_current and has_accepted(state, application, f"arguments:{spec.name}")
-    may_wait = is_deployed(state, application) and not is_accepted
     names = frozenset(each.name for each in others)
     lane = spec.queue, spec.name
     contract = spec.contract or implied_contract(state, version, lane)
     refusing = FitCheck(may_refuse=True, is_changed=True, contract=contract)
     last_resort = replace(refusing, may_refuse=False, is_accepted=is_accepted)
     if is_for_other_code:
-        return _TaskFacts(refusing, last_resort, may_wait, names)
+        return _TaskFacts(refusing, last_resort, must_wait=not is_accepted, others=names)
     rivals = [each for each in others if each.release_name != version.release_name]
-    if not may_wait:
+    if is_accepted:
         awaited = []
     elif is_validated:
         # The payload is invalid, unless newer code with the same schemas has validated it.

@@ -14,6 +14,7 @@ from cluster.actors.applications.outdated_graphs import origins_of
 from cluster.actors.applications.stuck_steps import step_names
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.machine.applications.standing import is_deployed
 from cluster.machine.applications.tables import Version
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.following_runs import is_unstarted, may_take_graph
@@ -35,6 +36,7 @@ async def runs_that_skip_steps(
         return []
     state, slicer = node.raft.state, TimeSlicer(node.clock)
     fit = CodeFit(lambda: state, node.data_keys, as_current=True)
+    deployed = current if is_deployed(state, new.application) else None
     found = defaultdict[tuple[str, str], list[str]](list)
     for flow in [*state.tables.workflows.by_id.values()]:
         await slicer.step()
@@ -43,7 +45,7 @@ async def runs_that_skip_steps(
         is_visible = PRINCIPAL.get().sees(flow.plans[0].spec.queue)
         if not is_visible or new.application not in fit.owners_of(flow):
             continue
-        known = () if current is None else _skipped_steps(fit, current, flow)
+        known = () if deployed is None else _skipped_steps(fit, deployed, flow)
         skipped = [each for each in _skipped_steps(fit, new, flow) if each not in known]
         if skipped and not await _takes_new_graph(state, fit, graphs, flow, new):
             found[flow.name, step_names(skipped)].append(str(flow.id))

@@ -42,6 +42,8 @@ def why_no_version(node: NodeParts, view: JobView) -> str:
             if problem:
                 steps = fit.steps_of(job.id)
                 advice = "".join(_advice(node, version, problem, *each) for each in steps)
+                if problem == UNFIT and not advice:
+                    advice = f", or after `quorate jobs change {job.id} --payload JSON`"
                 return (
                     f"version {version.id} of {name} cannot run it: {problem}. It runs when a "
                     f"worker of a version that can is started{advice}"

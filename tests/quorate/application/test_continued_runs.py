@@ -494,3 +494,19 @@ async def test_another_pool_of_the_release_runs_its_steps(site: Site) -> None:
     await site.client.apps.promote("shop", "2", accept=SKIPS)
     await run.retry(confirm="yes")
     assert (await run.wait(30)).status == "completed"
+
+
+async def test_without_a_deploy_no_run_skips_a_step(site: Site) -> None:
+    old, flow = billing(site, "1", "report")
+    await site.start(old, release="1", queues=["default"])
+    run = await flow.submit()
+    assert (await run.wait(30)).status == "failed"
+    new, _ = billing(site, "2", "report", "archive", continues=True)
+    await replace_workers(site, "2", new)
+    assert await skipped_steps(site, new) == ["archive"]
+    site.ran.clear()
+    (warning,) = await retry(site, run, "workflow")
+    assert "new step archive" in warning
+    assert f"rerun {run.id} --from" in warning
+    assert (await run.wait(120)).status == "failed"
+    assert not site.ran

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from pydantic import AfterValidator, Field, create_model
 
+from cluster.services.problems.waiting_jobs import ROLLOUT_MS
 from quorate import Context, JobFailed, Worker
 from quorate.application.arguments.argument_fit import argument_problem
 from quorate.testing import local_node
@@ -193,15 +194,38 @@ async def test_an_invalid_payload_for_an_unchanged_task_fails(site: Site) -> Non
         await (await site.client.submit("work", "five")).result(10)
 
 
-@pytest.mark.parametrize(("case", "result"), [("renamed", by_order(5)), ("field", {"order": 1})])
-async def test_without_a_deploy_a_job_that_fits_nowhere_runs_with_a_warning(
-    site: Site, case: str, result: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    fitting, other, value, _ = MISFITS[case]
+@pytest.mark.parametrize("case", ["renamed", "required", "enum", "field"])
+async def test_without_a_deploy_a_job_waits_for_code_that_fits(site: Site, case: str) -> None:
+    fitting, other, value, expected = MISFITS[case]
+    old = declare(site.app(), fitting)
     for release in ("v2", "v3"):
         await site.start(declare(site.app(), other).app, release=release)
-    for job in await declare(site.app(), fitting).submit_many([value] * 20):
-        assert await job.result(10) == result
+    job = await old.submit(value)
+    await asyncio.sleep(12)
+    assert await job.status() == "pending"
+    assert f"quorate jobs change {job.id} --payload" in str(await job.why())
+    await asyncio.sleep(ROLLOUT_MS / 1000)
+    assert "arguments do not fit" in str(await site.client.transport.json("GET", "/v1/problems"))
+    await site.start(old.app, release="v4")
+    assert await job.result(10) == expected
+
+
+async def test_without_a_deploy_a_new_payload_lets_a_job_run(site: Site) -> None:
+    await site.start(declare(site.app(), taking(Refund)).app)
+    job = await declare(site.app(), taking(PartialRefund)).submit(PartialRefund(1, 5))
+    await asyncio.sleep(2)
+    await site.client.jobs.change(job.id, payload={"order": 1})
+    assert await job.result(10) == {"order": 1}
+
+
+async def test_an_accepted_job_runs_with_a_warning(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
+    new = declare(site.app(), taking(Refund))
+    await deploy(new, "v2", "arguments:work")
+    await site.start(new.app, release="v2")
+    job = await declare(site.app(), taking(PartialRefund)).submit(PartialRefund(1, 5))
+    assert await job.result(10) == {"order": 1}
     assert "fits no live version" in caplog.text
 
 
