@@ -1,7 +1,8 @@
-"""The examples and the manual of the last release run unchanged against today's wheel.
+"""The examples and the manual of the last release run against today's wheel.
 
-The release gets a folder with its own examples and pages, and with today's tests of them. That
-folder has no source of Quorate, and its interpreter can import only the wheel.
+The release gets a folder with its own examples and pages, and with tests of them. That folder has
+no source of Quorate, and its interpreter can import only the wheel. No upgrade step is taken, so
+`tests/releases/expected_failures.toml` lists the programs that need one.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ import pytest
 
 from chaos.live.processes import Child, LocalCluster
 from quorate import Client
-from tests.releases import LAST_RELEASE, RELEASES, install_wheel, lay_out_release, run
+from tests.releases import LAST_RELEASE, RELEASES, install_wheel, lay_out_release, run, unpack
+from tests.releases.expected_failures import check_failures
 
 pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 
@@ -27,6 +29,16 @@ TESTS_OF_EXAMPLES = (
     "tests/e2e/test_examples.py",
     "tests/embedded/test_hosts.py",
 )
+# These tests know what their pages say, so they come from the release.
+TESTS_OF_GUIDES = (
+    "tests/docs/test_tutorials.py",
+    "tests/docs/test_readme.py",
+    "tests/docs/test_guide_recipes.py",
+    "tests/docs/test_deploys_page.py",
+    "tests/docs/test_temporal_page.py",
+    "tests/cells/test_shard_guide.py",
+    "tests/quorate/application/test_tasks_page.py",
+)
 
 
 @pytest.fixture(scope="module")
@@ -37,6 +49,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory, python: Path) -> Path:
     folder = lay_out_release(RELEASES[LAST_RELEASE], tmp_path_factory.mktemp("release"), python)
+    unpack(RELEASES[LAST_RELEASE], folder, "config", *TESTS_OF_GUIDES)
     for page in DELETED_PAGES:
         (folder / page).unlink()
     return folder
@@ -49,6 +62,16 @@ def test_the_python_examples_run(python: Path, release: Path) -> None:
 
 def test_the_snippets_of_the_manual_run(python: Path, release: Path) -> None:
     assert run(python, "tests/docs/page_examples.py", cwd=release) == ""
+
+
+def test_the_guides_do_what_they_say(python: Path, release: Path) -> None:
+    needs_no_checkout = ["-k", "not test_a_chaos_script"]
+    check_failures(python, release, TESTS_OF_GUIDES, needs_no_checkout)
+
+
+def test_the_commands_of_the_manual_are_accepted(python: Path, release: Path) -> None:
+    of_commands_and_settings = ["-k", "of_a_page"]
+    check_failures(python, release, ["tests/docs/test_runbooks.py"], of_commands_and_settings)
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")

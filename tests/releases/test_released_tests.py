@@ -6,13 +6,11 @@ from __future__ import annotations
 import re
 import shutil
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
-import msgspec
 import pytest
 
-from tests.lanes.results import read_results
-from tests.releases import LAST_RELEASE, RELEASES, ROOT, install_wheel, lay_out_release, run, unpack
+from tests.releases import LAST_RELEASE, RELEASES, ROOT, install_wheel, lay_out_release, unpack
+from tests.releases.expected_failures import EXPECTED, check_failures
 from tests.releases.public_tests import FOLDERS, HARNESS, Suite
 
 AREAS = {
@@ -22,26 +20,11 @@ AREAS = {
 }
 # Today's snapshots of the API replace those of the release, which predate the deliberate breaks.
 OF_SNAPSHOTS = ("test_aliases.py", "test_released_interfaces.py", "test_released_names.py")
-REPEATS_MAX = 20
 # Many tests pass a deleted option to `access init`, only to get today's behaviour.
 NO_GRACE = re.compile(
     r'(?<=access\.init\()grace=(0|"0s")|(?<=access/init", \{)"grace_seconds": 0,?'
 )
 NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/node_modules")
-
-
-class Expected(msgspec.Struct, forbid_unknown_fields=True):
-    """Tests that fail for one reason. A name without parameters covers all cases of its test."""
-
-    tests: list[str]
-    wrong_result: str = ""
-    wording: str = ""
-    upgrade_step: str = ""
-
-
-EXPECTED = msgspec.toml.decode(
-    Path(__file__).with_name("expected_failures.toml").read_bytes(), type=dict[str, list[Expected]]
-).get("failure", [])
 
 
 def test_each_expected_failure_has_one_reason() -> None:
@@ -73,16 +56,6 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
     print("{} of {} test functions use only public names".format(*suite.count()))
 
 
-def failures_of(python: Path, folder: Path, tests: list[str]) -> dict[str, str]:
-    """Runs tests, and returns the report of each one that failed."""
-    options = ["-m", "not nightly", "--hypothesis-profile=ci", "-p", "tests.releases.upgrade_steps"]
-    with TemporaryDirectory() as short:  # Some tests fail with the long path of a nested folder.
-        options += ["--results=results.json", "--tb=native", "-v", f"--basetemp={short}/t"]
-        output = run(python, "-m", "pytest", *options, *tests, cwd=folder, exit_codes=(0, 1))
-    print(output.splitlines()[-1])
-    return {each.test: each.report for each in read_results(folder / "results.json").failures}
-
-
 @pytest.mark.nightly
 @pytest.mark.real
 @pytest.mark.timeout(1_800)
@@ -93,19 +66,4 @@ def test_the_public_tests_pass(python: Path, tmp_path: Path, area: str) -> None:
     tests, share = AREAS[area]
     paths = sorted((folder / tests).rglob("test_*.py"))[share]
     files = [path.relative_to(folder).as_posix() for path in paths]
-    listed = {test for each in EXPECTED for test in each.tests}
-    failed = failures_of(python, folder, files)
-    names = {test: {test, test.partition("[")[0]} for test in failed}
-    unexplained = {test: failed[test] for test in failed if listed.isdisjoint(names[test])}
-    if 0 < len(unexplained) <= REPEATS_MAX:  # The machine's load can fail a test on the real clock.
-        print("These tests failed, and are repeated:", *unexplained, sep="\n")
-        unexplained = failures_of(python, folder, [*unexplained])
-    for test, report in unexplained.items():
-        print(f"\n=== {test}\n{report}")
-    stale = {test for test in listed.difference(*names.values()) if test.split("::")[0] in files}
-    assert not unexplained, (
-        f"fix these, or explain them in expected_failures.toml: {[*unexplained]}"
-    )
-    assert not stale, (
-        f"remove these from expected_failures.toml, because they did not fail: {stale}"
-    )
+    check_failures(python, folder, files, ["-p", "tests.releases.upgrade_steps"])
