@@ -19,8 +19,8 @@ from cluster.machine.applications.tables import Outline, TaskCode, Version
 from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.machine.jobs.assignment_limit_checks import job_limit_checks
 from cluster.machine.jobs.commands import CorrectCost
-from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.limits.table import Limit, Rate
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyUsage
+from cluster.machine.limits.table import Limit, Limits, Rate, scoped_name
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from quorate.wire.applications import VERSION_LABEL
@@ -140,3 +140,27 @@ def test_a_job_that_is_stopping_still_counts_for_its_tenant_after_a_restart() ->
     run.tell(c.CancelJobs([run.start_new(replace(WORK, queue="red.default"))]))
     assert run.state.tables.stopping.by_job
     assert reloaded(run.state).tables.tenants_running == {name: 1}
+
+
+def test_the_cached_concurrency_of_a_declared_key_limit_follows_every_change() -> None:
+    limits = Limits()
+    name = scoped_name("customer", "shop")
+    for_all = Limit("key", name, concurrency=5)
+    for_one = Limit("key", name, "b", concurrency=3)
+    usages = [KeyUsage(name, value, running=4) for value in "aba"]
+
+    def has_room() -> list[bool]:
+        return [limits.allows_one_more((usage,)) for usage in usages]
+
+    limits.set_in_code({for_all.subject: for_all})
+    assert has_room() == [True, True, True]
+    limits.set_current(for_one.subject, 2)
+    assert has_room() == [True, False, True]
+    limits.set_current(for_one.subject, None)
+    assert has_room() == [True, True, True]
+    limits.set_in_code({for_all.subject: for_all, for_one.subject: for_one})
+    assert has_room() == [True, False, True]
+    limits.set_in_code({for_all.subject: replace(for_all, concurrency=4)})
+    assert has_room() == [False, False, False]
+    limits.put(Limit("key", "customer", "b", concurrency=9))  # It overrides the code.
+    assert has_room() == [False, True, False]

@@ -261,8 +261,7 @@ class _Admission:
         for check in checks:
             if not check.headroom(self._tables, self._now_ns):
                 return False
-        row = self._key_rows.get(job.id)
-        if row is not None and not self._admit_keys(lane, row, job.id, worker_id):
+        if job.id in self._key_rows and not self._admit_by_keys(lane, (job.id,), (worker_id,), 1):
             return False
         if checks:
             self._record_starts(checks, (job.id,))
@@ -352,35 +351,33 @@ class _Admission:
             for row in rows:
                 row.running += 1  # type: ignore[union-attr]
             return ids
+        tables = self._tables
+        limits = tables.limits
+        scoped_names = tables.declared_limits.of_lane(lane).keys if limits.has_keys_in_code else {}
         admitted: list[int] = []
         for job_id, row, worker_id in zip(ids, rows, worker_ids, strict=True):
             if len(admitted) >= headroom:
                 break
-            if row is None or self._admit_keys(lane, row, job_id, worker_id):
-                admitted.append(job_id)
-        return admitted
-
-    def _admit_keys(self, lane: Lane, row: KeyRow, job_id: int, worker_id: int) -> bool:
-        """Admit one job under its key limits, and count it as running."""
-        tables = self._tables
-        if not self._only_concurrency_limits or row.wants is not None:
-            if is_admitted := self._try_admit(lane, row, job_id, worker_id):
+            if row is None:
+                pass
+            elif not self._only_concurrency_limits or row.wants is not None:
+                if not self._try_admit(lane, row, job_id, worker_id):
+                    continue
                 tables.job_keys.begin_attempt(row, worker_id)
-            return is_admitted
-        limits = tables.limits
-        if (
-            type(row) is KeyUsage
-            and not limits.has_keys_in_code
-            and row.running < limits.key_concurrency.get(row.name, COUNT_MAX)
-        ):
-            row.running += 1  # the common case
-            return True
-        places = row.places_under(tables.declared_limits.of_lane(lane).keys)
-        if not limits.allows_one_more(places):
-            return False
-        for usage in places:
-            usage.running += 1
-        return True
+            elif (
+                type(row) is KeyUsage
+                and not scoped_names
+                and row.running < limits.key_concurrency.get(row.name, COUNT_MAX)
+            ):
+                row.running += 1  # the common case
+            else:
+                places = row.places_under(scoped_names)
+                if not limits.allows_one_more(places):
+                    continue
+                for usage in places:
+                    usage.running += 1
+            admitted.append(job_id)
+        return admitted
 
     def _all_have_room(self, lane: Lane, rows: list[KeyRow | None]) -> bool:
         """Return whether each job has one key, all values differ, and none is at its limit. This is

@@ -118,12 +118,13 @@ class DeclaredLimits:
         job_keys = self._tables.job_keys
         if not (names := self.of_lane(lane).keys):
             return
+        scoped_names = names.values()
         for row in filter(None, map(job_keys.jobs.get, job_ids)):
-            scoped = row.places_under(names)[len(row.places) :]
-            for usage in scoped:
-                usage.running += delta
-            if delta < 0:
-                job_keys.freed += scoped
+            for usage in row.places_under(names):
+                if usage.name in scoped_names:
+                    usage.running += delta
+                    if delta < 0:
+                        job_keys.freed.append(usage)
 
     def count_completed(self, jobs: Iterable[Job]) -> None:
         if self._tables.limits.has_keys_in_code:

@@ -339,12 +339,14 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         self._scoped_keys: dict[str, _ScopedKey] = {}  # cache for `of_key`, by scoped name
         # Each key's concurrency limit per value, or 0 if some value has another limit.
         self.key_concurrency: dict[str, int] = {}
+        self._scoped_concurrency: dict[str, int] = {}  # the same by scoped name, as a cache
         self.breakers = 0  # the number of limits with a circuit breaker
         self.keys_with_rate_or_pause = 0  # the number of key limits with a rate or a pause
         self.adaptive = 0  # the number of adaptive limits
         self.in_code: dict[LimitSubject, Limit] = {}  # by scoped subject
         self.scoped_names: dict[tuple[str, str], list[str]] = {}  # by kind and plain name
         self.tasks_in_code = PaginatedDict[str, None]()  # by plain name
+        self._keys_with_values_in_code: set[str] = set()  # Single values have their own limit.
         self.has_tasks_in_code = False
         self.has_keys_in_code = False
         self.has_breakers_in_code = False
@@ -432,6 +434,8 @@ class Limits(KeyedTable[LimitSubject, Limit]):
     def set_in_code(self, limits: dict[LimitSubject, Limit]) -> None:
         self.in_code = limits
         self._scoped_keys.clear()
+        self._scoped_concurrency.clear()
+        self._keys_with_values_in_code = {subject.name for subject in limits if subject.value}
         self.scoped_names = {}
         for kind, name in sorted({subject[:2] for subject in limits}):
             self.scoped_names.setdefault((kind, without_scope(name)), []).append(name)
@@ -479,6 +483,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
 
     def set_current(self, subject: LimitSubject, concurrency: int | None) -> None:
         """Index the current value of an adaptive limit. None stands for the declared number."""
+        self._scoped_concurrency.clear()
         lowered_before = len(self.lowered)
         if concurrency is None:
             del self.lowered[subject]
@@ -501,19 +506,37 @@ class Limits(KeyedTable[LimitSubject, Limit]):
         committed."""
         for usage in usages:
             running = usage.running + usage.going if count_uncommitted else usage.running
-            if running and running >= self.concurrency_for(usage):
+            if not running:
+                continue
+            if SCOPE_SEPARATOR in usage.name:
+                of_all_values = self._scoped_concurrency.get(usage.name)
+            else:
+                of_all_values = self.key_concurrency.get(usage.name, COUNT_MAX)
+            if running >= (of_all_values or self.concurrency_for(usage)):
                 return False
         return True
 
     def concurrency_for(self, usage: KeyUsage) -> int:
         """Return how many jobs may run now with a key value, whose name may be scoped."""
         if SCOPE_SEPARATOR in usage.name:
-            limit = self._of_scoped_key(usage.name, usage.value)
-        elif of_all_values := self.key_concurrency.get(usage.name, COUNT_MAX):
+            return self._scoped_concurrency.get(usage.name) or self._find_scoped_concurrency(usage)
+        if of_all_values := self.key_concurrency.get(usage.name, COUNT_MAX):
             return of_all_values
-        else:
-            limit = self.of_key(usage.subject)
+        limit = self.of_key(usage.subject)
         return COUNT_MAX if limit is None else limit.concurrency or COUNT_MAX
+
+    def _find_scoped_concurrency(self, usage: KeyUsage) -> int:
+        """Look up a declared limit, and cache its concurrency if no value can have another."""
+        limit = self._of_scoped_key(usage.name, usage.value)
+        concurrency = COUNT_MAX if limit is None else limit.concurrency or COUNT_MAX
+        key = self._scoped_keys[usage.name]
+        if (
+            not self.lowered
+            and key.name_in_code not in self._keys_with_values_in_code
+            and self.key_concurrency.get(key.plain_name, COUNT_MAX)
+        ):
+            self._scoped_concurrency[usage.name] = concurrency
+        return concurrency
 
     def put(self, row: Limit) -> None:
         rows_before = len(self._rows)
@@ -532,6 +555,7 @@ class Limits(KeyedTable[LimitSubject, Limit]):
             if not row.is_default:
                 self.tenant_tasks[row.name] = self._current(row.subject, row)
         self._scoped_keys.clear()
+        self._scoped_concurrency.clear()
         self._merged.pop(row.subject, None)
         if row.kind == "key" and not row.value:
             self._merged.clear()
