@@ -6,10 +6,12 @@ worker.
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
+from io import FileIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -23,6 +25,7 @@ KIB = 1024
 REPORTED_NS_MIN = 100_000
 SHORT_NS = 50_000
 USAGE_SECONDS = 10.0  # between two reports of a worker's usage
+THREADS_MAX = 2_000  # Beyond this many threads, a measurement looks for no further processes.
 
 
 class ProcessMeter:
@@ -78,12 +81,37 @@ def _tree_usage() -> tuple[float, int | None]:
         with suppress(psutil.Error):
             worker = psutil.Process()
             memory_bytes = worker.memory_info().rss
-            for process in worker.children(recursive=True):
+            for pid in _descendants(worker):
                 with suppress(psutil.Error):  # The process may just have ended.
+                    process = psutil.Process(pid)
                     times = process.cpu_times()
                     cpu_s += times.user + times.system + times.children_user + times.children_system
                     memory_bytes += unshared_bytes(process)
     return cpu_s, memory_bytes
+
+
+def _descendants(root: psutil.Process) -> list[int]:
+    """Returns the ids of a process's descendants. Linux lists the children of each thread. Only
+    other systems need psutil's search, which reads every process on the machine."""
+    if not os.access(f"/proc/{root.pid}/task/{root.pid}/children", os.R_OK):
+        return [each.pid for each in root.children(recursive=True)]
+    pids = [root.pid]
+    threads_left = THREADS_MAX
+    for pid in pids:  # The list grows in this loop.
+        with suppress(OSError):  # The process may just have ended.
+            threads = os.listdir(f"/proc/{pid}/task")[:threads_left]  # noqa: PTH208
+            threads_left -= len(threads)
+            for thread in threads:
+                pids += _children_of_thread(pid, thread)
+    return pids[1:]
+
+
+def _children_of_thread(pid: int, thread: str) -> list[int]:
+    try:
+        with FileIO(f"/proc/{pid}/task/{thread}/children") as file:
+            return [*map(int, file.readall().split())]
+    except OSError:  # The thread has just ended.
+        return []
 
 
 def unshared_bytes(process: psutil.Process) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import psutil
 import pytest
 
 from quorate import Client, Worker
@@ -39,6 +40,16 @@ def test_a_running_grandchild_counts() -> None:
         busy_s, full = cpu_and_memory_metering._tree_usage()
     assert memory and full and full - memory > 80_000_000
     assert cpu_and_memory_metering._tree_usage()[0] >= busy_s > cpu_s + 0.15
+
+
+@pytest.mark.real
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_linux_lists_children_without_a_search_of_all_processes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(psutil.Process, "children")
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        assert child.pid in cpu_and_memory_metering._descendants(psutil.Process())
 
 
 async def test_cores_are_measured_from_the_first_reading(monkeypatch: pytest.MonkeyPatch) -> None:
