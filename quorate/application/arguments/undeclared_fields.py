@@ -6,12 +6,12 @@ Payloads from other senders are not checked: a webhook's body has fields that no
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from msgspec import UNSET, json
 
-from ...clients.custom_codecs import is_pydantic_model
+from ...clients.custom_codecs import cached, is_pydantic_model
 from ...clients.payloads import encode_payload
 from ...clients.values import markers
 from ...clients.values import type_structure as types
@@ -27,23 +27,54 @@ def refuse_undeclared(
     signature: Signature, payload: Any, arguments: Mapping[str, Any], task: str
 ) -> None:
     """Raises PayloadInvalid. `arguments` are what the worker will read from the payload."""
-    sent = _fields_of(payload) if signature.is_named else dict.fromkeys(signature.names, payload)
+    sent = _fields_of(payload) if signature.is_named else None
     for name, received in arguments.items():
         if name in signature.names:
             kind = signature.with_fields.get(name, Any)
         else:
             kind = types.item_type(signature.with_fields.get(signature.extra, Any), name)
-        for path in _undeclared(sent.get(name), received, kind, name):
+        value = payload if sent is None else sent.get(name)
+        if kind is Any or (type(value) is dict and _leaf_keys(kind).issuperset(value)):
+            continue
+        for path in _undeclared(value, received, kind, name):
             raise PayloadInvalid(
                 f"the arguments of task {task} have the undeclared field `{path}`, which would be "
                 "dropped. Correct its name, declare it, or leave it out"
             )
 
 
+def refuse_undeclared_in_batch(
+    signature: Signature, payloads: Iterable[tuple[Any, bytes]], task: str
+) -> None:
+    """Like `refuse_undeclared`, for valid payloads with their JSON. It decodes only the payloads
+    that may have an undeclared field."""
+    leaf_keys = _leaf_keys(Any if signature.is_named else signature.with_fields[signature.names[0]])
+    for payload, text in payloads:
+        if not (type(payload) is dict and leaf_keys.issuperset(payload)):
+            refuse_undeclared(signature, payload, signature.check(text), task)
+
+
+@cached
+def _leaf_keys(kind: Any) -> frozenset[str]:
+    """Returns the keys of a record's or TypedDict's fields whose types have no fields of their own.
+    A dict with only such keys loses nothing."""
+    if not _has_fields(kind) or types.is_root_model(kind):
+        return frozenset()
+    return frozenset(
+        field.key
+        for field in types.fields_of(kind).values()
+        if not any(map(_has_fields, types.contents_of(field.kind)))
+    )
+
+
+def _has_fields(kind: Any) -> bool:
+    return types.is_record(kind) or types.is_typed_dict(kind)
+
+
 def _undeclared(sent: Any, received: Any, kind: Any, path: str) -> Iterator[str]:
     if kind is Any or type(sent) in SCALARS or _is_own_model(sent, received):
         return
-    if markers.has_input_rule(kind):
+    if (type(sent) is dict and _leaf_keys(kind).issuperset(sent)) or markers.has_input_rule(kind):
         return
     if types.is_root_model(type(received)):
         received, kind = received.root, types.item_type(type(received), "root")
