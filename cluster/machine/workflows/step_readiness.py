@@ -62,6 +62,14 @@ def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[StepVerdict, str]:
     fulfilled, waiting, cause = 0, 0, ""
     for edge in plan.after:
         step = flow.steps[edge.step]
+        # This runs for every edge whenever a dependency ends, so ordinary edges need no call.
+        if not edge.at_least:
+            if step.state < lifecycle.COMPLETED:
+                waiting += 1
+                continue
+            if step.state == lifecycle.COMPLETED and edge.on != "failure" and edge.when is None:
+                fulfilled += 1
+                continue
         if (
             edge.when is not None
             and _ended_as_required(edge, step)
