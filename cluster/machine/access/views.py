@@ -5,7 +5,9 @@ Queries about API keys are in `cluster.machine.views`, because every request nee
 
 from __future__ import annotations
 
-from itertools import chain
+from collections.abc import Iterator
+from itertools import chain, takewhile
+from operator import methodcaller
 
 from cluster.machine import cells
 from cluster.machine.access.payload_encryption_keys import PayloadKeys
@@ -20,7 +22,9 @@ from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import AuditShares
 from cluster.machine.base.dict_with_sorted_index import ITEMS_PER_YIELD, YieldingSearch
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.state import State
+from cluster.machine.tables import QueueRow
 
 
 def payload_keys(state: State) -> PayloadKeys:
@@ -72,18 +76,23 @@ def job_counts_by_tenant(state: State) -> YieldingSearch[dict[str, tuple[int, in
 
 def tenant_running_count(state: State, tenant: str) -> int:
     """Return the number of running jobs in all queues of a tenant."""
-    prefix, queues = f"{tenant}.", state.tables.queues.values()
-    return sum([queue.running for queue in queues if queue.name.startswith(prefix)])
+    return sum([queue.running for queue in _queues_of(state, tenant)])
 
 
 def tenant_pending_count(state: State, tenant: str) -> int:
     """Return the number of pending jobs in all queues of a tenant."""
+    queues = _queues_of(state, tenant)
+    return sum([queue.scheduled + queue.ready + queue.retrying for queue in queues])
+
+
+def _queues_of(state: State, tenant: str) -> Iterator[QueueRow]:
+    """Find a tenant's queues in the sorted index, without reading those of other tenants."""
+    queues = state.tables.queues
+    if not queues.is_indexed:
+        run_to_end(queues.update_index())
     prefix = f"{tenant}."
-    return sum(
-        queue.scheduled + queue.ready + queue.retrying
-        for queue in state.tables.queues.values()
-        if queue.name.startswith(prefix)
-    )
+    names = takewhile(methodcaller("startswith", prefix), queues.keys_from(prefix))
+    return map(queues.__getitem__, names)
 
 
 def audit_shares(state: State) -> AuditShares:
