@@ -25,7 +25,8 @@ from importlib import import_module
 REPORT = struct.Struct("!i")
 # A service manager sends these to every process. The server ends when the worker has ended.
 IGNORED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-PROCESS_PROGRAM = "from quorate.executors.process_child import main; main()"
+FORK = b"f"
+RETIRE = b"r"  # The server forks no more, and ends when it has reaped its last process.
 
 
 class Server:
@@ -33,6 +34,7 @@ class Server:
 
     def __init__(self, requests: socket.socket) -> None:
         self._requests = requests
+        self._is_retired = False
         self._reports: dict[int, socket.socket] = {}  # by process id
         self._awaited: set[int] = set()  # the processes that may be reaped
         self._selector = selectors.PollSelector()  # Unlike epoll, it shares nothing with a child.
@@ -46,7 +48,7 @@ class Server:
         self._handle_signals()
         self._selector.register(self._requests, selectors.EVENT_READ)
         self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
-        while True:
+        while self._reports or not self._is_retired:
             for key, _ in self._selector.select():
                 if key.fileobj is self._requests:
                     if link := self._fork():
@@ -57,6 +59,7 @@ class Server:
                     self._selector.unregister(key.fileobj)
                     self._awaited.add(key.data)
             self._reap()
+        sys.exit()
 
     def _handle_signals(self) -> None:
         for number in IGNORED_SIGNALS:
@@ -69,8 +72,11 @@ class Server:
     def _fork(self) -> socket.socket | None:
         """Handles one request. Returns the socket in the new process, and None in the server."""
         request, descriptors, _, _ = socket.recv_fds(self._requests, 1, 2)
-        if not request:
+        if not request or self._is_retired:
             sys.exit()
+        if request == RETIRE:
+            self._is_retired = True
+            return None
         link, reports = (socket.socket(fileno=each) for each in descriptors)
         try:
             pid = os.fork()
@@ -118,7 +124,4 @@ def main() -> None:
     process_child = import_module("quorate.executors.process_child")
     gc.freeze()  # A collection in a fork would copy every page with an imported object.
     link = Server(socket.socket(fileno=int(sys.argv[1]))).serve()
-    if sys.platform == "darwin":  # Its system libraries can crash in a fork.
-        link.set_inheritable(True)
-        os.execv(sys.executable, [sys.executable, "-c", PROCESS_PROGRAM, str(link.fileno())])
     process_child.run_pool_process(link)

@@ -15,7 +15,9 @@ from contextlib import ExitStack, suppress
 from ..utils.new_session import start_in_new_session, status_fields
 from ..wire.fork_safety import fork_lock, without_forks
 from ..wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
-from .fork_server import REPORT
+from .fork_conditions import has_start_up_code, inherited_state
+from .fork_server import FORK, REPORT, RETIRE
+from .new_interpreter import NewInterpreter
 
 logger = logging.getLogger("quorate.worker")
 
@@ -43,17 +45,23 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """Starts the server for the first process, and again after the server has died."""
+    """Starts the server for the first process, and again after the server has died or the state
+    that a child inherits from the worker has changed."""
 
     def __init__(self) -> None:
         self._server: _ServerProcess | None = None
+        self._state: object = None  # the worker's, when the server started
+        self._retired: list[_ServerProcess] = []
         self._turn = asyncio.Lock()  # The server gets one request at a time.
         self._is_closed = False
 
-    async def fork(self, environment: Mapping[str, str]) -> ForkedProcess:
-        """Returns a new process that leads its own session. A server that has to be started gets
-        `environment`. Raises OSError."""
+    async def start_process(self, environment: Mapping[str, str]) -> ForkedProcess | NewInterpreter:
+        """Returns a new process that leads its own session. A server or interpreter that has to be
+        started gets `environment`. Raises OSError."""
         async with self._turn:
+            state = inherited_state()
+            if state != self._state:
+                self._retire_server()
             if self._server is not None:
                 with suppress(ChildProcessError):
                     return await self._server.fork()
@@ -61,14 +69,25 @@ class ForkServer:
                 raise ChildProcessError("the worker is shutting down")
             if self._server is not None:
                 logger.info("the fork server of the process pool has ended; starting another one")
+                self._retire_server()
+            if state is None or has_start_up_code(environment):
+                return NewInterpreter(environment)
             self._server = _ServerProcess(environment)
+            self._state = state
             return await self._server.fork()
+
+    def _retire_server(self) -> None:
+        self._retired = [server for server in self._retired if not server.close_if_ended()]
+        if self._server is not None:
+            self._server.retire()
+            self._retired.append(self._server)
+            self._server = None
 
     async def close(self) -> None:
         """Ends the server. End its processes first, so that the server can reap them."""
         self._is_closed = True
-        if self._server is not None:
-            await self._server.end()
+        for server in filter(None, [self._server, *self._retired]):
+            await server.end()
 
 
 class _ServerProcess:
@@ -112,13 +131,26 @@ class _ServerProcess:
             if self._requests.fileno() >= 0:
                 with suppress(ConnectionError):  # The missing report shows the server's end.
                     descriptors = [process_end.fileno(), server_end.fileno()]
-                    socket.send_fds(self._requests, [b"f"], descriptors)
+                    socket.send_fds(self._requests, [FORK], descriptors)
         reports.setblocking(False)
         return link, reports
 
+    def retire(self) -> None:
+        """Tells the server to fork no more. It still reports the exit codes of its processes."""
+        with suppress(OSError):  # The server has ended.
+            self._requests.send(RETIRE)
+
+    def close_if_ended(self) -> bool:
+        """Returns whether the server has ended, and frees its resources if so."""
+        if self._process.poll() is None:
+            return False
+        self._requests.close()
+        return True
+
     async def end(self) -> int:
         """Kills the server, which has nothing to save, and returns its exit code."""
-        self._process.kill()
+        with suppress(PermissionError):  # The worker has changed its user. Closing ends it too.
+            self._process.kill()
         self._requests.close()
         return await asyncio.to_thread(self._process.wait)
 

@@ -211,6 +211,19 @@ async def test_a_dead_server_is_replaced_and_its_processes_keep_working(pool: Po
     assert not psutil.pid_exists(first["parent"])
 
 
+async def test_a_replaced_server_ends_with_its_last_process(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = psutil.Process((await pool.run("describe"))["parent"])
+    monkeypatch.setattr(fork_server_handle, "inherited_state", lambda: ("changed",))
+    old, new = await asyncio.gather(pool.run("describe"), pool.run("describe"))
+    assert old["parent"] == server.pid != new["parent"]
+    for _ in range(2):
+        with pytest.raises(ProcessCrashed, match="exit code 7"):
+            await pool.run("exit_with_7")
+    await until(lambda: has_ended(server))
+
+
 async def test_a_process_of_a_dead_server_still_gets_time_to_exit(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -243,11 +256,10 @@ async def test_a_job_fails_with_the_reason_if_the_server_cannot_fork(
         await pool.run("describe")
 
 
-async def test_on_macos_each_fork_becomes_a_new_interpreter(
+async def test_without_proc_as_on_macos_each_process_is_a_new_interpreter(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = fork_server_handle.PROGRAM.replace("main()", "sys.platform = 'darwin'; main()")
-    monkeypatch.setattr(fork_server_handle, "PROGRAM", f"import sys; {program}")
+    monkeypatch.setattr(fork_server_handle, "inherited_state", lambda: None)
     assert "process_child" in (await pool.run("describe"))["arguments"][2]
     assert await pool.run("count_sockets") == 2
 

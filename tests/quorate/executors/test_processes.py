@@ -22,7 +22,7 @@ from quorate.application.context import Context
 from quorate.errors import TaskDefinitionError
 from quorate.executors import Tools, executors_for
 from quorate.executors import process_messages as wire
-from quorate.executors.fork_server import PROCESS_PROGRAM
+from quorate.executors.new_interpreter import PROCESS_PROGRAM
 from quorate.executors.process_child import Process
 from quorate.executors.process_function import ProcessFunction
 
