@@ -238,6 +238,6 @@ async def _forward_report(message: wire.ToWorker, context: Context) -> None:
     elif isinstance(message, wire.KilledChildren):
         context._report_killed_children()
     elif isinstance(message, wire.LeaveEarly):
-        context._leave_early()
+        context._leave_early(may_finish=message.may_finish)
     elif isinstance(message, wire.PublicIdRead):
         context._note_public_id_read()

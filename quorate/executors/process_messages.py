@@ -185,7 +185,9 @@ class KilledChildren(msgspec.Struct, array_like=True, tag="killed_children"):
 
 
 class LeaveEarly(msgspec.Struct, array_like=True, tag="leave_early"):
-    """The durable function is between steps, so the stopping worker can hand it back."""
+    """The stopping worker can hand the job back. See `Context._leave_early`."""
+
+    may_finish: bool = False
 
 
 class PublicIdRead(msgspec.Struct, array_like=True, tag="public_id_read"):

@@ -237,13 +237,19 @@ class JobPort:
         run = self.running.get(context.key)
         return run is not None and run.definition.may_leave_early
 
-    def leave_early(self, context: Context, *, interrupts: bool) -> None:
+    def leave_early(self, context: Context, *, interrupts: bool, may_finish: bool) -> None:
         """Hands a job back, as the worker is shutting down; from any thread."""
-        self._on_loop(partial(self._hand_back, context.key, interrupts=interrupts))
+        self._on_loop(partial(self._hand_back, context.key, interrupts, may_finish))
 
-    def _hand_back(self, key: AttemptKey, *, interrupts: bool) -> None:
-        if (run := self.running.get(key)) is not None and run.stop_reason is None:
+    def _hand_back(self, key: AttemptKey, interrupts: bool, may_finish: bool) -> None:
+        run = self.running.get(key)
+        if run is None:
+            return
+        if run.stop_reason is None:
             self._stop(run, RELEASED, interrupts=interrupts)
+            run.may_finish = may_finish
+        elif run.is_leaving_by_itself and not may_finish:
+            run.may_finish = False
 
     def begin_again(self, context: Context, payload: Any) -> bool:
         """Asks the cluster to restart the job with this payload (`BeginAgain`). Until the cluster

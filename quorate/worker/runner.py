@@ -358,7 +358,8 @@ class Runner(AttemptTasks):
         """Lets each job decide whether it leaves the stopping worker."""
         self.ask_to_leave_at = now + ASK_TO_LEAVE_SECONDS
         for run in list(self.running.values()):
-            if run.stop_reason is None and run.created_context is not None:
+            is_awaited = run.stop_reason is None or run.is_leaving_by_itself
+            if is_awaited and run.created_context is not None:
                 run.created_context._ask_to_leave()
 
     def _warn_if_blocked(self, now: float) -> None:

@@ -90,6 +90,11 @@ class RunningAttempt(msgspec.Struct, eq=False):
     saved_result: bytes | None = None  # An earlier attempt's result, which was refused then.
     resolved_payload: bytes | None = None  # kept if the job may still be refused
 
+    @property
+    def is_leaving_by_itself(self) -> bool:
+        """Whether its code has learnt that it should leave early, and the worker waits for that."""
+        return self.stop_reason == RELEASED and self.may_finish
+
     def context(self) -> Context:
         """Returns the attempt's Context, creating it on first use. It is thread-safe."""
         if self.created_context is None:

@@ -9,7 +9,7 @@ import time
 from asyncio.subprocess import Process
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -97,6 +97,137 @@ async def test_a_job_with_a_checkpoint_leaves_after_five_seconds(
     leaves = case in ("may leave", "has no retry")
     assert await deploy(cluster, await newsletter.submit(), sent) == ((6, 2) if leaves else (40, 1))
     assert sent == MAILS
+
+
+@contextmanager
+def transaction(table: list[int]) -> Iterator[list[int]]:
+    """Yields a list of new rows, which an exception rolls back."""
+    rows: list[int] = []
+    yield rows
+    table += rows
+
+
+def remaining_mails(ctx: Context, progress: str) -> Iterator[int]:
+    if progress == "checkpoint":
+        for mail in MAILS[ctx.last_checkpoint or 0 :]:
+            yield mail
+            ctx.checkpoint(mail + 1)
+        return
+    with ctx.step("send") as step:
+        if progress == "item":
+            yield from step.rest(MAILS)
+            return
+        for mail in MAILS[step.cursor or 0 :]:
+            yield mail
+            step.cursor = mail + 1
+
+
+@pytest.mark.parametrize("progress", ["checkpoint", "item", "cursor"])
+@pytest.mark.parametrize("kind", ["plain", "async", "listening"])
+@simulation()
+async def test_a_job_that_checks_for_its_stop_ends_its_item_and_commits(
+    cluster: ObservedCluster, kind: str, progress: str
+) -> None:
+    sent: list[int] = []
+    table: list[int] = []
+
+    @cluster.app.task("plain")
+    def plain(ctx: Context) -> None:
+        with transaction(table) as rows:
+            for mail in remaining_mails(ctx, progress):
+                if ctx.cancelled:
+                    time.sleep(3)
+                    return
+                sent.append(mail)
+                time.sleep(40 if mail == 1 else 1)
+                rows.append(mail)
+
+    @cluster.app.task("async")
+    async def coroutine(ctx: Context) -> None:
+        with transaction(table) as rows:
+            for mail in remaining_mails(ctx, progress):
+                if ctx.stop_reason:
+                    await asyncio.sleep(3)
+                    return
+                await send(sent, mail, 40 if mail == 1 else 1)
+                rows.append(mail)
+
+    @cluster.app.task("listening")
+    async def listening(ctx: Context) -> None:
+        stop = asyncio.create_task(ctx.wait_cancelled())
+        with transaction(table) as rows:
+            for mail in remaining_mails(ctx, progress):
+                await asyncio.wait([stop], timeout=1.5)
+                if stop.done():
+                    return
+                await send(sent, mail, 40 if mail == 1 else 1)
+                rows.append(mail)
+        stop.cancel()
+
+    assert await deploy(cluster, await cluster.app.submit(kind), sent) == (2, 2)
+    assert table == sent == MAILS
+
+
+@simulation()
+async def test_a_job_that_never_checks_for_its_stop_is_interrupted(
+    cluster: ObservedCluster,
+) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def newsletter(ctx: Context) -> None:
+        for mail in remaining_mails(ctx, "checkpoint"):
+            await send(sent, mail, 0.9)
+
+    assert await deploy(cluster, await newsletter.submit(), sent) == (6, 2)
+
+
+@simulation()
+async def test_a_job_that_checks_for_its_stop_no_more_completes(cluster: ObservedCluster) -> None:
+    sent: list[int] = []
+
+    @cluster.app.task()
+    async def newsletter(ctx: Context) -> None:
+        if ctx.cancelled:
+            return
+        for mail in remaining_mails(ctx, "checkpoint"):
+            await send(sent, mail)
+
+    assert await deploy(cluster, await newsletter.submit(), sent) == (40, 1)
+
+
+@pytest.mark.parametrize("limit", ["grace period", "timeout", "stranded wait"])
+@simulation()
+async def test_a_job_that_sees_its_stop_and_does_not_end_is_interrupted_later(
+    cluster: ObservedCluster, limit: str
+) -> None:
+    sent: list[int] = []
+    ends: list[int] = []
+
+    @cluster.app.task()
+    async def report() -> None: ...
+
+    @cluster.app.task(timeout=30 if limit == "timeout" else 600)
+    async def newsletter(ctx: Context) -> None:
+        ctx.checkpoint(0)
+        while not ctx.cancelled:
+            await send(sent, 0)
+        try:
+            if limit == "stranded wait":
+                await asyncio.sleep(22)
+                await (await report.submit()).result()
+            await asyncio.Event().wait()
+        finally:
+            ends.append(round(time.monotonic() - began))
+
+    worker = await cluster.start_worker(grace=30 if limit == "grace period" else None)
+    began = time.monotonic()
+    job = await newsletter.submit()
+    await cluster.until(lambda: sent)
+    worker.stop()
+    await worker.task
+    assert 28 <= ends[0] <= 35
+    assert await job.status() == "pending"
 
 
 @pytest.mark.parametrize("case", OPTIONS)
@@ -320,6 +451,24 @@ def checkpoints(ctx: Context) -> None:
 
 app.task("process_checkpoints", kind="process")(checkpoints.function)
 
+def at_once(ctx: Context) -> None:
+    rows = []
+    for mail in range(ctx.last_checkpoint or 0, 40):
+        if ctx.cancelled:
+            break
+        if mail == 0:
+            send(ctx.name, "begins", 0)
+        if mail == 1:
+            time.sleep(12)
+        rows.append(mail)
+        ctx.checkpoint(mail + 1)
+    time.sleep(3 if ctx.attempt == 1 else 0)
+    for mail in rows:
+        send(ctx.name, mail, 0)
+
+app.task("at_once")(at_once)
+app.task("process_at_once", kind="process")(at_once)
+
 def items(ctx: Context) -> None:
     with ctx.step("send") as step:
         for mail in step.rest(range(40)):
@@ -416,7 +565,9 @@ async def default_worker(url: str, folder: Path) -> AsyncIterator[Process]:
 @pytest.mark.counts_work
 async def test_a_platform_kills_a_default_worker_30_seconds_after_sigterm(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(APP)
+    imports = [f"{kind}at_once" for kind in KINDS]
     resuming = [kind + task for kind in KINDS for task in ("checkpoints", "steps", "items")]
+    resuming += imports
     parents = [f"{kind}parent" for kind in KINDS]
     async with local_node() as url, Client(url) as client:
         tasks = ("mails", *resuming, *parents, "endless", "once")
@@ -435,6 +586,7 @@ async def test_a_platform_kills_a_default_worker_30_seconds_after_sigterm(tmp_pa
     assert {each.status for each in ends.values()} == {"completed"}
     expected = [f"mails:{mail}" for mail in range(12)]
     expected += [f"{task}:{mail}" for task in resuming for mail in MAILS]
+    expected += [f"{task}:begins" for task in imports]
     expected += [f"{task}:begins" for task in parents] * 2
     expected += [f"child:{len(task)}" for task in parents]
     assert effects(tmp_path) == Counter([*expected, "once:begins", *["endless:begins"] * 2])
