@@ -68,7 +68,8 @@ async def test_a_cluster_reports_a_full_disk_and_recovers_with_space(small_disk:
 
         await cluster.until(refused, "the disks to be full", 60)
         assert all(node.is_running for node in cluster.nodes)
-        if "enlarge the volume" in refusal["detail"]:  # The account has noticed before the journal.
+        is_by_account = "enlarge the volume" in refusal["detail"]  # It noticed before the journal.
+        if is_by_account and "no majority" not in refusal["detail"]:  # The leader's own disk.
             assert "jobs: " in refusal["detail"]
         else:
             # The leader names the full nodes. Once it has stepped down, a node names only itself.

@@ -349,7 +349,8 @@ async def test_the_command_line_says_that_steps_run_again(
 
     async def order(address: str, ctx: Context, gift: bool = False) -> None:
         await ctx.run("charge", charged.append, address)
-        assert address == "home"
+        if address != "home":
+            raise NonRetryable("no such address")
 
     async def replay(address: str, *flags: str) -> str:
         words = ["dlq", "replay", job.id, "--merge", f'{{"address": "{address}"}}', *flags]
