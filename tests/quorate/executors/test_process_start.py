@@ -88,7 +88,7 @@ except ImportError:
 else:
     apport_python_hook.install()
 """
-needs_root = pytest.mark.skipif(os.getuid() != 0, reason="only root can change its identity")
+needs_root = pytest.mark.skipif(os.getuid() != 0, reason="needs root, to change its identity")
 
 
 def run_pool(folder: Path, files: dict[str, str], change: str = "", **variables: str) -> Any:
