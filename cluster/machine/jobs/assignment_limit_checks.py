@@ -80,7 +80,7 @@ class Exemptions(NamedTuple):
     * `from_rates`: it resumes, which is no start.
     * `from_breakers`: it only runs undos or clean-up.
     * `from_retained`: it is one of the `LockHolders`. It also passes the places that others retain,
-      which it can meet only after a change of limits. So two holders never wait for each other.
+      which it can meet after a stall or a change of limits. So no two holders wait for each other.
     """
 
     from_rates: bool = False
@@ -163,8 +163,29 @@ def _retained_places(tables: Tables, checks: list[LimitCheck]) -> list[LimitChec
     return [
         LimitCheck(Limit(*subject, concurrency=1), retained_subject(subject), running=1)
         for limit, subject, running, _ in checks
-        if limit.concurrency == 1 and not running and subject in tables.lock_holders.by_place
+        if limit.concurrency == 1 and not running and place_holders(tables, subject)
     ]
+
+
+def place_holders(tables: Tables, place: LimitSubject) -> list[int]:
+    """Return the functions that keep other jobs out of this limit's only place."""
+    job_ids = sorted(tables.lock_holders.by_place.get(place, ()))
+    if place.kind == "key":
+        return job_ids
+    return [job_id for job_id in job_ids if not _is_stalled(tables, job_id, place)]
+
+
+def _is_stalled(tables: Tables, job_id: int, place: LimitSubject) -> bool:
+    """Return whether a function waits indefinitely for something that need not hold back the other
+    jobs of its task, queue or tenant. One bad record or dead host must not block them all."""
+    job = tables.jobs[job_id]
+    lane = job.spec_row.lane
+    if job_id in tables.functions.declarations.diverged or tables.controls.holds(lane):
+        return True
+    checks = key_limit_checks(tables, tables.declared_limits.asks_of(job))
+    if place.kind != "task":
+        checks += _task_checks(tables, lane)
+    return any(check.limit.paused_ms or check.subject.kind == "breaker" for check in checks)
 
 
 def _probe_demands(tables: Tables, subject: LimitSubject) -> list[LimitCheck]:

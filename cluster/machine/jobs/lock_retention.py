@@ -3,7 +3,8 @@
 A replay continues with the results of earlier steps. If another job had the lock in between, those
 results may be out of date, and an update is lost. So once a function has completed a step or call
 under a lock, a semaphore or a concurrency limit of 1, it retains them until the job ends. Only a
-wait that its own code asks for releases them earlier.
+wait that its own code asks for releases them earlier. While the function is stalled, other jobs may
+use the place of its task or queue: see `place_holders`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ from cluster.machine.jobs.assignment_limit_checks import (
     LimitCheck,
     exemptions_of,
     job_limit_checks,
+    place_holders,
 )
 from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
@@ -54,7 +55,7 @@ def has_concurrency_limit(state: State, view: JobView) -> bool:
 def retaining_jobs(state: State, check: LimitCheck) -> list[int]:
     """Return the functions that retain the place for which this check of the kind "retained"
     stands."""
-    return sorted(state.tables.lock_holders.by_place[check.limit.subject])
+    return place_holders(state.tables, check.limit.subject)
 
 
 def blocking_limits(state: State, view: JobView, now_ms: int) -> list[LimitCheck]:

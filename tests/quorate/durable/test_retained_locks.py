@@ -166,8 +166,8 @@ async def test_a_timeout_during_a_step_loses_no_update(guard: str) -> None:
     assert account.balance == 3
 
 
-@each_guard
-async def test_a_retry_of_the_job_loses_no_update(guard: str) -> None:
+@pytest.mark.parametrize("guard", ["lock", "key"])
+async def test_a_stop_between_steps_loses_no_update(guard: str) -> None:
     class FailsBetweenSteps(Account):
         def function(self) -> Any:
             async def deposit(ctx: Context, number: int) -> None:
@@ -413,6 +413,97 @@ async def test_raising_the_limit_lets_other_jobs_start(guard: str) -> None:
             await account.app.client.limits.set("account", concurrency=2)
         await world.run(2)
         assert len(world.jobs) == 2
+
+
+class Deliveries:
+    """Deliveries that run one at a time. The host "dead" refuses the second step, and the host
+    "bad" stops the function between its steps."""
+
+    def __init__(self, limit: str, **options: Any) -> None:
+        self.app = Scheduler(name="mail")
+        self.posted: list[str] = []
+        self._limit = limit
+
+        async def deliver(ctx: Context, host: str) -> None:
+            await ctx.run("render", str, host)
+            if host == "bad":
+                raise KeyError(host)
+            await ctx.run("post", self.post, host)
+
+        async def notify() -> None:
+            self.posted.append("notice")
+
+        concurrency = 1 if limit == "task" else None
+        self.deliver = self.app.task("deliver", concurrency=concurrency, **options)(deliver)
+        self.notify = self.app.task("notify")(notify)
+
+    async def post(self, host: str) -> None:
+        if host == "dead":
+            raise Refused(retry_after=3_600)
+        self.posted.append(host)
+
+    @asynccontextmanager
+    async def behind(self, host: str) -> AsyncIterator[World]:
+        """Yields when a delivery to a healthy host has been submitted after one to `host`."""
+        async with simulated(self.app, nodes=1, workers=1) as world:
+            if self._limit == "queue":
+                await self.app.client.queues.change("default", concurrency=1)
+            for each in (host, "healthy"):
+                await self.deliver.submit(each, keys={"host": each})
+                await world.run(5)
+            yield world
+            check_state(world)
+
+
+task_and_queue = pytest.mark.parametrize("limit", ["task", "queue"])
+
+
+@task_and_queue
+async def test_a_stopped_function_does_not_block_its_task_or_queue(limit: str) -> None:
+    deliveries = Deliveries(limit)
+    async with deliveries.behind("bad"):
+        assert deliveries.posted == ["healthy"]
+
+
+@task_and_queue
+async def test_the_open_breaker_of_a_key_blocks_no_other_value(limit: str) -> None:
+    deliveries = Deliveries(limit)
+    deliveries.app.limit("host", breaker=1)
+    async with deliveries.behind("dead"):
+        assert deliveries.posted == ["healthy"]
+
+
+@task_and_queue
+async def test_a_later_pause_of_a_key_blocks_no_other_value(limit: str) -> None:
+    deliveries = Deliveries(limit)
+    async with deliveries.behind("dead") as world:
+        assert not deliveries.posted
+        await deliveries.app.client.limits.pause("host", "dead")
+        await world.run(2)
+        assert deliveries.posted == ["healthy"]
+
+
+async def test_a_breaker_that_another_task_opens_blocks_no_other_value() -> None:
+    deliveries = Deliveries("task")
+    ping = deliveries.app.task("ping")(deliveries.post)
+    deliveries.app.limit("host", breaker=2)
+    async with deliveries.behind("dead") as world:
+        assert not deliveries.posted
+        await ping.submit("dead", keys={"host": "dead"})
+        await world.run(2)
+        assert deliveries.posted == ["healthy"]
+
+
+@pytest.mark.parametrize("obstacle", ["breaker", "pause"])
+async def test_a_blocked_task_does_not_block_its_queue(obstacle: str) -> None:
+    deliveries = Deliveries("queue", breaker=1 if obstacle == "breaker" else 10)
+    async with deliveries.behind("dead") as world:
+        await deliveries.notify.submit()
+        await world.run(2)
+        if obstacle == "pause":
+            await deliveries.app.client.task_names.pause("deliver")
+            await world.run(2)
+        assert deliveries.posted == ["notice"]
 
 
 @pytest.mark.parametrize(("backoff", "balance"), [(0, 3), (100, 1)])

@@ -334,9 +334,16 @@ class BlockedLines:
     # -- what may open a gate --------------------------------------------------------------------
 
     def check_pauses(self) -> None:
+        self._check_retained_places()
         for cause in [each for each in self._closed if each[0] == PAUSE]:
             if self._ready.may_start(*cause[1:]):
                 self._open(cause)
+
+    def _check_retained_places(self) -> None:
+        """A pause or an open breaker may have stalled the holder: see `place_holders`."""
+        for cause, (_, subject, _) in self._lane_limits.items():
+            if subject.kind == "retained":
+                self._to_check[cause] = None
 
     def note_limit(self, limit: Limit) -> None:
         """Note that a limit was set or removed."""
@@ -351,6 +358,8 @@ class BlockedLines:
         """Note that these limits may have capacity again."""
         for usage in [each for each in usages if each.is_awaited] if self._closed else ():
             subject = usage if isinstance(usage, LimitSubject) else usage.subject
+            if subject.kind == "breaker":
+                self._check_retained_places()
             if subject is usage and (BUDGET, *subject) in self._closed:
                 self._to_check[BUDGET, *subject] = None
             if subject.kind != "key" or (RESUMING, *subject) in self._closed:
