@@ -4,6 +4,8 @@ key, and so does a failure without effects."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
@@ -15,12 +17,14 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     keep_until_expiry,
 )
 from cluster.machine.state import State
+from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import RUNNING, Workflow
 
 RESULTS_MAX = 100
 TTL_MS = 86_400_000  # for workflows submitted below level 9
-# From level 18 on, a key's results begin with this mark and the workflow's name. No step id has it.
+# From level 18 on, a key's results begin with this mark and the `full_name`. No step id has it.
 NAME_MARK = "\n"
+GENERIC_NAMES = ("chain", "group")  # of the runs of `app.chain` and `app.group`
 
 
 def stored_key(key: str) -> str:
@@ -51,8 +55,17 @@ def taken_by(state: State, key: str) -> int:
     return 0 if is_free else holder_id
 
 
+def full_name(name: str, plans: Iterable[StepPlan]) -> str:
+    """Return the name that tells a workflow from others. All chains have one name, and so do all
+    groups, so their full names list their tasks."""
+    if name not in GENERIC_NAMES:
+        return name
+    tasks = sorted({plan.spec.name for plan in plans if plan.has_job})
+    return f"{name}({', '.join(tasks)})"
+
+
 def name_of_ended(state: State, key: str) -> str:
-    """Return the name of the finished workflow that holds this key, or "" if it is unknown."""
+    """Return the `full_name` of the finished run that holds this key, or "" if it is unknown."""
     record = state.tables.uniques.get(stored_key(key))
     first = record.results[0][0] if record is not None and record.results else ""
     return first.removeprefix(NAME_MARK) if first.startswith(NAME_MARK) else ""
@@ -106,7 +119,7 @@ def start_key_ttl(state: State, flow: Workflow) -> None:
         expires_ms = flow.ended_ms + (flow.key_ttl_ms or TTL_MS)
         results = _results(state, flow)
         if state.level >= LEVEL_18:
-            results = ((NAME_MARK + flow.name, 0), *results)
+            results = ((NAME_MARK + full_name(flow.name, flow.plans), 0), *results)
         record = UniqueRecord(flow.id, expires_ms, flow.state, results)
         keep_until_expiry(state, UNIQUE, stored_key(flow.key), record)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from cluster.machine.applications.assigned_contracts import lane_application
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
-from cluster.machine.workflows.unique_keys import name_of_ended
+from cluster.machine.workflows.unique_keys import full_name, name_of_ended
 from cluster.machine.workflows.views import end_of_key
 from cluster.services.base.errors import ProblemError
 
@@ -26,18 +26,17 @@ def require_same_workflow(state: State, command: SubmitWorkflow, holder_id: int)
 
 
 def _difference(state: State, command: SubmitWorkflow, holder_id: int) -> str:
-    """A new release may change a workflow's steps, so only steps with nothing in common differ.
-    Steps must be compared because all chains have one name, and two applications may have one."""
+    """A new release may change a workflow's steps, so they count only if the name is unknown."""
     flow = state.tables.workflows.by_id.get(holder_id)
-    name = name_of_ended(state, command.key) if flow is None else flow.name
-    if name not in ("", command.name):
+    name = name_of_ended(state, command.key) if flow is None else full_name(flow.name, flow.plans)
+    if name not in ("", full_name(command.name, command.steps)):
         return f"of the workflow {name}"
-    if flow is None:  # It was pruned.
+    if flow is None and name:  # It was pruned.
+        return ""
+    if flow is None:  # It has ended below level 18.
         final_steps = {step_id for step_id, _ in end_of_key(state, command.key)[1]}
         step_ids = {plan.id for plan in command.steps}
         return "with other final steps" if _differ(final_steps, step_ids) else ""
-    if _differ(_tasks(flow.plans), _tasks(command.steps)):
-        return "with other tasks"
     if _differ(_applications(state, flow.plans), _applications(state, command.steps)):
         return "of another application"
     return ""
@@ -45,10 +44,6 @@ def _difference(state: State, command: SubmitWorkflow, holder_id: int) -> str:
 
 def _differ(held: set[str], submitted: set[str]) -> bool:
     return bool(held and submitted) and held.isdisjoint(submitted)
-
-
-def _tasks(plans: Iterable[StepPlan]) -> set[str]:
-    return {plan.spec.name for plan in plans if plan.has_job}
 
 
 def _applications(state: State, plans: Iterable[StepPlan]) -> set[str]:

@@ -31,19 +31,47 @@ def prune(api: Api, run_id: str) -> None:
 
 
 @pytest.mark.parametrize("stage", ["running", "completed", "pruned"])
-@pytest.mark.parametrize(("name", "task"), [("refund", "charge"), ("checkout", "refund")])
-async def test_the_key_of_another_workflow_is_refused(
-    api: Api, stage: str, name: str, task: str
-) -> None:
+async def test_the_key_of_another_workflow_is_refused(api: Api, stage: str) -> None:
     run_id = await (checkout(api) if stage == "running" else checkout(api, output="charged"))
     if stage == "pruned":
         prune(api, run_id)
-    refusal = await submit(api, name, task)
+    refusal = await submit(api, "refund")
     assert refusal.status == 409
     assert f"Run {run_id} " in refusal.json["detail"]
     repeat = await submit(api, "checkout")
     assert (repeat.status, repeat.json["id"]) == (200, run_id)
     assert [step["id"] for step in repeat.json["steps"]] == ["charge"]
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+async def test_a_workflow_with_renamed_steps_keeps_its_keys(api: Api, is_pruned: bool) -> None:
+    run_id = await checkout(api, output="charged")
+    if is_pruned:
+        prune(api, run_id)
+    repeat = await submit(api, "checkout", "charge_card")
+    assert (repeat.status, repeat.json["id"]) == (200, run_id)
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+@pytest.mark.parametrize("name", ["chain", "group"])
+async def test_a_chain_or_group_is_known_by_all_its_tasks(
+    api: Api, name: str, is_pruned: bool
+) -> None:
+    async def submit_tasks(*tasks: str) -> Any:
+        steps = [{"id": str(n), "name": task} for n, task in enumerate(tasks, 1)]
+        return await api("POST", "/v1/workflows", {"name": name, "key": "7", "steps": steps})
+
+    await api.worker(tasks=["load", "bill"])
+    run_id = (await submit_tasks("load", "bill")).json["id"]
+    for task in ("load", "bill"):
+        await end(api, task, output=1)
+    if is_pruned:
+        prune(api, run_id)
+    for tasks in (["load", "refund"], ["load"], ["load", "bill", "refund"]):
+        refusal = await submit_tasks(*tasks)
+        assert refusal.status == 409
+        assert f"{name}(bill, load)" in refusal.json["detail"]
+    assert (await submit_tasks("load", "bill")).json["id"] == run_id
 
 
 async def test_a_pruned_run_of_an_earlier_release_is_known_by_its_final_steps(api: Api) -> None:
