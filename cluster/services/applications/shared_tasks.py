@@ -3,8 +3,9 @@
 A submitted job names its task and queue, but not its application. Two applications of one tenant
 *share* a task if one declares it in a queue that the other declares it in too, or serves.
 
-A version that begins to share a task is refused, unless a deploy accepts that. Sharing that already
-exists refuses no worker, because a restart must not become an outage. It stops deploys instead.
+A version with which two applications begin to share is refused, unless a deploy accepts that. If
+they already share any task, no worker is refused, because a restart must not become an outage.
+Their deploys stop instead.
 """
 
 from __future__ import annotations
@@ -41,12 +42,12 @@ def require_accepted_sharing(state: State, version: Version, accepted: Collectio
 
 
 def require_no_new_sharing(state: State, version: Version, accepted: Collection[str]) -> None:
-    """Raises ProblemError if the version shares a task that its application does not share yet."""
+    """Raises ProblemError if the version would make two applications share their first task."""
     name = version.application
     shared = _shared_tasks(state, name, [version])
     if shared and (row := state.tables.applications.find(name)) is not None:
         known = _shared_tasks(state, name, _versions_in_force(state, row))
-        shared = {other: tasks - known.get(other, set()) for other, tasks in shared.items()}
+        shared = {other: tasks for other, tasks in shared.items() if other not in known}
     _require_none(_findings(shared, accepted))
 
 
@@ -90,7 +91,7 @@ def _takes_jobs(taker: Version, owner: Version, task: str) -> bool:
 
 
 def _findings(shared: SharedTasks, accepted: Collection[str]) -> list[FindingView]:
-    findings = (_finding(without_tenant(name), tasks) for name, tasks in shared.items() if tasks)
+    findings = (_finding(without_tenant(name), tasks) for name, tasks in shared.items())
     return [each for each in findings if each.id not in accepted]
 
 

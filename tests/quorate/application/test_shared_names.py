@@ -195,3 +195,19 @@ async def test_applications_that_shared_a_task_before_the_upgrade_restart_with_a
         await site.start(with_confirm(site, name), release="next")
         assert f"{other} also has confirm" in caplog.text
     await site.start(with_confirm(site, "billing", queue="billing"), queues=["billing"])
+
+
+async def test_applications_that_share_a_task_still_start_when_they_share_another(
+    site: Site, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as earlier:
+        earlier.setattr(deploying, "require_no_new_sharing", lambda *arguments: None)
+        for name in NAMES:
+            await site.stop(await site.start(with_confirm(site, name)))
+    for name in NAMES:
+        app = with_confirm(site, name)
+        site.task(app, "notify", name)
+        await site.start(app)
+    assert "shop also has confirm, notify" in caplog.text
+    with pytest.raises(WorkerRefused, match="also has confirm"):
+        await site.start(with_confirm(site, "third"))
