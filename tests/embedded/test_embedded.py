@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from quorate import Scheduler, Unavailable, embedded
+from quorate.application.lifecycle_hooks import HookFailed
+from quorate.errors import WorkerRefused
 from quorate.node import Settings, SettingsError
 from quorate.testing import free_port
 
@@ -23,8 +25,8 @@ def no_disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
 
 
-def application() -> Scheduler:
-    app = Scheduler(name="shop")
+def application(name: str = "shop") -> Scheduler:
+    app = Scheduler(name=name)
 
     @app.task()
     async def double(number: int) -> int:
@@ -44,6 +46,32 @@ async def test_a_restarted_host_keeps_its_jobs_and_addresses(tmp_path: Path) -> 
     async with embedded(app, data=tmp_path / "jobs") as second:
         assert second.url == first.url
         assert await app.handle(job.id).result(30) == 8
+
+
+async def test_a_renamed_application_is_refused_with_a_step_that_works(tmp_path: Path) -> None:
+    async with embedded(application(), data=tmp_path) as first:
+        assert await (await first.app.submit("double", 4)).result(30) == 8
+    app = application("store")
+    with pytest.raises(WorkerRefused, match=r"shop also has double.*worker=False"):
+        async with embedded(app, data=tmp_path):
+            pass
+    async with embedded(app, data=tmp_path, worker=False):
+        await app.client.apps.delete("shop")
+    async with embedded(app, data=tmp_path):
+        assert await (await app.submit("double", 4)).result(30) == 8
+
+
+async def test_a_failed_start_hook_raises_and_stops_the_node(tmp_path: Path) -> None:
+    app = application()
+
+    @app.hooks.worker_start
+    def connect() -> None:
+        raise ConnectionError("no database")
+
+    host = embedded(app, data=tmp_path)
+    with pytest.raises(HookFailed, match="no database"):
+        await host.__aenter__()
+    assert host.node is None
 
 
 async def test_the_first_request_may_submit_a_workflow(tmp_path: Path) -> None:

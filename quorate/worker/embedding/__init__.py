@@ -37,6 +37,12 @@ log = logging.getLogger("quorate.embedded")
 CERTIFICATE_CHECK_SECONDS = 5.0
 KEY_CHECK_SECONDS = 0.5
 KEY_RETRY_SECONDS = 30.0  # for an unchanged key; each try runs the worker's hooks
+WORKER_WAIT_SECONDS = 5.0  # how long a worker that waits for a leader may hold up the service
+WORKER_CHECK_SECONDS = 0.01
+REFUSAL_ADVICE = (
+    "To change the embedded cluster, enter `embedded` with worker=False, and use the application's "
+    'client there. For example, `quorate apps delete NAME` is `app.client_sync.apps.delete("NAME")`'
+)
 
 
 class Embedded:
@@ -71,6 +77,7 @@ class Embedded:
         self._thread: LoopThread | None = None
         self._parts = contextlib.AsyncExitStack()
         self._worker_task: asyncio.Task[None] | None = None
+        self._worker_error: Exception | None = None  # why the worker has stopped for good
         self._failures: dict[str, str | None] = {}  # The current failure of each part.
         self._failures_lock = ProcessLock()  # The node may have its own thread.
         self._replaced_clients: list[Client] = []
@@ -155,8 +162,8 @@ class Embedded:
     # -- lifecycle -------------------------------------------------------------------------------
 
     async def _open(self) -> None:
-        """Starts or joins the node, and starts the worker. Raises NodeStartError or
-        SettingsError."""
+        """Starts or joins the node, and starts the worker. Raises NodeStartError,
+        SettingsError, or the error with which the worker has failed to start."""
         self._end_future = concurrent.futures.Future()
         self._failures = {"node": None, "certificate": None, "worker": None}
         self.failure = None
@@ -170,6 +177,7 @@ class Embedded:
             parts.push_async_callback(
                 _cancel, asyncio.create_task(self._follow(supervisor, changed))
             )
+            await self._require_started_worker()
             self._parts = parts.pop_all()
 
     async def _close(self) -> None:
@@ -275,10 +283,24 @@ class Embedded:
     def _start_worker(self) -> None:
         if self._worker_options is not None:
             self.worker = self._new_worker()
+            self._worker_error = None
             self._report("worker", None)
             self._worker_task = asyncio.get_running_loop().create_task(
                 self._run_worker(self.worker)
             )
+
+    async def _require_started_worker(self) -> None:
+        """Raises the error of a worker that cannot start. The wait is bounded, because a cluster
+        may get its leader only after the other services have started."""
+        for _ in range(round(WORKER_WAIT_SECONDS / WORKER_CHECK_SECONDS)):
+            if self.worker is None or self.worker.registered.is_set() or self.failure is not None:
+                break
+            await asyncio.sleep(WORKER_CHECK_SECONDS)
+        error = self._worker_error
+        if isinstance(error, WorkerRefused):
+            raise WorkerRefused(f"{error}. {REFUSAL_ADVICE}", code=error.code) from error
+        if error is not None:
+            raise error
 
     def _new_worker(self) -> Worker:
         assert self._worker_options is not None
@@ -308,6 +330,7 @@ class Embedded:
         except ResultsUndelivered as undelivered:  # the whole service may be stopping
             log.warning("%s", undelivered)
         except Exception as error:
+            self._worker_error = error
             self._worker_failed(error)
 
     def _worker_failed(self, error: Exception) -> None:
