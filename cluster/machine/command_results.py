@@ -71,7 +71,8 @@ DONE = Done()
 class Submitted(Struct, array_like=True, frozen=True, gc=False):
     """The result of a submission: `count` jobs were created with ids from `first` on. If `ids` is
     set, it has the id for each submitted job, or 0 for a refused one. A negative id is a refusal
-    too, and names the dead letter that keeps the job's unique key."""
+    too, and names the dead letter that keeps the job's unique key. The API refuses stuck jobs in
+    the same way."""
 
     first: int
     count: int

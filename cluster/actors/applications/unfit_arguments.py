@@ -45,6 +45,12 @@ def refusing_versions(state: State, job: Job | None) -> set[str]:
     return {worker.version for each in refusals if (worker := workers.find(each.worker_id))}
 
 
+def has_worker_to_try(state: State, job: Job) -> bool:
+    """Return whether a version that the job does not avoid has a worker for it."""
+    live = frozenset(state.tables.workers.labels.values(VERSION_LABEL))
+    return _may_try(state, live, job.spec_row.spec, job)
+
+
 class _TaskFacts(Struct, frozen=True):
     """What the stored versions say about the jobs with one task and contract on one version."""
 

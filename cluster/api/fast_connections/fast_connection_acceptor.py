@@ -372,7 +372,7 @@ class Acceptor:
             job_id = submitted_ids(result)[0]
             self._routes.finish_message(principal, job_id, reply, self._error_response)
         elif result.ids is not None:
-            status, body = unique_keys_response(result)
+            status, body = unique_keys_response(self._raft.state, result)
             reply(http_response(status, JSON_HEADERS, self._common_headers(), body))
         else:
             headers, body = accepted_response(result, head.is_minimal)
@@ -393,7 +393,7 @@ class Acceptor:
         elif result.count and (view := views.job(self._raft.state, result.first)):
             reply(self._render(b"201 Created", view))
         elif (job_id := submitted_ids(result)[0]) < 1:
-            reply(self._problem(unique_conflict(job_id)))
+            reply(self._problem(unique_conflict(self._raft.state, job_id)))
         else:
             task = asyncio.create_task(self._respond_after_lookup(principal, head, reply, result))
             self._history_lookups.add(task)

@@ -9,6 +9,7 @@ from cluster.api.http.endpoint_framework import respond
 from cluster.api.http.idempotency import REPLAYED
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Submitted
+from cluster.machine.state import State
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.batches import GroupedBatch
@@ -39,11 +40,13 @@ def accepted_response(result: Submitted, minimal: bool) -> tuple[dict[str, str],
     return headers, encode_json(_minimal_answer(result, []))
 
 
-def unique_keys_response(result: Submitted) -> tuple[int, bytes]:
+def unique_keys_response(state: State, result: Submitted) -> tuple[int, bytes]:
     """Returns the status and body of the response for an array of valid jobs with unique keys."""
     ids = submitted_ids(result)
     positions = range(len(ids))
-    errors = [_batch_error(at, unique_conflict(ids[at]), "") for at in positions if ids[at] < 1]
+    errors = [
+        _batch_error(at, unique_conflict(state, ids[at]), "") for at in positions if ids[at] < 1
+    ]
     existing = _duplicate_positions(positions, result)
     body = BatchAnswer(_id_texts(positions, result, len(ids)), errors, existing)
     return 207 if errors else 201, encode_json(body)
@@ -65,7 +68,7 @@ def detailed_response(
     if result.ids is not None:
         for position, job_id in zip(grouped.accepted, result.ids, strict=True):
             if job_id < 1:
-                problems[position] = unique_conflict(job_id)
+                problems[position] = unique_conflict(node.raft.state, job_id)
     errors: list[BatchError] = []
     for index, problem in sorted(problems.items()):
         if index % ERRORS_AT_ONCE == 0:

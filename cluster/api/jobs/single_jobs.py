@@ -96,7 +96,7 @@ async def submission_response(
     the unique key. A repeated request gets the same status as the original."""
     job_id = submitted_ids(result)[0]
     if job_id < 1:
-        raise unique_conflict(job_id)
+        raise unique_conflict(node.raft.state, job_id)
     headers = {"Location": f"{prefix}/{job_id}"}
     if result.replayed:
         headers.update(REPLAYED)

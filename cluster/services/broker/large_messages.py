@@ -23,6 +23,6 @@ async def submit_message(node: NodeParts, request: JobRequest, read_key: KeyRead
     limits = replace(settings, payload_max_bytes=settings.message_max_bytes)
     job_id = submitted_ids(await submit_one_job(node, request, read_key, limits))[0]
     if job_id < 1:
-        raise unique_conflict(job_id)
+        raise unique_conflict(node.raft.state, job_id)
     if request.delay_seconds:
         await cancel_if_revoked(node, job_id)

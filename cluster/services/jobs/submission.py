@@ -31,6 +31,7 @@ from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, numb
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.jobs.storage.bulk_request_costs import are_cheap_to_cancel
+from cluster.machine.state import State
 from cluster.services.access.key_namespaces import earlier_request_key
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
@@ -44,6 +45,7 @@ from cluster.services.jobs.job_dependencies import submit_linked
 from cluster.services.jobs.keys_in_shared_queues import separated_jobs, tagged_groups
 from cluster.services.jobs.moving_keys import require_staying_keys
 from cluster.services.jobs.replayed_submissions import replayed_jobs
+from cluster.services.jobs.stuck_key_holders import refusing_stuck_holders, stuck_holder_text
 from cluster.services.jobs.submitting_job import with_parents
 from cluster.services.jobs.unique_key_scoping import scope_unique_keys
 from quorate.wire.jobs import JobRequest
@@ -236,6 +238,8 @@ async def _create(
     if isinstance(result, Rejected):
         raise problem_from_rejection(result)
     assert isinstance(result, Submitted)
+    if result.ids is not None and len(result.ids) > result.count:  # Some keys were taken.
+        return refusing_stuck_holders(node.raft.state, groups, result)
     return result
 
 
@@ -301,12 +305,14 @@ def submitted_ids(result: Submitted) -> Sequence[int]:
     return range(result.first, result.first + result.count)
 
 
-def unique_conflict(refused_id: int) -> ProblemError:
+def unique_conflict(state: State, refused_id: int) -> ProblemError:
     """Returns the problem for an id of `submitted_ids` that is below 1."""
     detail = (
         "this unique_key is taken, by a live job or by one that ended within its unique_ttl_seconds"
     )
-    if dead_id := -refused_id:
+    if (stuck := state.tables.jobs.get(-refused_id)) is not None:
+        detail = stuck_holder_text(stuck)
+    elif dead_id := -refused_id:
         detail = (
             f"Job {dead_id} has failed and keeps this unique key, because it may have had effects "
             f"that a new job would repeat. Continue it with `quorate jobs retry {dead_id}`. To "

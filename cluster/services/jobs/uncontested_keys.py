@@ -14,6 +14,7 @@ from cluster.machine.access.views import has_tenants
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE, JobGroup
 from cluster.machine.shards import ShardChanges
 from cluster.services.access.principals import Principal
+from cluster.services.jobs.stuck_key_holders import has_stuck_holder
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, stored_key
 
 
@@ -38,10 +39,13 @@ def uncontested_keys(
     if table.has_any(keys):
         return None
     if "." in queue and node.data_keys.owner_of(queue) != NO_TENANT:
+        is_held = not table.plain.keys().isdisjoint(scoped)
+        if is_held and has_stuck_holder(state, scoped):
+            return None
         return None if table.has_any(wide) else scoped
     if state.tables.applications.by_name and node.registry.code_fit.is_shared_name(group.spec.name):
         return None
     is_held = not table.plain.keys().isdisjoint(wide)
-    if is_held and (has_tenants(state) or node.data_keys.is_on):
+    if is_held and (has_tenants(state) or node.data_keys.is_on or has_stuck_holder(state, wide)):
         return None
     return None if table.has_any(scoped) else wide
