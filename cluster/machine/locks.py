@@ -63,6 +63,11 @@ class Holder(Struct, array_like=True, frozen=True, gc=False):
     since_ms: Ms
     places: Count = 1
 
+    @property
+    def job_id(self) -> int:
+        """The job that got the lock with its assignment, or 0 if the holder has a lease."""
+        return 0 if self.ttl_ms else int(self.owner.removeprefix("job "))
+
 
 class Lock(Struct, array_like=True, frozen=True, gc=False):
     """A lock with `size` places. `holders` are in order of arrival. `queue` is empty unless all

@@ -173,8 +173,10 @@ async def _propose_as_holder(node: NodeParts, command: RenewLock | ReleaseLock) 
     if result is Rejected.IN_USE:
         raise ProblemError(
             "lock_lost",
-            f"{command.owner} holds the lock while it runs, so the lock cannot be renewed or "
-            "released by request: cancel that job to free the lock",
+            f"{command.owner} holds the lock as a job, so the lock cannot be renewed or "
+            "released by request: cancel that job to free the lock. If the job is a durable "
+            "function that has stopped or is paused, cancel it with `--no-clean-up` "
+            "(`clean_up=False`), which skips its undos",
         )
     if isinstance(result, Rejected):
         await propose(node, command)

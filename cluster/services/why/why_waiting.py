@@ -137,15 +137,7 @@ def _explain_job(node: NodeParts, view: JobView) -> Why:
 def _not_due_obstacles(node: NodeParts, view: JobView) -> Iterator[Obstacle]:
     until = time_text(view.run_at_ms)
     if view.needs_lock:
-        lock_texts = [
-            f"lock {each.name} is held by {', '.join(holder.owner for holder in each.holders[:5])}"
-            for each in _locks(node, view)
-        ]
-        yield Obstacle(
-            "locks",
-            ", ".join(lock_texts) or "other jobs are ahead of it in line for its locks",
-            "passes",
-        )
+        yield _held_locks(node, view)
     elif view.run_at_ms == lifecycle.BLOCKED_DUE_MS:
         ids = wait_reasons.blocking_job_ids(node.raft.state, view.id)
         ids_text = ", ".join(map(str, ids[:10])) + (" ..." if len(ids) > 10 else "")
@@ -196,6 +188,38 @@ def _token_waits(node: NodeParts, view: JobView) -> Iterator[Obstacle]:
                 f"{rate_text(limit.rate)}: its turn is at {time_text(turn_ms)}"
             )
             yield Obstacle(f"{subject.kind}_limit", text, "passes", time_field(turn_ms))
+
+
+def _held_locks(node: NodeParts, view: JobView) -> Obstacle:
+    locks = _locks(node, view)
+    text = ", ".join(
+        f"lock {each.name} is held by {', '.join(holder.owner for holder in each.holders[:5])}"
+        for each in locks
+    )
+    for lock in locks:
+        stalls = [_stall_text(node, view, holder.job_id) for holder in lock.holders]
+        if stalls and all(stalls):
+            return Obstacle("locks", f"{text}; {stalls[0]}", "operator")
+    return Obstacle("locks", text or "other jobs are ahead of it in line for its locks", "passes")
+
+
+def _stall_text(node: NodeParts, view: JobView, holder_id: int) -> str:
+    """Says what an operator must do about a function that retains what the job `view` needs.
+    Returns "" if the holder continues by itself."""
+    state = node.raft.state
+    holder = views.job(state, holder_id)
+    if holder is None or holder.state == lifecycle.RUNNING:
+        return ""
+    lane = holder.spec.queue, holder.spec.name
+    has_paused_key = any(each.limit.paused_ms for each in wait_reasons.limits_of(state, holder))
+    if has_diverged(node, holder):
+        advice = "has stopped, so an operator must deploy a fix"
+    elif has_paused_key or any(state.tables.controls.pauses(*lane)):
+        advice = "is paused, so an operator must end that pause"
+    else:
+        return ""
+    label = job_label(view, holder.spec.queue, holder_id)
+    return f"{label} {advice}, or cancel that job with `--no-clean-up`, which skips its undos"
 
 
 def _locks(node: NodeParts, view: JobView) -> list[Lock]:
@@ -294,6 +318,8 @@ def _retained_place(node: NodeParts, view: JobView, gate: str, demand: LimitChec
         f"{job_label(view, holder.spec_row.spec.queue, holder_id)} keeps the place between two of "
         "its steps"
     )
+    if stall := _stall_text(node, view, holder_id):
+        return Obstacle(gate, f"{text}; {stall}", "operator")
     return Obstacle(gate, text, "passes")
 
 

@@ -14,7 +14,7 @@ import pytest
 from cluster.machine import snapshot
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.invariants import check_invariants
-from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext
+from quorate import Conflict, Context, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.testing import local_node, simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from quorate.testing.simulation.time_and_fault_control import World
@@ -534,6 +534,48 @@ async def test_why_names_the_holder(guard: str) -> None:
         assert await account.lock_owners() == [f"job {holder_id}"] * (guard == "lock")
 
 
+@pytest.mark.parametrize("guard", ["lock", "declared key"])
+@pytest.mark.parametrize("cause", ["stopped", "paused"])
+async def test_messages_name_the_step_that_frees_a_stalled_holder(guard: str, cause: str) -> None:
+    class BadRelease(Account):
+        is_broken = False
+
+        def function(self) -> Any:
+            async def deposit(ctx: Context, number: int) -> None:
+                if self.is_broken:
+                    raise KeyError(number)
+                await ctx.with_options(undo=self.write).run("read", self.read)
+                await ctx.run("write", self.write, 1)
+
+            return deposit
+
+    account = BadRelease(guard, [Refused(retry_after=100)])
+    other = account.app.task("other", **GUARDS[guard])(account.read)
+    async with simulated(account.app, nodes=1, workers=1) as world:
+        client = account.app.client
+        holder = await account.deposit.submit(0)
+        await world.run(5)
+        waiting = await other.submit()
+        [obstacle] = (await client.jobs.why(waiting.id)).obstacles
+        assert obstacle.kind == "passes"
+        if cause == "stopped":
+            account.is_broken = True
+        else:
+            await client.task_names.pause("deposit")
+        await client.jobs.cancel(holder.id)
+        await world.run(200)
+
+        [obstacle] = (await client.jobs.why(waiting.id)).obstacles
+        assert obstacle.kind == "operator"
+        assert cause in obstacle.detail
+        assert "--no-clean-up" in obstacle.detail
+        if guard == "lock":
+            with pytest.raises(Conflict, match="--no-clean-up"):
+                await client.locks.release("account", f"job {holder.id}")
+        await client.jobs.cancel(holder.id, clean_up=False)
+        assert await waiting.result(timeout=5) == 0
+
+
 async def test_each_attempt_gets_a_larger_fencing_token() -> None:
     account = Account("lock", [Refused(retry_after=100)] * 2)
     fences = []
@@ -562,3 +604,26 @@ async def test_a_deadlock_through_a_retained_place_is_detected() -> None:
         await report.submit()
         await world.settle("5m")
     assert "Deadlock" in {job.error_type for job in world.jobs}
+
+
+@pytest.mark.parametrize(("wait", "error_type"), [(None, "Deadlock"), (60, "Conflict")])
+async def test_a_cycle_through_a_retained_lock_ends(wait: int | None, error_type: str) -> None:
+    class TakesSecondLock(Account):
+        async def write(self, balance: int) -> None:
+            await super().write(balance)
+            async with self.app.lock("ledger", wait=wait):
+                self.events.append("ledger")
+
+    account = TakesSecondLock("lock", [Refused(retry_after=10)], max_retries=1)
+    audit = account.app.task("audit", locks=["account"])(account.read)
+
+    @account.app.task(locks=["ledger"], max_retries=0)
+    async def report() -> None:
+        await (await audit.submit()).result()
+
+    async with simulated(account.app, nodes=1, workers=1) as world:
+        await account.deposit.submit(0)
+        await world.run(5)
+        await report.submit()
+        await world.settle("5m")
+    assert error_type in {job.error_type for job in world.jobs}
