@@ -11,16 +11,14 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.actors.applications.unfit_arguments import has_worker_to_try
+from cluster.actors.applications.stuck_jobs import is_stuck, last_error_type
+from cluster.machine import views
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_RETURN
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 from cluster.services.access.sending_job import IS_REPLAY
 from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
-from quorate.wire.durable import REPLAY_DIVERGED
 
 
 def refusing_stuck_holders(
@@ -39,38 +37,27 @@ def refusing_stuck_holders(
 
 def has_stuck_holder(state: State, stored_keys: Iterable[str]) -> bool:
     records = filter(None, map(state.tables.uniques.plain.get, stored_keys))
-    return any(_stuck_job(state, record.job_id) for record in records)
+    return any(is_stuck(state, record.job_id) for record in records)
 
 
-def stuck_holder_text(job: Job) -> str:
-    if _last_error(job) == ARGUMENTS_DO_NOT_FIT:
+def stuck_holder_text(job_id: int, error_type: str) -> str:
+    if error_type == ARGUMENTS_DO_NOT_FIT:
         cause = "its arguments do not fit the code of the live workers"
-        repair = f"Correct them with `quorate jobs change {job.id} --payload JSON`"
+        repair = f"Correct them with `quorate jobs change {job_id} --payload JSON`"
     else:
         cause = "the durable function has stopped"
-        repair = f"Deploy a fix for the cause that `quorate why {job.id}` names"
+        repair = f"Deploy a fix for the cause that `quorate why {job_id}` names"
     return (
-        f"Job {job.id} keeps this unique key and cannot run, because {cause}. Nothing was "
-        f"submitted. {repair}, or free the key with `quorate jobs cancel {job.id}`."
+        f"Job {job_id} keeps this unique key and cannot run, because {cause}. Nothing was "
+        f"submitted. {repair}, or free the key with `quorate jobs cancel {job_id}`."
     )
 
 
 def _is_refused(state: State, group: JobGroup, job_id: int) -> bool:
-    if group.on_conflict != ON_CONFLICT_RETURN or (job := _stuck_job(state, job_id)) is None:
+    if group.on_conflict != ON_CONFLICT_RETURN or not is_stuck(state, job_id):
         return False
+    if last_error_type(state, job_id) != ARGUMENTS_DO_NOT_FIT or not group.spec.contract:
+        return True
     # A caller that is deployed before its workers waits for the same code as the job does.
-    contract = group.spec.contract
-    is_from_same_code = bool(contract) and contract == job.spec_row.spec.contract
-    return not (is_from_same_code and _last_error(job) == ARGUMENTS_DO_NOT_FIT)
-
-
-def _stuck_job(state: State, job_id: int) -> Job | None:
-    job = state.tables.jobs.row(job_id)
-    if job is None or not job.attempt or job.state == lifecycle.RUNNING:
-        return None
-    is_handed_back = _last_error(job) in (ARGUMENTS_DO_NOT_FIT, REPLAY_DIVERGED)
-    return job if is_handed_back and not has_worker_to_try(state, job) else None
-
-
-def _last_error(job: Job) -> str:
-    return job.extra.attempts[-1].error_type if job.extra and job.extra.attempts else ""
+    holder = views.job(state, job_id)
+    return holder is not None and holder.spec.contract != group.spec.contract

@@ -9,6 +9,7 @@ from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
+from cluster.actors.applications.stuck_jobs import last_error_type
 from cluster.actors.chore_scheduler import next_slice
 from cluster.actors.errors import NoRoom, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.node_parts import NodeParts
@@ -310,8 +311,8 @@ def unique_conflict(state: State, refused_id: int) -> ProblemError:
     detail = (
         "this unique_key is taken, by a live job or by one that ended within its unique_ttl_seconds"
     )
-    if (stuck := state.tables.jobs.get(-refused_id)) is not None:
-        detail = stuck_holder_text(stuck)
+    if error_type := last_error_type(state, -refused_id):
+        detail = stuck_holder_text(-refused_id, error_type)
     elif dead_id := -refused_id:
         detail = (
             f"Job {dead_id} has failed and keeps this unique key, because it may have had effects "

@@ -1,0 +1,24 @@
+"""Recognizes a job that waits for an operator, because all live code has handed it back."""
+
+from __future__ import annotations
+
+from cluster.actors.applications.unfit_arguments import has_worker_to_try
+from cluster.machine.jobs import lifecycle
+from cluster.machine.state import State
+from quorate.wire.contracts import ARGUMENTS_DO_NOT_FIT
+from quorate.wire.durable import REPLAY_DIVERGED
+
+
+def last_error_type(state: State, job_id: int) -> str:
+    """Return the error type of a live job's last attempt, or "" if there is none."""
+    job = state.tables.jobs.row(job_id)
+    if job is None or job.extra is None or not job.extra.attempts:
+        return ""
+    return job.extra.attempts[-1].error_type
+
+
+def is_stuck(state: State, job_id: int) -> bool:
+    if last_error_type(state, job_id) not in (ARGUMENTS_DO_NOT_FIT, REPLAY_DIVERGED):
+        return False
+    job = state.tables.jobs[job_id]
+    return job.state != lifecycle.RUNNING and not has_worker_to_try(state, job)
