@@ -14,7 +14,9 @@ def last_error_type(state: State, job_id: int) -> str:
     job = state.tables.jobs.row(job_id)
     if job is None or job.extra is None or not job.extra.attempts:
         return ""
-    return job.extra.attempts[-1].error_type
+    last = job.extra.attempts[-1]
+    # An attempt that ends in a suspension adds no record.
+    return last.error_type if last.number == job.attempt else ""
 
 
 def is_stuck(state: State, job_id: int) -> bool:

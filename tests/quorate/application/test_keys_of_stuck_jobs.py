@@ -121,3 +121,26 @@ async def test_a_stopped_function_refuses_submissions_of_its_key(site: Site) -> 
     await asyncio.sleep(2)
     with pytest.raises(Conflict, match=f"has stopped.*quorate why {job.id}"):
         await notify.submit(key="user-1")
+
+
+async def test_a_function_that_a_fix_has_resumed_is_returned_between_workers(site: Site) -> None:
+    async def fetch() -> dict[str, str]:
+        return {}
+
+    def release(is_fixed: bool) -> Any:
+        @site.app().task()
+        async def notify(ctx: Context) -> None:
+            user = await ctx.run("fetch", fetch)
+            await ctx.sleep("rest", 3600 if is_fixed else int(user["pause"]))
+
+        return notify
+
+    broken, fixed = release(is_fixed=False), release(is_fixed=True)
+    worker = await site.start(broken.app, release="1")
+    job = await broken.submit(key="user-1")
+    await asyncio.sleep(2)
+    await site.stop(worker)
+    worker = await site.start(fixed.app, release="2")
+    await asyncio.sleep(60)
+    await site.stop(worker)
+    assert (await fixed.submit(key="user-1")).id == job.id
