@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.machine.applications.assigned_contracts import lane_owner
 from cluster.machine.applications.tables import TaskCode, WorkerVersions
-from cluster.machine.base.feature_levels import LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
@@ -47,7 +47,7 @@ def spec_of_step(state: State, flow: Workflow, plan: StepPlan) -> JobSpec:
     if spec.contract or not state.tables.applications.by_name:
         return spec
     writers = writers_of_inputs(flow, plan)
-    fitting = [each for each in writers if not _has_continued_for_others(state, each, flow, plan)]
+    fitting = [each for each in writers if not _has_other_inputs(state, each, flow, plan)]
     if writers and not fitting:
         return spec
     contract = _contract_in(state, fitting, spec.name)
@@ -55,11 +55,10 @@ def spec_of_step(state: State, flow: Workflow, plan: StepPlan) -> JobSpec:
     return replace(spec, contract=contract) if contract else spec
 
 
-def _has_continued_for_others(
-    state: State, version_name: str, flow: Workflow, plan: StepPlan
-) -> bool:
-    """With `continue_runs`, a release may write the input of a step that has other inputs in its
-    own code. Its contract would then keep the step from the only code that can run it."""
+def _has_other_inputs(state: State, version_name: str, flow: Workflow, plan: StepPlan) -> bool:
+    """A release may have written the input of a step that has other inputs in its own code: with
+    `continue_runs`, or before a rerun gave the run another graph. Its contract would then keep the
+    step from the only code that can run it."""
     if (version := state.tables.versions.find(version_name)) is None:
         return False
     outline = version.outline
@@ -67,13 +66,13 @@ def _has_continued_for_others(
         pools = state.tables.versions.of(version.application)
         outlines = (each.outline for each in pools if each.release_name == version.release_name)
         outline = next((each for each in outlines if flow.name in each.graphs), outline)
-    if flow.name not in outline.continuing:
-        return False
     code = outline.graphs.get(flow.name, {}).get(plan.id)
-    return code is None or (code.task, code.inputs) != (
-        plan.spec.name,
-        input_names(flow.plans, plan),
-    )
+    is_continuing = flow.name in outline.continuing
+    if code is None or code.task != plan.spec.name:
+        return is_continuing
+    if not is_continuing and state.level < LEVEL_18:
+        return False
+    return code.inputs != input_names(flow.plans, plan)
 
 
 def _contract_in(state: State, version_names: Iterable[str], task: str) -> str:

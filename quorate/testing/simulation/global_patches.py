@@ -19,10 +19,10 @@ from ...application.durable import calls_from_sync_functions
 from ...application.telemetry_observers import WATCHERS
 from ...clients.transport import Transport
 from ...errors import NonRetryable
-from ...utils import django_connections
+from ...utils import django_connections, minimal_thread_pool
 from .app_sharing_between_workers import isolate_clients, track_aiohttp_sessions
 from .bypass_aiohttp_mocks import NODE_IP_PREFIX
-from .deterministic_threads import SteppedQueue, ThreadScheduler
+from .deterministic_threads import SteppedQueue, SteppedThreadPool, ThreadScheduler
 from .monkeypatching import patch_attribute
 from .network import NO_NETWORK, NoNetwork
 from .patched_time import patch_clock_functions
@@ -65,6 +65,7 @@ def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) 
             stack, calls_from_sync_functions, "SimpleQueue",
             lambda: SteppedQueue(turns) if turns.is_simulated_thread() else SimpleQueue(),
         )  # fmt: skip
+        _step_single_threads(stack, turns)
         isolate_clients(stack, turns.loop)
         track_aiohttp_sessions(stack)
         connect = socket.socket.connect
@@ -77,6 +78,16 @@ def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) 
         patch_attribute(stack, socket.socket, "connect", refuse)
         patch_attribute(stack, Transport, "_send_once", _refuse_outside_requests(turns))
         yield
+
+
+def _step_single_threads(stack: ExitStack, turns: ThreadScheduler) -> None:
+    """Lets the threads of `run_in_thread`, such as a sensor's check, take turns with the loop."""
+    real_pool = minimal_thread_pool.ThreadPool
+
+    def new_pool() -> minimal_thread_pool.ThreadPool:
+        return SteppedThreadPool(turns) if turns.is_simulated_thread() else real_pool()
+
+    patch_attribute(stack, minimal_thread_pool, "ThreadPool", new_pool)
 
 
 def _seed_randomness(stack: ExitStack, scheduler: ThreadScheduler, seed: int) -> None:

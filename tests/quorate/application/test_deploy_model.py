@@ -313,6 +313,7 @@ class Model:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("may_share_tasks")  # Both teams may be in one tenant.
 @pytest.mark.parametrize("seed", first(6, range(1_000)))
 @simulation(nodes=3, **SETTINGS)
 async def test_a_history_of_deploys(cluster: ObservedCluster, seed: int) -> None:

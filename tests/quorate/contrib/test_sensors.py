@@ -311,3 +311,18 @@ def test_a_run_waits_until_a_backfill_has_run_the_whole_date(app: Scheduler) -> 
             assert await handle.result() == 4
 
     asyncio.run(live())
+
+
+def test_a_plain_check_runs_in_simulated_time(app: Scheduler) -> None:
+    """Otherwise the simulated time runs on while the check's thread starts."""
+
+    @app.task()
+    async def lag() -> float:
+        checked_at = await sensors.Sensor("the clock", time.time).wait(timeout=60)
+        return time.time() - checked_at
+
+    async def live() -> None:
+        async with simulated(app, seed=1):
+            assert 0 <= await (await lag.submit()).result(60) < 1
+
+    asyncio.run(live())

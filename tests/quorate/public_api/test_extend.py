@@ -286,6 +286,7 @@ def test_bundled_extensions_import_only_public_names() -> None:
 # core. Never add a name here in order to use an attribute of the core.
 SAME_NAMES = {
     "engines": {"_read"},
+    "outbox": {"_state"},  # of SQLAlchemy's transaction
 }
 INTERNAL_METHODS = ("function", "step_store")  # Of `Context`. `StepRecords` replaces them.
 Classes = dict[str, list[ast.ClassDef]]
