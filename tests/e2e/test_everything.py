@@ -114,6 +114,10 @@ async def has_all(cluster: LocalCluster, node: NodeChild, ids: set[str]) -> bool
     return ids == {item["id"] for item in answer["items"] if item["status"] == "completed"}
 
 
+async def has_scheduled_backup(data: Path) -> bool:
+    return await asyncio.to_thread(any, data.glob("backups/*/full-*.tar"))
+
+
 def check_what_is_left(data: Path, ids: set[str]) -> None:
     with open_backup_file(data / "backup.tar") as bundle, bundle.open("history.mp") as file:
         assert ids <= {str(row.job_id) for rows in read_history(file) for row in rows}
@@ -134,8 +138,8 @@ async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Pat
     keys.write_text(f"red={'ab' * 32}\ndefault={'cd' * 32}\n")
     flags = [*FLAGS, *certificates, *(flag.replace("--raft-", "--http-") for flag in certificates)]
     flags += ["--encryption-key-file", str(keys), "--snapshot-journal-mb", "1"]
-    flags += ["--backup-folder", str(data / "backups")]
-    flags += ["--backup-every-seconds", "5", "--history-fetch-mb-per-second", "100"]
+    flags += ["--backup-folder", str(data / "backups"), "--backup-every-seconds", "5"]
+    flags += ["--history-fetch-mb-per-second", "100"]
     async with (
         Secured(data, flags, trusted, places=places[:3]) as cluster,
         balancer(cluster, trusted) as url,
@@ -144,15 +148,16 @@ async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Pat
             await anybody.upgrade()
             key = (await anybody.access.init()).key
         cluster.use(key)
-        store = f"file://{tmp_path}/outputs"
-        app = tasks(Scheduler(url, name="shop", key=key, large_outputs=store))
+        app = tasks(
+            Scheduler(url, name="shop", key=key, large_outputs=f"file://{tmp_path}/outputs")
+        )
         admin = app.client
         for tenant in ("red", "default"):
             await admin.access.encrypt(tenant)
         await admin.limits.set("customer", concurrency=5)
         lead = (await admin.access.create("lead", "admin", tenant="red")).key
         async with (
-            Client(url, key=lead, large_outputs=store) as red,
+            Client(url, key=lead, large_outputs=f"file://{tmp_path}/outputs") as red,
             outside(Worker(app, queues=["default", "red.default"], slots=50)),
         ):
             handles = [
@@ -189,6 +194,8 @@ async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Pat
                 await cluster.until(partial(has_all, cluster, node, ids), node.name, 60)
             assert (await cluster.get("/v1/cluster/history", dead))["rows_fetched"]
             await admin.backups.save(data / "backup.tar", history=True)
+            # Each leader so far may have been replaced before its first scheduled backup.
+            await cluster.until(partial(has_scheduled_backup, data), "a scheduled backup", 60)
         await app.close()
         await cluster.stop()
     check_what_is_left(data, ids)
