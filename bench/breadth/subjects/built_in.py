@@ -39,7 +39,8 @@ async def file_sensor(run: Run, sdk: Sdk) -> None:
 
 @workload("secrets.argument", "job", {100: 60}, SDK)
 async def secret(run: Run, sdk: Sdk) -> None:
-    await sdk(sdk.client.secrets.set(run.token, "x" * run.size, tasks=["length"]))
+    # The worker hides this value from then on, so it must differ from the other workloads' texts.
+    await sdk(sdk.client.secrets.set(run.token, "s" * run.size, tasks=["length"]))
     with run.timed(run.count):
         lengths = [await sdk.result(length, Secret(run.token)) for _ in range(run.count)]
     expect(lengths, [run.size] * run.count)
