@@ -22,6 +22,7 @@ from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.cells import PlaceTenant, PutCell
 from cluster.machine.command_results import DONE, Rejected
+from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_6, LEVEL_11, LEVEL_12
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate, SetLimit
@@ -161,6 +162,17 @@ def everything(state: State) -> bytes:
             if hasattr(table, "rows") and table.section not in ("audit", "audit_shares")
         ]
     )
+
+
+def test_the_streamed_calls_of_ended_functions_are_deleted_with_their_tenant() -> None:
+    state = opened(HIGHEST_LEVEL)
+    (moved,) = tell(state, c.SubmitJobs([c.JobGroup(JobSpec("moved"), [b"1"])]))
+    table = state.tables[StreamedCalls]
+    calls = (StreamedCall(9, b'"answer ann"', "", (1, 0), 0),)
+    for job_id, queue in ((moved.first, "red.x"), (7, "red.x"), (8, "redder.x")):
+        table.put(StreamingCaller(job_id, queue, calls))
+    tell(state, DropTenant("red"))
+    assert [row.job_id for row in table.rows()] == [moved.first, 8]
 
 
 def test_ended_workflows_are_deleted_with_their_tenant() -> None:

@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 
 
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a tenant's stored events. Its functions are deleted with their jobs."""
+    """Delete a tenant's stored events and streamed calls. Its functions are deleted with their
+    jobs."""
     state.tables[AwaitedTopics].drop(tenant)
     state.tables[WorkflowTopics].drop(tenant)
     state.tables[DroppedTopics].drop(tenant)
@@ -44,6 +45,12 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
         for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
             events.drop(name)
             yield
+    streamed_calls = state.tables[StreamedCalls]
+    for row in [each for each in streamed_calls.rows() if each.queue.startswith(f"{tenant}.")]:
+        # A job that still exists was moved out of the tenant's queues.
+        if row.job_id not in state.tables.jobs:
+            streamed_calls.drop(row.job_id)
+        yield
 
 
 RESOURCE_TYPE = ResourceType(
