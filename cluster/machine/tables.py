@@ -104,9 +104,6 @@ FIRST_TABLE_CLASSES: tuple[type[AnyTable], ...] = (
     AuditShares, AuditDefinitions, StoppingJobs,
 )  # fmt: skip
 SEPARATELY_COUNTED = 3  # the first three tables are not part of `digest_row_counts`
-# The digest has what these tables decide: the placements, and the results of splits and
-# assignments.
-NOT_IN_DIGEST = (Splits, LockHolders)
 _LEVELS = {
     kind: resource_type.level_of(kind)
     for resource_type in RESOURCE_TYPES
@@ -351,10 +348,11 @@ class Tables:
         self.own_calls = self[OwnCalls]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
+        # Splits are left out, because the digest has their results and the placements.
         self.by_level = [
             (level, table)
             for level, table in [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]
-            if not isinstance(table, NOT_IN_DIGEST)
+            if not isinstance(table, Splits)
         ]
         self._digest_tables: list[Sized] = []
         self._digest_tables_level = 0

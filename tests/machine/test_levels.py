@@ -16,6 +16,7 @@ from cluster.machine import feature_level_support, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.named_resources import Put
 from cluster.machine.command_results import DONE, AssignedIds, Rejected
+from cluster.machine.durable.lock_holders import LockHolder
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     COMMAND_LEVELS,
@@ -174,6 +175,13 @@ def test_a_new_cluster_of_this_level_and_one_from_a_snapshot_hold_the_same_limit
     for each in (state, snapshot.load([dump(state)])):
         found = each.tables.limits.of_key(subject)
         assert found is not None and (found.concurrency, found.weight) == (1, 2)
+
+
+def test_the_digest_counts_the_functions_that_retain_locks() -> None:
+    tables = State().tables
+    counts = tables.digest_row_counts(HIGHEST_LEVEL)
+    tables.lock_holders.put(LockHolder(1, ()))
+    assert tables.digest_row_counts(HIGHEST_LEVEL) != counts
 
 
 def test_a_table_counts_in_the_digest_from_its_own_level_on() -> None:
