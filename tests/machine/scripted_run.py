@@ -1,5 +1,5 @@
 """The last run of a golden log. It has the commands that random moves rarely or never produce, such
-as repairs with the leader's decisions. No command of this run may be refused."""
+as repairs with the leader's decisions. A command may be refused only in `Run.refuse`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from cluster.machine import commands as c
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, RevokeKey
 from cluster.machine.access.key_activity import KeyUse, StoreKeyUses
 from cluster.machine.access.tenants import DropTenant
+from cluster.machine.alerts.table import Alert, MoveIncident, SetAlert
 from cluster.machine.applications import resource_type as apps
-from cluster.machine.applications.tables import Outline, Version
+from cluster.machine.applications.tables import Outline, StepCode, TaskCode, Version
 from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.broker_records import PutRecord
-from cluster.machine.command_results import Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected, Settled, UndoResult
 from cluster.machine.durable import step_journal as journal
 from cluster.machine.durable.repair_decisions import (
     Decision,
@@ -25,7 +26,7 @@ from cluster.machine.durable.repair_decisions import (
     restoration_checksum,
     workflow_checksum,
 )
-from cluster.machine.durable.steps_kept_on_retry import plan_trim
+from cluster.machine.durable.steps_kept_on_retry import REPEAT, plan_trim
 from cluster.machine.erasures.resource_type import (
     EraseWork,
     NoteCleanedStore,
@@ -34,18 +35,31 @@ from cluster.machine.erasures.resource_type import (
 )
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.invariants import check_invariants
+from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
+from cluster.machine.jobs.commands import CorrectCost, JobPostponement
 from cluster.machine.jobs.dead_letters import RetryFunctions, plan_retry
-from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_CACHE
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup, Needs
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
+from cluster.machine.jobs.storage.submit_commands import (
+    ON_CONFLICT_AFTER,
+    ON_CONFLICT_CACHE,
+    ON_CONFLICT_REPLACE,
+)
+from cluster.machine.limits.budget_tables import BudgetPeriod, OpenBudgetPeriod
 from cluster.machine.limits.lowered_limits import LowerLimits
-from cluster.machine.limits.table import Limit
+from cluster.machine.limits.table import Budget, Limit, LimitSubject, rate_of
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
-from cluster.machine.published_event_table import PublishEvent
-from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
-from cluster.machine.shards import ShardMap, StoreShardMap
-from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
+from cluster.machine.published_event_table import EventOrigin, PublishEvent
+from cluster.machine.schedules.commands import (
+    FireDatedSchedule,
+    PutPipelineSchedule,
+    ScheduledWorkflow,
+)
+from cluster.machine.shards import SetShardChange, ShardChange, ShardMap, StoreShardMap
+from cluster.machine.shared_value_types import JobChanges, JobSpec, KeyChange, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.task_declarations import Declaration, LimitScope, PutDeclaration
 from cluster.machine.undo.commands import BeginUndo, Undo
@@ -53,15 +67,19 @@ from cluster.machine.undo.job_restoration import UndoPageData, plan_restoration
 from cluster.machine.workflows import commands as flows
 from cluster.machine.workflows.table import Workflow
 from cluster.services.repairs.step_selection import steps_of_rerun, steps_of_retry
+from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.durable import REPLAY_DIVERGED
-from quorate.wire.frames import ONCE_LABEL
+from quorate.wire.frames import NO_RETRIES_LABEL, ONCE_LABEL
 from quorate.wire.shards import BUCKETS
 
 WORKER_ID = 1
 WORK = JobSpec("work", max_retries=0)
 CHARGE = journal.Record(b'"charge"', journal.COMPLETED, b"1")
+REPLY_WAIT = journal.Wait(1, b'"reply"', 0, ("reply",))
 SENDER = "ann (k1)"
+MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
 
 
 class Run:
@@ -84,6 +102,13 @@ class Run:
             assert not any(getattr(result, "codes", ())), (commands, result)
         return results[0]
 
+    def refuse(self, command: c.Command, expected: object) -> None:
+        """Applies a command whose result must be this refusal."""
+        self.log.append(c.encode_batch(c.Batch(1, self.state.now_ms + 1_000, [command])))
+        results, _ = book(self.state, self.log[-1])
+        check_invariants(self.state)
+        assert results == [expected], (command, results)
+
     def wait_until(self, now_ms: int) -> None:
         self.log.append(c.encode_batch(c.Batch(1, now_ms, [])))
         book(self.state, self.log[-1])
@@ -94,6 +119,36 @@ class Run:
 
     def start_new(self, spec: JobSpec = WORK) -> int:
         return self.start(self.tell(c.SubmitJobs([c.JobGroup(spec, [b"1"])])).first)
+
+    def submit(self, spec: JobSpec = WORK, *keys: JobKey, **options: Any) -> int:
+        """Submits one job, and returns the id with which the submission is answered."""
+        commands: list[c.Command] = [c.SubmitLinked([LinkedGroup(spec, [b"1"], **options)])]
+        if keys:
+            commands.append(KeyJobs([KeySet(keys)], [1]))
+        result = self.tell(*commands)
+        return result.first if result.ids is None else result.ids[0]
+
+    def start_function(self, job_id: int) -> int:
+        """Starts an attempt of a durable function that cleans up."""
+        self.advance(self.start(job_id), journal.Declare, True, "")
+        return job_id
+
+    def suspend(self, job_id: int, run_at_ms: int = 0, *fields: Any) -> None:
+        records = self.state.tables.functions.by_job[job_id].records
+        known = sum(each.kind not in journal.SELF_SAVED_KINDS for each in records)
+        self.advance(job_id, journal.Leave, known, run_at_ms, *fields)
+
+    def report_stop(self, job_id: int) -> None:
+        """Reports the end of a cancelled first attempt."""
+        failure = c.JobFailure(job_id, 1, "Cancelled", "", 0)
+        self.refuse(c.FailJobs(WORKER_ID, [failure]), Settled([job_id]))
+
+    def report_cost(self, job_id: int, key: str, total: int) -> None:
+        attempt = self.state.tables.jobs[job_id].attempt
+        self.tell(CorrectCost(WORKER_ID, job_id, attempt, key, total))
+
+    def pass_time(self, duration_ms: int) -> None:
+        self.wait_until(self.state.now_ms + duration_ms)
 
     def complete(self, job_id: int) -> None:
         attempt = self.state.tables.jobs[job_id].attempt
@@ -328,6 +383,415 @@ def store_shard_map(run: Run) -> None:
     run.tell(StoreShardMap(ShardMap(1, "customer", ("home",), bytes(BUCKETS), 7)))
 
 
+# -- level 18: limits ------------------------------------------------------------------------------
+
+
+def spend_budgets(run: Run) -> None:
+    state = run.state
+    budgets = Budget(5, "h"), Budget(9, "d", "Africa/Abidjan", fails=True)
+    run.tell(c.SetLimit("key", "tokens", budgets=budgets))
+    run.tell(c.SetLimit("key", "tokens", "vip", budgets=(), unlimited=("budget",)))
+    run.tell(OpenBudgetPeriod(BudgetPeriod("h", "UTC", 0, state.now_ms + MINUTE_MS)))
+    run.tell(OpenBudgetPeriod(BudgetPeriod("d", "Africa/Abidjan", 0, DAY_MS)))
+    key = JobKey("tokens", "ann", 1, is_one_given=True)
+    spending = run.start(run.submit(WORK, key))
+    run.report_cost(spending, "tokens", 6)
+    held, passing = run.submit(WORK, key, locks=("model",)), run.submit(locks=("model",))
+    run.refuse(c.AssignJobs(WORKER_ID, [held]), Settled([held]))
+    run.complete(run.start(passing))
+    run.pass_time(MINUTE_MS)
+    run.tell(OpenBudgetPeriod(BudgetPeriod("h", "UTC", state.now_ms, DAY_MS)))
+    run.report_cost(run.start(held), "tokens", 3)
+    failing = run.submit()
+    run.tell(c.ChangeJob(failing, JobChanges(keys=(KeyChange("tokens", "ann", 1, True),))))
+    run.refuse(c.AssignJobs(WORKER_ID, [failing]), Settled([failing]))
+    assert failing in state.tables.dead
+
+
+def undo_without_budget(run: Run) -> None:
+    undo = Callback(WORK, needs=Needs(keys=KeySet((JobKey("tokens", "ann", 2),))))
+    plans = step("book", undo=undo), step("pay", flows.Edge(0))
+    flow = run.start_workflow(flows.SubmitWorkflow("refunded", plans))
+    run.complete(run.start(flow.steps[0].job_id))
+    run.fail(run.start(flow.steps[1].job_id))
+    run.start(flow.steps[0].undo_id)
+
+
+def spend_declared_budget(run: Run) -> None:
+    limit = Limit("key", "pages", budgets=(Budget(7, "h"),))
+    scope = LimitScope("shop", ("*",), (limit,))
+    run.tell(PutDeclaration(Declaration(":scan", b"[]", scopes=(scope,))))
+    run.start(run.submit(replace(WORK, name="scan"), JobKey("pages", "ann", 2)))
+
+
+def read_cost_of_callback(run: Run) -> None:
+    options = b'{"key_paths":{"reader":[["reader"]]},"costs":{"reader":1}}'
+    run.tell(PutDeclaration(Declaration(":notify", b'[{"queues":["*"],"options":%b}]' % options)))
+    callback = Callback(replace(WORK, name="notify"), b'{"reader":"ann",')
+    run.complete(run.start(run.submit(on_success=callback)))
+    assert run.state.tables.job_keys.of(max(run.state.tables.jobs))[0].is_one_given
+
+
+def count_steps(run: Run) -> None:
+    run.tell(c.SetLimit("key", "api", rate=rate_of(100, DAY_MS, 100)))
+    key = JobKey("api", "steps")
+    stepping = run.start_function(run.submit(WORK, key))
+    run.tell(journal.AdvanceFunctions(WORKER_ID, [], tokens=((stepping, 1),)))
+    job_id = run.start_function(run.submit(replace(WORK, max_retries=1), key))
+    run.advance(job_id, journal.Save, CHARGE)
+    run.fail(job_id, retry_at_ms=1)
+    run.suspend(run.start_function(job_id), DAY_MS)
+    run.report_cost(job_id, "api", 5)
+    renewed = run.start_function(run.submit(WORK, key))
+    run.report_cost(renewed, "api", 4)
+    run.advance(renewed, journal.Renew, b"2")
+    repeated = run.start_function(run.submit(WORK, key))
+    run.advance(repeated, journal.Save, CHARGE)
+    run.fail(repeated)
+    decisions = {repeated: run.decide(repeated, keeps=0)}
+    run.tell(RetryFunctions([repeated], keeps=0, decisions=decisions))
+    cleaning = run.start_function(run.submit(replace(WORK, max_retries=1), key))
+    run.advance(cleaning, journal.Save, CHARGE)
+    run.fail(cleaning, retry_at_ms=DAY_MS)
+    run.tell(c.CancelJobs([cleaning]))
+    run.start(cleaning)
+
+
+def probe_with_steps(run: Run) -> None:
+    spec = replace(WORK, name="probed", max_retries=1)
+    breakers = run.state.tables.breakers
+    run.tell(c.SetLimit("task", "probed", breaker=1, probe_ms=1_000))
+    stepping, postponed, cleaning = [run.start_function(run.submit(spec)) for _ in range(3)]
+    run.advance(cleaning, journal.Save, CHARGE)
+    run.suspend(cleaning, DAY_MS)
+    run.tell(LowerLimits(stepping, 1, counts_for_breakers=True))
+    failure = c.JobFailure(postponed, 1, "ConnectionError", "", 0)
+    run.tell(c.FailByOutage(WORKER_ID, [failure], not_before_ms=(DAY_MS,)))
+    first_probe = start_waiting_probe(run, spec)
+    start_waiting_probe(run, spec)
+    run.advance(first_probe, journal.Save, CHARGE)
+    assert not breakers.open
+    run.tell(LowerLimits(stepping, 1, counts_for_breakers=True))
+    start_waiting_probe(run, spec)
+    run.tell(c.CancelJobs([cleaning]))
+    run.advance(run.start_function(cleaning), journal.Save, replace(CHARGE, name=b'"refund"'))
+    assert breakers.open[LimitSubject("breaker", "probed")].probe_waits
+
+
+def start_waiting_probe(run: Run, spec: JobSpec) -> int:
+    job_id = run.start_function(run.submit(spec))
+    run.advance(job_id, journal.Await, REPLY_WAIT)
+    return job_id
+
+
+def retain_locks(run: Run) -> None:
+    spec, key = replace(WORK, name="exclusive"), JobKey("account", "ann")
+    run.tell(c.SetLimit("key", "account", concurrency=1))
+    holder = run.start_function(run.submit(spec, key, locks=("ledger",)))
+    run.advance(holder, journal.Save, CHARGE)
+    tries = journal.FailedTries((WORKER_ID,), is_last=True)
+    run.suspend(holder, 0, tries, True)
+    run.suspend(run.start_function(holder), DAY_MS, tries, True)
+    run.submit(spec, locks=("ledger",))
+    other = run.submit(spec, key)
+    run.refuse(c.AssignJobs(WORKER_ID, [other]), Settled([other]))
+
+
+def run_two_releases(run: Run) -> None:
+    """The stricter limit of the release that is not current holds."""
+    tasks = {"print": TaskCode("paper", (), "")}
+    for number, concurrency in ((1, 2), (2, 1)):
+        limits = (Limit("task", "print", concurrency=concurrency),)
+        outline = Outline(("paper",), tasks, limits=limits)
+        version = Version(f"press@{number}", f"r{number}", b"{}", outline, ("paper",), ())
+        run.tell(apps.StoreVersion(version))
+    revision = run.state.tables.applications.find("press").version
+    run.tell(apps.SwitchVersion("press", revision, "press@1", ("paper",)))
+    run.tell(c.RegisterWorker(WorkerSpec("new", 1, ("paper",), (), {VERSION_LABEL: "press@2"})))
+    spec = JobSpec("print", "paper")
+    run.start_new(spec)
+    second = run.submit(spec)
+    run.refuse(c.AssignJobs(WORKER_ID, [second]), Settled([second]))
+
+
+# -- level 18: attempts and calls ------------------------------------------------------------------
+
+
+def limit_retries(run: Run) -> None:
+    spec = JobSpec("unsafe")
+    worker = WorkerSpec("careful", 9, ("*",), (), {NO_RETRIES_LABEL: '["unsafe"]'})
+    worker_id = run.tell(c.RegisterWorker(worker)).worker_id
+    job_ids = [run.submit(spec), run.submit(spec), run.submit(replace(spec, has_own_retries=True))]
+    run.tell(c.ChangeJob(job_ids[1], JobChanges(max_retries=2)))
+    run.tell(c.AssignJobs(worker_id, job_ids))
+    run.tell(c.RemoveWorker(worker_id, lost=True))
+    assert [each in run.state.tables.dead for each in job_ids] == [True, False, False]
+
+
+def lose_job_with_saved_time(run: Run) -> None:
+    job_id = run.start_function(run.submit())
+    run.advance(job_id, journal.Save, replace(CHARGE, event_number=journal.TIME_MARK))
+    run.fail(job_id, outcome="lost")
+    assert job_id in run.state.tables.dead
+
+
+def reach_total_timeout(run: Run) -> None:
+    job_id = run.start_function(run.submit(deadline_ms=run.state.now_ms + MINUTE_MS))
+    run.advance(job_id, journal.Save, CHARGE)
+    run.pass_time(MINUTE_MS)
+    run.fail(job_id, outcome="timeout")
+    assert run.state.tables.jobs[job_id].state == lifecycle.READY
+
+
+def call_booking(run: Run, caller_id: int) -> int:
+    """Lets a function make its only call, which streams. Returns the id of the called job."""
+    attempt = run.state.tables.jobs[caller_id].attempt
+    wait = journal.Wait(attempt, b'"book"', name_digest="b00c")
+    call = journal.Call(caller_id, attempt, 1, wait, [LinkedGroup(WORK, [b"1"])], streams_after=2)
+    run.tell(journal.AdvanceFunctions(WORKER_ID, [call]))
+    return run.state.tables.functions.by_job[caller_id].waits[-1].awaited_job
+
+
+def continue_failed_call(run: Run) -> None:
+    caller_id = run.start_new()
+    child_id = run.start(call_booking(run, caller_id))
+    run.advance(child_id, journal.Save, CHARGE)
+    run.fail(child_id)
+    run.fail(caller_id)
+    run.tell(RetryFunctions([caller_id], decisions={caller_id: run.decide(caller_id)}))
+    assert call_booking(run, run.start(caller_id)) == child_id
+
+
+def retry_after_cancelled_call(run: Run) -> None:
+    caller_id = run.start_new()
+    run.advance(run.start(call_booking(run, caller_id)), journal.Save, CHARGE)
+    run.fail(caller_id)
+    run.refuse(RetryFunctions([caller_id]), PerJobCodes([Rejected.STEPS_FOLLOWED]))
+    run.tell(RetryFunctions([caller_id], failed_steps=REPEAT))
+
+
+# -- level 18: unique keys -------------------------------------------------------------------------
+
+
+def unique(key: str, **options: Any) -> dict[str, Any]:
+    """Returns the options of a submission with a unique key."""
+    return {"unique_keys": [key], "unique_ttl_ms": DAY_MS, **options}
+
+
+def free_keys_of_dead_jobs(run: Run) -> None:
+    first = run.start(run.submit(**unique("invoice")))
+    run.fail(first)
+    second = run.start(run.submit(**unique("invoice")))
+    run.advance(second, journal.Save, CHARGE)
+    run.fail(second)
+    assert run.submit(**unique("invoice")) == -second
+    run.tell(EraseWork([second], unique_keys={second: "invoice"}))
+    assert run.submit(**unique("invoice")) == second
+
+
+def replace_running_job(run: Run) -> None:
+    running = run.start(run.submit(**unique("report")))
+    assert run.submit(**unique("report", on_conflict=ON_CONFLICT_REPLACE)) > running
+    groups = [LinkedGroup(WORK, [b"1"], unique_keys=["report"])]
+    run.tell(SendMessage(0, WORK.queue, "notes", b"1", groups=groups))
+    assert running in run.state.tables.mailboxes.by_job
+    call = journal.Call(running, 1, 1, journal.Wait(1, b'"itself"'), groups)
+    run.refuse(journal.AdvanceFunctions(WORKER_ID, [call]), PerJobCodes([Rejected.CONFLICT]))
+
+
+def follow_cancelled_jobs(run: Run) -> None:
+    stopping = run.start(run.submit(**unique("stopping")))
+    cleaning = run.start_function(run.submit(**unique("cleaning")))
+    run.advance(cleaning, journal.Save, CHARGE)
+    for key, cancelled in (("stopping", stopping), ("cleaning", cleaning)):
+        run.tell(c.CancelJobs([cancelled]))
+        follower = run.submit(**unique(key))
+        assert run.state.tables.dependents.predecessor(follower) == cancelled
+
+
+def debounce_with_options(run: Run) -> None:
+    options = unique("index", on_conflict=ON_CONFLICT_AFTER)
+    job_id = run.submit(WORK, JobKey("site", "old"), **options)
+    urgent = replace(WORK, priority=1)
+    run.submit(urgent, JobKey("site", "new"), on_success=Callback(WORK), **options)
+    assert run.state.tables.jobs[job_id].spec_row.spec == urgent
+    for spec in (WORK, urgent):
+        run.submit(spec, **unique("paused", on_conflict=ON_CONFLICT_AFTER))
+    single = SingleJob(b"2", unique_key="single", keys=(JobKey("site", "old"),))
+    group = c.JobGroup(WORK, [], on_conflict=ON_CONFLICT_AFTER)
+    for each in (single, replace(single, keys=(JobKey("site", "new"),))):
+        run.tell(SubmitEach([group], [0], [each]))
+
+
+def debounce_jobs_with_callbacks(run: Run) -> None:
+    batch = LinkedGroup(WORK, [b"1", b"2"], unique_keys=["a", "b"], on_failure=Callback(WORK))
+    shared_id = run.tell(c.SubmitLinked([batch])).first
+    assert run.submit(**unique("a", on_conflict=ON_CONFLICT_AFTER)) != shared_id
+    options = unique("twice", on_conflict=ON_CONFLICT_AFTER)
+    first = LinkedGroup(WORK, [b"1"], unique_keys=["twice"], on_failure=Callback(WORK))
+    run.tell(c.SubmitLinked([first, LinkedGroup(WORK, [b"2"], **options)]))
+
+
+# -- level 18: workflows ---------------------------------------------------------------------------
+
+
+def free_keys_of_workflows(run: Run) -> None:
+    plans = step("first"), step("second", flows.Edge(0))
+    submit = flows.SubmitWorkflow("order", plans, key="order")
+    failed = run.start_workflow(submit)
+    dead_id = run.start(failed.steps[0].job_id)
+    run.fail(dead_id)
+    cancelled = run.start_workflow(submit)
+    run.refuse(c.RetryJobs([dead_id]), PerJobCodes([Rejected.CONFLICT]))
+    stopping_id = run.start(cancelled.steps[0].job_id)
+    run.tell(flows.CancelWorkflow(cancelled.id))
+    last = run.start_workflow(submit)
+    assert not last.steps[0].job_id
+    run.report_stop(stopping_id)
+    run.complete(run.start(last.steps[0].job_id))
+    run.fail(run.start(last.steps[1].job_id))
+    run.refuse(submit, Rejected.CONFLICT)
+
+
+def wait_for_evicted_workflow(run: Run) -> None:
+    submit = flows.SubmitWorkflow("export", (step("only"),), key="export")
+    cancelled = run.start_workflow(submit)
+    stopping_id = run.start(cancelled.steps[0].job_id)
+    run.tell(flows.CancelWorkflow(cancelled.id))
+    follower = run.start_workflow(submit)
+    run.tell(flows.EvictWorkflows((cancelled.id,)))
+    run.report_stop(stopping_id)
+    assert follower.steps[0].job_id
+
+
+def undo_after_key_was_taken(run: Run) -> None:
+    submit = flows.SubmitWorkflow("quote", (step("only"),), key="quote")
+    job_id = run.start_workflow(submit).steps[0].job_id
+    undo_id = run.tell(BeginUndo("cancel", covered=f"job {job_id}")).number
+    run.tell(c.CancelJobs([job_id], undo_id=undo_id))
+    run.start_workflow(submit)
+    (page,) = run.state.tables.undo_log.restorable_pages(undo_id)
+    run.refuse(Undo(undo_id, page.number), UndoResult([job_id], [Rejected.CONFLICT]))
+
+
+def finish_begun_steps(run: Run) -> None:
+    plans = tuple(step(name, undo=Callback(WORK)) for name in ("runs", "waits", "polls", "queued"))
+    late = run.start_workflow(flows.SubmitWorkflow("late", plans, timeout_ms=MINUTE_MS))
+    running, waiting, polling, _ = [each.job_id for each in late.steps]
+    run.start(running)
+    run.start_function(waiting)
+    run.start(polling)
+    run.pass_time(2 * MINUTE_MS)
+    run.complete(running)
+    run.advance(waiting, journal.Await, REPLY_WAIT)
+    run.tell(c.PostponeJobs(WORKER_ID, [JobPostponement(polling, 1, DAY_MS)]))
+    cancelled = run.start_workflow(flows.SubmitWorkflow("cancelled", plans))
+    running = run.start(cancelled.steps[0].job_id)
+    run.tell(flows.CancelWorkflow(cancelled.id))
+    run.complete(running)
+    assert cancelled.steps[0].undo_id
+
+
+def write_input_in_other_release(run: Run) -> None:
+    """A step does not get the contract of a release in which it has other inputs."""
+    tasks = {WORK.name: TaskCode(WORK.queue, (), "", contract="c0de")}
+    graphs = {"edition": {"bind": StepCode(WORK.name, ("other",), (), "", "")}}
+    outline = Outline(("paper",), tasks, graphs=graphs)
+    run.tell(apps.StoreVersion(Version("press@3", "r3", b"{}", outline, ("paper",), ())))
+    worker = WorkerSpec("writer", 1, ("*",), (), {VERSION_LABEL: "press@3"})
+    worker_id = run.tell(c.RegisterWorker(worker)).worker_id
+    bind = flows.StepPlan("bind", WORK, (b"[", b"]"), inputs=(0,), after=(flows.Edge(0),))
+    flow = run.start_workflow(flows.SubmitWorkflow("edition", (step("write"), bind)))
+    job_ids = [flow.steps[0].job_id]
+    run.tell(c.AssignJobs(worker_id, job_ids), c.CompleteJobs(worker_id, job_ids, [1], [b"1"]))
+    assert flow.steps[0].writers == ("press@3",)
+    assert not run.state.tables.jobs[flow.steps[1].job_id].spec_row.spec.contract
+
+
+def wait_for_new_events(run: Run) -> None:
+    run.tell(PublishEvent("approved", b"1", DAY_MS))
+    wait = flows.Wait("approved", DAY_MS)
+    plans = (step("approved", wait=wait, needs_new_event=True),)
+    assert not run.start_workflow(flows.SubmitWorkflow("approval", plans)).ended_ms
+    plans = step("pack"), step("shipped", flows.Edge(0), wait=flows.Wait("shipped", DAY_MS))
+    submit = flows.SubmitWorkflow("delivery", plans)
+    flow = run.start_workflow(submit)
+    run.start_workflow(submit)  # This run still expects the event in the end.
+    run.tell(PublishEvent("shipped", b"1", 1_000, outlasts_ttl=True))
+    run.pass_time(2 * MINUTE_MS)
+    run.complete(run.start(flow.steps[0].job_id))
+    assert flow.state == lifecycle.COMPLETED
+
+
+def protect_dates(run: Run) -> None:
+    state = run.state
+    graph = ScheduledWorkflow((step("loaded", wait=flows.Wait("loaded", DAY_MS)),))
+    due_ms = state.now_ms + MINUTE_MS
+    run.tell(PutPipelineSchedule("load", WORK, b"{}", "", DAY_MS, DAY_MS, keep_runs=9))
+    run.tell(
+        PutPipelineSchedule("sum", WORK, b"{}", "", DAY_MS, due_ms, workflow=graph, keep_runs=9)
+    )
+    run.tell(PublishEvent("loaded", b"1", DAY_MS))
+    run.wait_until(due_ms)
+    fire = FireDatedSchedule("sum", due_ms, due_ms + DAY_MS, launches=[due_ms], starts=[0])
+    flow = run.start_workflow(fire)
+    run.tell(PublishEvent("loaded", b"2", DAY_MS, origin=EventOrigin("load", 1, is_partial=True)))
+    assert not flow.ended_ms
+
+
+# -- level 18: administration ----------------------------------------------------------------------
+
+
+def resolve_incident(run: Run) -> None:
+    run.tell(SetAlert("backlog", Alert("backlog", "pending", 1.0)))
+    run.tell(MoveIncident("backlog", "", "firing", 0, "9 jobs wait"))
+    run.tell(MoveIncident("backlog", "", "over", 1, "no job waits"))
+
+
+def add_keys_once(run: Run) -> None:
+    for key_id in ("file", "revoked"):
+        run.tell(AddKey(Key(key_id, bytes(32), "worker", may_answer=True), is_once=True))
+    assert run.state.tables.keys.find("revoked") is None
+
+
+def change_shard_map(run: Run) -> None:
+    shards = ShardMap(2, "customer", ("home",), bytes(BUCKETS), 7)
+    for row in (ShardChange(1, shards), None, ShardChange(2, shards)):
+        run.tell(SetShardChange(row))
+
+
+def use_level_18(run: Run) -> None:
+    """Most of this work stays unfinished, so that the snapshot has its rows."""
+    spend_budgets(run)
+    undo_without_budget(run)
+    spend_declared_budget(run)
+    read_cost_of_callback(run)
+    count_steps(run)
+    probe_with_steps(run)
+    retain_locks(run)
+    run_two_releases(run)
+    limit_retries(run)
+    lose_job_with_saved_time(run)
+    reach_total_timeout(run)
+    continue_failed_call(run)
+    retry_after_cancelled_call(run)
+    free_keys_of_dead_jobs(run)
+    replace_running_job(run)
+    follow_cancelled_jobs(run)
+    debounce_with_options(run)
+    debounce_jobs_with_callbacks(run)
+    free_keys_of_workflows(run)
+    wait_for_evicted_workflow(run)
+    undo_after_key_was_taken(run)
+    finish_begun_steps(run)
+    write_input_in_other_release(run)
+    wait_for_new_events(run)
+    protect_dates(run)
+    resolve_incident(run)
+    add_keys_once(run)
+    change_shard_map(run)
+
+
 def scripted_run() -> tuple[State, list[bytes]]:
     run = Run()
     retry_from_first_step(run)
@@ -345,4 +809,5 @@ def scripted_run() -> tuple[State, list[bytes]]:
     declare_limits(run)
     use_and_revoke_key(run)
     store_shard_map(run)
+    use_level_18(run)
     return run.state, run.log

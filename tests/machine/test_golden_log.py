@@ -20,13 +20,14 @@ from command_samples import BYTES, SAMPLES
 from golden_logs import ALL_LOGS, GOLDEN, LOGS, entries_of, runs_of
 from golden_states import Replay, read_states, without_defaults
 from machine_replicas import dump, replay
-from released_formats import released_lines
+from released_formats import current_lines, released_lines
+from scripted_run import scripted_run
 from snapshot_records import records
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base import snapshot_record_splitting
-from cluster.machine.base.feature_levels import LEVEL_16, OLDEST_SERVED_LEVEL
+from cluster.machine.base.feature_levels import LEVEL_16, LEVEL_18, OLDEST_SERVED_LEVEL
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
 from cluster.machine.jobs.stable_encoding import encode_stable
@@ -161,6 +162,7 @@ def fields_set_in(value: object) -> Iterator[str]:
     elif isinstance(value, dict):
         yield from fields_set_in([*value.values()])
     elif isinstance(value, list | tuple):
+        yield from (f"{type(value).__name__}.{name}" for name in getattr(value, "_fields", ()))
         for inner in value:
             yield from fields_set_in(inner)
 
@@ -172,6 +174,17 @@ def test_the_scripted_run_sets_every_field_of_level_16() -> None:
     fields = {each.name for each in released_lines() if each.level == LEVEL_16 and "." in each.name}
     assert fields
     assert fields - {*fields_set_in([batches, rows])} == set()
+
+
+@pytest.mark.slow
+def test_the_scripted_run_sets_every_field_of_level_18() -> None:
+    state, entries = scripted_run()
+    batches = [*map(c.decode_batch, entries)]
+    rows = [record for _, record, _ in snapshot._sections([dump(state)])]
+    names = (each.name for each in current_lines() if each.level == LEVEL_18)
+    fields = {name for name in names if "." in name and "=" not in name}
+    # Only a function with more than 1,000 streamed calls sets this field.
+    assert fields - {*fields_set_in([batches, rows])} == {"StreamingCaller.first_number"}
 
 
 def test_the_scripted_run_replays_to_its_snapshot() -> None:
