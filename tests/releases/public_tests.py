@@ -22,7 +22,7 @@ from pathlib import Path
 
 from tests.releases import ROOT
 
-FOLDERS = ("tests/api", "tests/quorate")
+FOLDERS = ("tests/api", "tests/quorate", "tests/services")  # A release may lack some of them.
 # These files provide nodes, so they must know the internals. Today's versions replace the old ones.
 HARNESS = (
     "tests/api/conftest.py",
@@ -33,6 +33,7 @@ HARNESS = (
     "tests/quorate/canned_node.py",
     "tests/quorate/conftest.py",
     "tests/quorate/observed_nodes.py",
+    "tests/services/conftest.py",
 )
 NEUTRAL_HELPERS = ("tests.nightly", "tests.own_process", "tests.databases", "tests.stopped_clock")
 INTERNAL_PACKAGES = ("quorate", "cluster", "tests", "chaos", "bench", "playwright")

@@ -17,6 +17,7 @@ AREAS = {
     "api": ("tests/api", slice(None)),
     "sdk-1": ("tests/quorate", slice(0, None, 2)),
     "sdk-2": ("tests/quorate", slice(1, None, 2)),
+    "services": ("tests/services", slice(None)),
 }
 # Today's snapshots of the API replace those of the release, which predate the deliberate breaks.
 OF_SNAPSHOTS = ("test_aliases.py", "test_released_interfaces.py", "test_released_names.py")
@@ -40,9 +41,12 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
     lay_out_release(commit, folder, python)
+    released = unpack(commit, folder / "released", "tests")
     for name in FOLDERS:
         shutil.rmtree(folder / name)
-    unpack(commit, folder, *FOLDERS)
+        (released / name).mkdir(exist_ok=True)
+        (released / name).rename(folder / name)
+    shutil.rmtree(released)
     for name in HARNESS:
         shutil.copy(ROOT / name, folder / name)
     for name in NODE_MODULES:
@@ -65,5 +69,7 @@ def test_the_public_tests_pass(python: Path, tmp_path: Path, area: str) -> None:
     lay_out_public_tests(RELEASES[LAST_RELEASE], folder, python)
     tests, share = AREAS[area]
     paths = sorted((folder / tests).rglob("test_*.py"))[share]
+    if not paths:
+        pytest.skip(f"release {LAST_RELEASE} has no {tests}")
     files = [path.relative_to(folder).as_posix() for path in paths]
     check_failures(python, folder, files, ["-p", "tests.releases.upgrade_steps"])
