@@ -258,17 +258,21 @@ def _fail(state: State, m: Move) -> c.Command:
     )
 
 
+def _lower_limits(failure: c.JobFailure, *, counts_for_breakers: bool) -> c.Command:
+    job_id = max(failure.job_id, 0) % (1 << 53)  # This command has bounds, and a failure has none.
+    return LowerLimits(job_id, failure.attempt, counts_for_breakers)
+
+
 def _outage(state: State, m: Move) -> c.Command:
     failed = _fail(state, m)
     assert isinstance(failed, c.FailJobs)
     is_final = state.level >= 16 and m.d % 4 == 0
     if state.level >= 18 and failed.failures and m.d % 8 == 2:
-        first = failed.failures[0]
-        return LowerLimits(first.job_id, first.attempt, counts_for_breakers=True)
+        return _lower_limits(failed.failures[0], counts_for_breakers=True)
     if not state.tables.limits.has_adaptive:
         return c.FailByOutage(failed.worker_id, failed.failures, is_final)
     if failed.failures and m.d % 4 == 1:
-        return LowerLimits(failed.failures[0].job_id, failed.failures[0].attempt)
+        return _lower_limits(failed.failures[0], counts_for_breakers=False)
     free_retries_ms = (later(state, m.c),) * len(failed.failures)
     return c.FailByOutage(failed.worker_id, failed.failures, is_final, free_retries_ms)
 
