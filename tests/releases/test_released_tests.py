@@ -14,9 +14,9 @@ from tests.releases.expected_failures import EXPECTED, check_failures
 from tests.releases.public_tests import FOLDERS, HARNESS, Suite
 
 AREAS = {
-    "api": ("tests/api", slice(None)),
     "sdk-1": ("tests/quorate", slice(0, None, 2)),
     "sdk-2": ("tests/quorate", slice(1, None, 2)),
+    "api": ("tests/api", slice(None)),
     "services": ("tests/services", slice(None)),
 }
 # Today's snapshots of the API replace those of the release, which predate the deliberate breaks.
