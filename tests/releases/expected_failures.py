@@ -21,6 +21,7 @@ class Expected(msgspec.Struct, forbid_unknown_fields=True):
     wrong_result: str = ""
     wording: str = ""
     upgrade_step: str = ""
+    waits_forever: bool = False
 
 
 EXPECTED = msgspec.toml.decode(
@@ -44,7 +45,9 @@ def check_failures(
     python: Path, folder: Path, files: Sequence[str], options: Sequence[str] = ()
 ) -> None:
     """Runs the files with these options of pytest. Exactly their listed tests must fail."""
-    listed = {test for each in EXPECTED for test in each.tests}
+    listed = {test for each in EXPECTED if not each.waits_forever for test in each.tests}
+    endless = [test for each in EXPECTED if each.waits_forever for test in each.tests]
+    options = [*options, *(f"--deselect={test}" for test in endless)]
     failed = _failures_of(python, folder, files, options)
     names = {test: {test, test.partition("[")[0]} for test in failed}
     unexplained = {test: failed[test] for test in failed if listed.isdisjoint(names[test])}
