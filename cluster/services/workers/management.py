@@ -148,7 +148,7 @@ async def list_releases(node: NodeParts) -> ReleasesAnswer:
         counts["workers"] += 1
         counts["draining"] += row.draining
         counts["slots"] += row.spec.slots
-        counts["running"] += len(row.running)
+        counts["running"] += len(row.running) - waiting_functions(state, row.running)
     without_workers = dict[str, Counter[str]]()
     for lane in list(node.ready.all_placed()):  # Copy, because lanes change during awaits.
         await slicer.step()

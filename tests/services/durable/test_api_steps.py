@@ -226,3 +226,11 @@ async def test_the_counts_tell_a_waiting_function_from_one_that_runs(api: Api) -
     assert counts_of(api.node.parts)["running_but_waiting"] == 0
     await steps.say(steps.move("wait", name="w", events=["paid"], wait=1))
     assert counts_of(api.node.parts)["running_but_waiting"] == 1
+
+
+async def test_a_waiting_function_takes_no_slot_of_its_release(api: Api) -> None:
+    steps = await started(api)
+    await steps.say(steps.move("completed", name="a", value=1))
+    assert (await api.get("/v1/workers/releases"))["items"][0]["running"] == 1
+    await steps.say(steps.move("wait", name="w", events=["paid"], wait=1))
+    assert (await api.get("/v1/workers/releases"))["items"][0]["running"] == 0
