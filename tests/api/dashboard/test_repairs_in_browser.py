@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
+import pytest
 from browser import IN_SHARED_BROWSER, Browsing, browsing, expect
 
-from quorate import Context, NonRetryable, Scheduler, Worker, current
+from quorate import Client, Context, NonRetryable, Scheduler, Worker, current
+from quorate.errors import Conflict
 from quorate.testing import local_node
 
 pytestmark = [*IN_SHARED_BROWSER]
@@ -98,6 +100,80 @@ async def test_a_declined_card_is_repaired_from_the_charge() -> None:
         await at.click("Go ahead")
         await at.closes_dialog()
         assert (await job.result(30), len({*keys})) == ("home", 2)
+
+
+async def test_a_key_without_payloads_can_repeat_steps_but_not_choose_one() -> None:
+    async with failed_order("visa", "outage", refunds=True) as (at, job, _):
+        async with Client(at.url) as anybody:
+            await anybody.upgrade()
+            first = await anybody.access.init()
+        async with Client(at.url, key=first.key) as admin:
+            operator = await admin.access.create("ann", "operator")
+        await at.open(f"#jobs?job={job.id}", operator.key)
+        await at.click("Replay…")
+        await at.page.get_by_label("Repeat the failed and undone steps").wait_for()
+        await at.sees("To start from a step, use a key that may see payloads.")
+        await expect(at.page.locator("dialog select")).to_have_count(0)
+        await expect(at.page.locator("dialog")).not_to_contain_text("from (hidden)")
+
+
+@asynccontextmanager
+async def begun_order(address: dict[str, str]) -> AsyncIterator[tuple[Browsing, Any, list[str]]]:
+    """Opens a job that has charged. It stops without a zip code, and otherwise waits if its
+    address says so. The list has the effects of its steps."""
+    effects: list[str] = []
+    async with local_node() as url, browsing(url) as at:
+        app = Scheduler(url, name="shop")
+
+        @app.task()
+        async def order(address: dict[str, str], ctx: Context) -> None:
+            await ctx.run("charge", lambda: effects.append("charge"))
+            if "later" in address:
+                await ctx.sleep("rest", "1h")
+            code = address["zip"]
+            await ctx.run("ship", lambda: effects.append(f"ship to {code}"))
+
+        async with AsyncExitStack() as working:
+            await working.enter_async_context(Worker(app))
+            job = await order.submit(address)
+            await at.open(f"#jobs?job={job.id}")
+            if "later" in address:
+                await at.page.locator(".steps td", has_text="rest").wait_for()
+                await working.aclose()  # A function that sleeps on its worker counts as running.
+            status = "waiting" if "later" in address else "stopped"
+            await expect(at.page.locator(".under .status")).to_have_text(status, timeout=30_000)
+            yield at, job, effects
+        await app.close()
+
+
+async def test_a_stopped_function_is_repaired_without_a_second_charge() -> None:
+    async with begun_order({"plz": "1"}) as (at, job, effects):
+        await at.click("Replay…")
+        await shows(at, "charge", "kept")
+        await expect(at.page.get_by_role("button", name="Replay 1 job")).to_be_disabled()
+        await expect(at.page.locator("dialog")).not_to_contain_text("The cluster refuses")
+        area = at.page.locator("dialog textarea")
+        await area.fill((await area.input_value()).replace("plz", "zip"))
+        await at.page.get_by_label("Keep the completed steps").check()
+        await at.click("Replay 1 job")
+        await at.closes_dialog()
+        await job.result(30)
+        assert effects == ["charge", "ship to 1"]
+
+
+@pytest.mark.parametrize(
+    ("address", "advice"),
+    [({"plz": "1"}, "--merge JSON --keep-steps"), ({"later": "yes"}, "has failed or stopped")],
+)
+async def test_the_payload_of_a_function_that_has_begun_is_not_changed(
+    address: dict[str, str], advice: str
+) -> None:
+    async with begun_order(address) as (at, job, _), Client(at.url) as client:
+        await at.click("Change…")
+        await at.sees("The payload cannot be changed here")
+        await expect(at.page.locator("dialog textarea")).to_have_count(0)
+        with pytest.raises(Conflict, match=advice):
+            await client.jobs.change(job.id, payload={"address": {"zip": "1"}})
 
 
 async def test_the_retry_of_a_workflow_asks_before_an_item_gets_another_public_id() -> None:

@@ -1,12 +1,14 @@
-// The dialog that edits a job that has not started yet.
+// The dialog that edits a pending job.
 import { Dialog } from "./actions.js";
 import { PRIORITY } from "./editors.js";
 import { Fields, useForm } from "./fields.js";
 import { html } from "./html.js";
+import { useHasSteps } from "./steps.js";
 
 export function Change({ job }) {
+  const hasSteps = useHasSteps(job);
   const form = useForm({
-    payload: !job.isHidden && {
+    payload: !job.isHidden && hasSteps === false && {
       title: "Payload",
       kind: "json",
       initial: job.payload,
@@ -17,5 +19,7 @@ export function Change({ job }) {
   });
   return html`<${Dialog} title=${`Change job ${job.id}`} verb="Save changes"
       act=${(run) => run.send(form.changes)} isReady=${Object.keys(form.changes).length > 0}>
+    ${hasSteps && html`<p class="soft">The payload cannot be changed here, because the function has
+      ${" "}started. If the function fails or stops, correct the payload with Replay.</p>`}
     <${Fields} form=${form} /><//>`;
 }

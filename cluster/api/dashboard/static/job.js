@@ -10,7 +10,7 @@ import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Cause, Logs } from "./log.js";
 import { Mailbox } from "./mailbox.js";
-import { Copy, Drawer, Json, Status, Time, Trouble, go, link } from "./parts.js";
+import { Copy, Drawer, Json, Status, Time, Trouble, go, isStopped, link } from "./parts.js";
 import { Asked } from "./questions.js";
 import { repair } from "./repairs.js";
 import { Replay } from "./replay.js";
@@ -110,14 +110,16 @@ async function clone(run) {
 function JobActions({ job }) {
   const isPending = job.status === "pending";
   const isLater = isPending && ["scheduled", "retrying"].includes(job.reason);
+  const isReplayable = job.status === "failed" || isStopped(job);
   const selection = { ids: [job.id] };
+  const replayed = { ...selection, exampleId: job.id, isStopped: isStopped(job) };
   const runNow = async (run) => {
     await run.send({ delay_seconds: 0 });
     return done(`Job ${job.id} is due now.`);
   };
   return html`<div class="buttons">
-    ${job.status === "failed" && html`<${Action} class="main" to=${routes.replayJobs()}
-      opens=${Replay} given=${{ ...selection, exampleId: job.id }}>Replay…<//>`}
+    ${isReplayable && html`<${Action} class="main" to=${routes.replayJobs()}
+      opens=${Replay} given=${replayed}>Replay…<//>`}
     ${isLater && html`<${Action} class="main" to=${routes.changeJob(job.id)} act=${runNow}>
       Run now<//>`}
     ${isPending && html`<${Action} to=${routes.changeJob(job.id)} opens=${Change}

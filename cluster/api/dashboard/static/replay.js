@@ -1,5 +1,5 @@
-// The dialog that replays failed jobs, changed or not. For a group, one job's payload serves as an
-// example, and each job gets only the changes.
+// The dialog that replays failed jobs, changed or not, or repairs a stopped function. For a group,
+// one job's payload serves as an example, and each job gets only the changes.
 import { useEffect, useLayoutEffect, useState } from "./hooks.js";
 import { Dialog } from "./actions.js";
 import { read } from "./api.js";
@@ -13,6 +13,7 @@ import { AmbiguousEdit, changeText, changesBetween, comparisonOf } from "./patch
 import { conversionProblem, isDoubtful, patchOf, placeOf, withoutRename } from "./patch.js";
 import { usePreview } from "./previews.js";
 import { RepairPreview, repair } from "./repairs.js";
+import { routes } from "./routes.js";
 
 const OTHER_STEP = true; // No step has this name.
 
@@ -101,12 +102,12 @@ function stepsOf(preview) {
 }
 
 /** The fields for a durable function: where it starts, and what becomes of its saved steps. */
-function stepFields({ names, hasMore, wasRefused }, isChanged) {
+function stepFields({ names, hasMore, wasRefused }, isChanged, seesNames) {
   const start = isChanged ? "at the beginning, or after the kept steps" : "where it has failed";
   const options = [["", start], ...names.map((name) => [name, `from ${name}`])];
   if (hasMore) options.push([OTHER_STEP, "from another step…"]);
   return {
-    start: { title: "Start", kind: "choice", options, initial: "" },
+    start: seesNames && { title: "Start", kind: "choice", options, initial: "" },
     from_step: (values) => values.start === OTHER_STEP && {
       title: "Step",
       kind: "name",
@@ -123,8 +124,10 @@ function stepFields({ names, hasMore, wasRefused }, isChanged) {
   };
 }
 
-export function Replay({ to, exampleId, onDone, ...chosen }) {
+export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) {
   const counting = useCount(to, selectionOf(chosen));
+  // The unchanged replay of a stopped function is refused, so a retry's dry run lists its steps.
+  const resumption = usePreview(routes.retryJob(exampleId), isStopped && {});
   const { example, error } = useExample(exampleId ?? counting.data?.items[0]?.id);
   // What the previews have shown. It stays while a later preview is refused.
   const [steps, setSteps] = useState({ names: [], wasRefused: false });
@@ -149,7 +152,7 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
   const comparison = comparisonOf(changes, example?.payload ?? null);
   const isChanged = changes.length > 0 || payload !== undefined;
   const hasSteps = steps.names.length > 0;
-  const choices = useForm(hasSteps ? stepFields(steps, isChanged) : {});
+  const choices = useForm(hasSteps ? stepFields(steps, isChanged, isEditable) : {});
   const options = {
     payload,
     payload_patch: changes.length ? patchOf(changes, true) : undefined,
@@ -173,8 +176,9 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
     [consentName]: needsConsent && { title: "Apply the edit to these jobs too", kind: "switch" },
   });
   const overwrites = Boolean(consent.values[consentName]);
-  const dryRun = hasOptions ? ownDryRun.data : counting.data;
-  const refusals = dryRun?.items.filter((item) => !item.ok) ?? [];
+  const unchangedDryRun = isStopped ? resumption.data : counting.data;
+  const dryRun = hasOptions ? ownDryRun.data : unchangedDryRun;
+  const refusals = dryRun?.items?.filter((item) => !item.ok) ?? [];
   const refused = refusals.find((item) => item.preview);
   useLayoutEffect(() => {
     const shown = stepsOf(dryRun?.preview?.work.length ? dryRun.preview : refused?.preview);
@@ -190,11 +194,15 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
   };
   const isPreviewed = !changes.length || (ownDryRun.isCurrent && !ownDryRun.error);
   const isAgreed = !needsConsent || overwrites;
+  const needsChange = isStopped && !isChanged && options.from_step === undefined;
+  const isReady = counting.total > 0 && !problem && isPreviewed && isAgreed && !needsChange;
   const refusal = refused ?? refusals[0];
   return html`<${Dialog} title=${`Replay ${counting.them}`} verb=${`Replay ${counting.them}`}
-      act=${act} isReady=${counting.total > 0 && !problem && isPreviewed && isAgreed}>
+      act=${act} isReady=${isReady}>
     <${Trouble} error=${error} /><${CountState} counting=${counting} />
     ${example?.isHidden && html`<p class="soft">${HIDDEN} The payloads stay as they are.</p>`}
+    ${needsChange && html`<p class="soft">
+      This function has stopped. Correct its payload, or choose a step to start from.</p>`}
     <${Fields} form=${form} names=${["payload"]} />
     ${isEditable && !isSingle && form.isValid
       && html`<${Changes} changes=${changes} problem=${problem} />`}
@@ -205,6 +213,8 @@ export function Replay({ to, exampleId, onDone, ...chosen }) {
     ${!problem && html`<${Results} examples=${dryRun?.examples} exampleId=${example?.id}
       showsOld=${needsConsent} />`}
     <${Fields} form=${form} names=${["queue"]} />
+    ${hasSteps && example?.isHidden && html`<p class="soft">
+      To start from a step, use a key that may see payloads.</p>`}
     <${Fields} form=${choices} />
     <${RepairPreview} preview=${dryRun?.preview} isReplay />
     ${refusal && html`<p class="warning">The cluster refuses ${jobs(refusals.length)},

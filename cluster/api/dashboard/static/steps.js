@@ -49,6 +49,14 @@ function useSteps(id, isOver) {
   return [found.ended, data?.items.filter(isOpen) || [], data?.cancelled_waits || []];
 }
 
+/** Returns whether a job has steps or waits, or undefined until that is known. */
+export function useHasSteps(job) {
+  const hasRun = job.attempt > 0;
+  const path = hasRun && !job.isHidden ? pathOf(job.id, { news: true }) : "";
+  const { data } = usePoll(path, 0, "leader");
+  return hasRun && data?.items.some((step) => !isInternal(step));
+}
+
 /** Merges the records of each step name into one line with the number of tries. */
 function byName(steps) {
   const lines = new Map();
