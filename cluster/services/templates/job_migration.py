@@ -424,7 +424,7 @@ JOB_FIELDS = frozenset(JobRequest.__struct_fields__) - {
 }
 NOTE_FIELDS = frozenset(("description", "metadata"))
 CACHED_DEFINITIONS_MAX = 1_000
-RESUBMIT_ADVICE = "cancel it, and submit it again"
+RESUBMIT_ADVICE = "if it has not started, cancel it and submit it again"
 PRIORITY_NAMES = {number: name for name, number in PRIORITIES.items()}
 decode_value = msgspec.json.Decoder().decode
 
