@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Raw, json
 
 from ...clients import payloads
+from ...clients.custom_codecs import is_pydantic_model
 from ...clients.values.codec import Codec, names_only_json
 from ...clients.values.comparison import SCALARS, is_plain
+from ...clients.values.type_structure import class_to_annotate
 from ...errors import PayloadInvalid, QuorateError
 from ...wire.durable import StepView, decision_name, size_fault
 from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
@@ -36,6 +38,10 @@ if TYPE_CHECKING:
 ANNOTATION_CHARS_MAX = 300
 COLLECTIONS = (list, tuple, set, frozenset)
 ACCEPT = "`quorate jobs retry ID --accept-changes`"
+DUMP_ADVICE = (
+    '. If no annotation fits a pydantic model, return its `.model_dump(mode="json")` and annotate '
+    "`dict[str, Any]`"
+)
 
 
 class Producer(NamedTuple):
@@ -66,19 +72,21 @@ def refusal_of(
         return lost_result(producer, StepRefused(fault)), b""
     layout = _layout(value) if _needs_only_annotation(value) else ""
     if layout and layout != layout_of_copy(codec, text):
-        annotation = _annotation_for(value)[:ANNOTATION_CHARS_MAX]
-        advice = (
-            f"Annotate the {producer.noun}'s function with `-> {annotation}`, and the job continues"
-        )
+        annotation = _shown(_annotation_for(value), "the type of each part of its result")
+        advice = f"Annotate the {producer.noun}'s function with {annotation}, and the job continues"
     else:
         layout, advice = "", lost.fix
     allows_json = text == plain and not (names_only_json(codec.kind) or is_plain(value))
     if allows_json:
-        annotation = _json_annotation_for([json.decode(text)])[:ANNOTATION_CHARS_MAX]
+        annotation = _shown(_json_annotation_for([json.decode(text)]), "the JSON type of each part")
         advice += (
             ". If your code expects the JSON form, such as a string for a datetime, annotate "
-            f"`-> {annotation}` instead, which also continues the job"
+            f"{annotation} instead, which also continues the job"
         )
+    if not layout and _has_model(value):
+        advice += DUMP_ADVICE
+    if allows_json or _has_model(value):
+        advice += ". An annotation with `Any` does not continue the job by itself"
     place = f" at `${lost.path}`" if lost.path else ""
     problem = (
         f"The {producer.noun} {producer.name!r} has run, but its result{place} {lost.problem}. "
@@ -166,6 +174,10 @@ def _parts(value: Any) -> Iterable[Any] | None:
     return value if type(value) in COLLECTIONS else None
 
 
+def _has_model(value: Any) -> bool:
+    return is_pydantic_model(type(value)) or any(map(_has_model, _parts(value) or ()))
+
+
 def _needs_only_annotation(value: Any) -> bool:
     """Returns whether each part of the value arrives unchanged if its class is annotated."""
     if type(value) in SCALARS:
@@ -173,7 +185,8 @@ def _needs_only_annotation(value: Any) -> bool:
     if (parts := _parts(value)) is not None:
         return all(map(_needs_only_annotation, parts))
     try:
-        return result_decoder(type(value)).preserve(value, payloads.encode_result(value))[1] is None
+        codec = result_decoder(class_to_annotate(value))
+        return codec.preserve(value, payloads.encode_result(value))[1] is None
     except Exception:  # Users' serializers and annotations may raise anything.
         return False
 
@@ -181,7 +194,7 @@ def _needs_only_annotation(value: Any) -> bool:
 def _layout(value: Any) -> str:
     """Returns a digest of the classes of a value's parts, and of their places."""
     if (parts := _parts(value)) is None:
-        return "scalar" if type(value) in SCALARS else type(value).__name__
+        return "scalar" if type(value) in SCALARS else class_to_annotate(value).__name__
     layouts = [*map(_layout, parts)]
     if isinstance(value, set | frozenset):
         layouts.sort()
@@ -198,9 +211,14 @@ def layout_of_copy(codec: Codec, text: bytes) -> str | None:
         return None
 
 
+def _shown(annotation: str, description: str) -> str:
+    """Returns the annotation for a message, or its description if the annotation is too long."""
+    return f"`-> {annotation}`" if len(annotation) <= ANNOTATION_CHARS_MAX else description
+
+
 def _annotation_for(value: Any) -> str:
     """Returns the annotation that describes a value, for a message."""
-    name = "None" if value is None else type(value).__name__
+    name = "None" if value is None else class_to_annotate(value).__name__
     if _parts(value) is None or not value:
         return name
     if isinstance(value, tuple):

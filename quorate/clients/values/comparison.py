@@ -25,8 +25,10 @@ from msgspec import UNSET, Raw, UnsetType, to_builtins
 from ..custom_codecs import is_numpy_scalar, is_pydantic_model, to_plain
 from ..secret_reference import Secret
 from .type_structure import (
+    class_to_annotate,
     common_item_type,
     fields_of,
+    generic_model_of,
     is_record,
     item_type,
     key_type,
@@ -124,13 +126,22 @@ class Comparison:
     Attributes:
         checks_unset: It matters which fields of a pydantic model are set.
         checks_untyped: If False, a part whose annotation is `Any` may arrive as anything.
+        allows_conversion: If False, a part may not arrive as another type that its annotation
+            asks for.
         has_conversion: A part may have arrived as another type. If False after a comparison that
             found no difference, the values are the same in every part.
     """
 
-    def __init__(self, *, checks_unset: bool = True, checks_untyped: bool = True) -> None:
+    def __init__(
+        self,
+        *,
+        checks_unset: bool = True,
+        checks_untyped: bool = True,
+        allows_conversion: bool = True,
+    ) -> None:
         self.checks_unset = checks_unset
         self.checks_untyped = checks_untyped
+        self.allows_conversion = allows_conversion
         self.has_conversion = False
 
     def difference(
@@ -158,8 +169,8 @@ class Comparison:
         member = member_for(kind, got[0])
         if cls is not type(got[0]):
             self.has_conversion = True
-            if not _is_conversion(sent[0], got[0], kind, member):
-                return _Found(0, _other_type(sent[0], got[0], kind))
+            if not (self.allows_conversion and _is_conversion(sent[0], got[0], kind, member)):
+                return self._of_other_class(sent, got, kind, member)
         if is_record(cls):
             return self._of_records(sent, got, member)
         if issubclass(cls, _COLLECTIONS) and isinstance(got[0], _COLLECTIONS):
@@ -167,6 +178,18 @@ class Comparison:
         if issubclass(cls, Mapping):
             return self._of_mappings(sent, got, member, checks_plain)
         return _first(map(_of_scalars, sent, got))
+
+    def _of_other_class(self, sent: Column, got: Column, kind: Any, member: Any) -> _Found | None:
+        """`Page[T]` and `Page[int]` count as one class if no field is converted."""
+        cls = type(sent[0])
+        if generic_model_of(cls) is not generic_model_of(type(got[0])) or _names(kind, cls):
+            return _Found(0, _other_type(sent[0], got[0], kind))
+        exact = Comparison(
+            checks_unset=self.checks_unset,
+            checks_untyped=self.checks_untyped,
+            allows_conversion=False,
+        )
+        return exact._of_records(sent, got, member)
 
     def _of_groups(
         self,
@@ -215,7 +238,10 @@ class Comparison:
         has_private = is_model and any(map(_private_attributes, sent))
         if has_private and not self.checks_untyped:  # They have no annotation here, and no JSON.
             self.has_conversion = True
-            return Comparison(checks_unset=self.checks_unset)._of_records(sent, got, member)
+            typed = Comparison(
+                checks_unset=self.checks_unset, allows_conversion=self.allows_conversion
+            )
+            return typed._of_records(sent, got, member)
         if type(got[0]) is not cls and not is_record(type(got[0])):
             return self._of_records_as_dicts(sent, got, member)
         if is_model and self.checks_unset and (found := _newly_set(sent, got)):
@@ -352,9 +378,15 @@ def _in_order_of(sent: Iterable[Any], got: Iterable[Any]) -> list[Any]:
 
 def _newly_set(sent: Column, got: Column) -> _Found | None:
     for row, names in enumerate(map(sub, map(_set_fields, got), map(_set_fields, sent))):
-        if names:
-            return _Found(row, _SET._replace(path=f".{min(names)}"))
+        if names and (changed := names - _extra_names(sent[row])):
+            return _Found(row, _SET._replace(path=f".{min(changed)}"))
     return None
+
+
+def _extra_names(model: Any) -> set[str]:
+    """`model_dump(exclude_unset=True)` has the extra fields whether or not they count as set."""
+    cls: Any = type(model)
+    return {*(model.model_extra or ())} - fields_of(cls).keys()
 
 
 def _other_type(sent: Any, got: Any, kind: Any) -> Difference:
@@ -392,7 +424,7 @@ _TO_JSON_TYPE: dict[str, tuple[type, ...]] = {
 
 
 def _needs_type(sent: Any, problem: str) -> Difference:
-    annotate = f"Name {type(sent).__name__} in the type annotation"
+    annotate = f"Name {class_to_annotate(sent).__name__} in the type annotation"
     for conversion, classes in _TO_JSON_TYPE.items():
         if isinstance(sent, classes):
             convert = f"Send {conversion} in its place"
@@ -415,7 +447,7 @@ def _is_conversion(sent: Any, got: Any, kind: Any, member: Any) -> bool:
     if member is Any or _names(kind, type(sent)):
         return False
     if is_record(type(sent)) and is_record(type(got)):  # Only `Page` may become `Page[int]`.
-        return getattr(got, "__pydantic_generic_metadata__", {}).get("origin") is type(sent)
+        return generic_model_of(type(got)) is type(sent)
     return True
 
 

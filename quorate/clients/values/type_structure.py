@@ -146,6 +146,18 @@ def is_root_model(kind: Any) -> bool:
     return getattr(kind, "__pydantic_root_model__", False)
 
 
+def generic_model_of(cls: Any) -> Any:
+    """Returns `Page` for the pydantic model `Page[int]`, and any other class as it is."""
+    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+
+
+def class_to_annotate(value: Any) -> Any:
+    """Returns the value's class, but `Page` for `Page[T]`, whose type variable a user lacks."""
+    cls = type(value)
+    has_variable = getattr(cls, "__pydantic_generic_metadata__", {}).get("parameters")
+    return generic_model_of(cls) if has_variable else cls
+
+
 @lru_cache(maxsize=1_000)
 def fields_of(kind: Any) -> dict[str, Field]:
     """Returns the fields of a record, TypedDict or named tuple by name."""
