@@ -119,7 +119,8 @@ class World:
     async def check_plan(self) -> None:
         plan = await plan_deploy(self.app("new"), self.client, release="new")
         problems = {job_id: each.problem for each in plan.affected for job_id in each.ids}
-        unknown = {job_id for each in plan.unchecked for job_id in each.ids}
+        listed = [each for each in plan.already_unfit if "could not be checked" in each.problem]
+        unknown = {job_id for each in (*plan.unchecked, *listed) for job_id in each.ids}
         for job, pair in enumerate(self.pairs):
             problem = problems.get(self.ids[job])
             is_right = bool(problem) == pair.stops
