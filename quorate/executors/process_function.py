@@ -162,6 +162,7 @@ class ProcessFunction(Executor):
                 context._as_parent,
                 may_leave_early=context._may_leave_early,
                 has_past=context._is_replaying,
+                hides_logical_time=context._hides_logical_time,
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))

@@ -283,6 +283,7 @@ class Run:
             after=self._context,
         )
         context.logical_time = job.logical
+        context._hides_logical_time = job.hides_logical_time
         context._has_no_job = False
         context._stops_for_result = job.fit is not None and job.fit.stops_for_result
         context.public_ids = self._public_id_secret or context.public_ids

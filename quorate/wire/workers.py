@@ -222,6 +222,10 @@ class AssignmentAnswer(Answer):
         float | UnsetType,
         Meta(description="Extends the timeout while a step that has an undo runs."),
     ] = UNSET
+    hides_logical_time: Annotated[
+        bool | UnsetType,
+        Meta(description="The result is cached for all dates, so it must not depend on the time."),
+    ] = UNSET
 
 
 class PollAnswer(Answer):

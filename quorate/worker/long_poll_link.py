@@ -98,6 +98,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
         fit=None if job.fit is UNSET else job.fit,
         has_locks=job.has_locks is True,
         overtime_ms=0 if job.overtime_seconds is UNSET else round(job.overtime_seconds * 1000),
+        hides_logical_time=job.hides_logical_time is True,
     )
 
 

@@ -147,6 +147,7 @@ class Runner(AttemptTasks):
                 job.logical,
                 job.has_locks,
                 job.overtime_ms,
+                job.hides_logical_time,
             )
         self._start_task_and_timer()  # Continues in `AttemptTasks._run_queued`.
 
@@ -169,6 +170,7 @@ class Runner(AttemptTasks):
         logical: LogicalTime | None = None,
         has_locks: bool = False,
         overtime_ms: int = 0,
+        hides_logical_time: bool = False,
     ) -> None:
         """Queues attempts that share their task and options, for `AttemptTasks._run_attempt`.
         `failures` has the number of earlier failures of each job, and may be an infinite
@@ -201,6 +203,7 @@ class Runner(AttemptTasks):
             has_references or has_factories or (options.fit is not None and options.fit.is_changed),
             has_locks,
             overtime_ms,
+            hides_logical_time,
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append

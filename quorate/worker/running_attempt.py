@@ -50,6 +50,7 @@ class JobDefinition(msgspec.Struct):
     needs_preparation: bool = False  # There are references, factories or another contract.
     has_locks: bool = False
     overtime_ms: int = 0  # by which the job's deadline has shortened `timeout_ms`
+    hides_logical_time: bool = False
 
     @property
     def feeds_job(self) -> bool:
@@ -118,6 +119,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
             origin=self.origin,
         )
         context.logical_time = definition.logical
+        context._hides_logical_time = definition.hides_logical_time
         if definition.fit is not None:
             context._feeds_job = definition.fit.feeds_job
             context._stops_for_result = definition.fit.stops_for_result

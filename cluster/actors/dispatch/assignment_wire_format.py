@@ -22,6 +22,7 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.utils.scratch_files import read_all
 from quorate.wire.contracts import FitCheck
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
+from quorate.wire.parsing.encoded_attributes import is_cache_key
 
 if TYPE_CHECKING:
     from cluster.actors.payloads.tenant_key_cache import DataKeys
@@ -368,4 +369,12 @@ def _row(
         has_steps,
         logical,
         None if checks is None else checks.of_job(job),
+        hides_logical_time=logical is not None and _is_cached_for_all_dates(job),
     )
+
+
+def _is_cached_for_all_dates(job: Job) -> bool:
+    """Return whether the runs of other dates may get the result of a job with a logical time."""
+    assert job.extra is not None and job.extra.logical is not None
+    key = job.extra.unique_key
+    return is_cache_key(key) and job.extra.logical.run_date.isoformat() not in key

@@ -119,20 +119,22 @@ def encode_trimmed(frame: Registered | Drain | HomogeneousJobs) -> bytes:
 
 
 def encode_jobs(rows: list[Assignment]) -> bytes:
-    """Encodes a `jobs` frame. The last six fields are omitted where unused."""
+    """Encodes a `jobs` frame. The last seven fields are omitted where unused."""
     return encode(("jobs", [_without_trailing_defaults(row) for row in rows]))
 
 
 def _without_trailing_defaults(row: Assignment) -> Assignment | tuple[Any, ...]:
-    if row.overtime_ms:
+    if row.hides_logical_time:
         return row
-    if row.has_locks:
+    if row.overtime_ms:
         return astuple(row)[:-1]
-    if row.fit is not None:
+    if row.has_locks:
         return astuple(row)[:-2]
-    if row.logical is not None:
+    if row.fit is not None:
         return astuple(row)[:-3]
-    return astuple(row)[: -4 if row.has_steps else -5 if row.checkpoint else -6]
+    if row.logical is not None:
+        return astuple(row)[:-4]
+    return astuple(row)[: -5 if row.has_steps else -6 if row.checkpoint else -7]
 
 
 def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:

@@ -128,6 +128,7 @@ def _assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnsw
         job.fit or UNSET,
         job.has_locks or UNSET,
         job.overtime_ms / 1000 or UNSET,
+        job.hides_logical_time or UNSET,
     )
 
 

@@ -17,6 +17,7 @@ from ...extend import ShardRouter, Transport
 from ...wire import decoders
 from ...wire.shards import BATCH_CELL_MARK, cell_number_in
 from .row_claims import ClaimedBatch, OutboxRow
+from .row_tenants import tenant_of
 
 
 class _Job(msgspec.Struct):
@@ -31,9 +32,12 @@ _decode = decoders.decoder(_Job).decode
 
 def _job_of(row: OutboxRow) -> _Job:
     try:
-        return _decode(row.job)
+        job = _decode(row.job)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return _Job()  # The cluster will refuse it.
+    if (tenant := tenant_of(row.job)) and "." not in (job.queue or ""):
+        job.queue = f"{tenant}.{job.queue or 'default'}"
+    return job
 
 
 class CellBatches:

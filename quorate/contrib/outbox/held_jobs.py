@@ -7,6 +7,7 @@ of an error in the log.
 from __future__ import annotations
 
 import logging
+import operator
 import os
 import sys
 import weakref
@@ -15,6 +16,7 @@ from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...clients.job_request_builder import JobRequest
+from ...clients.job_tenant import job_tenant, lacks_job, with_job_tenant
 from ...errors import BatchRefused, QuorateError, Unavailable
 
 if TYPE_CHECKING:
@@ -58,6 +60,9 @@ class HeldJobs:
         self.app = app
         self.requests = requests
         self.on_accepted = on_accepted
+        # The commit may happen on the other side of `outside_tenant`, or in another thread.
+        self.tenant = job_tenant(), lacks_job()
+        self.call_for_tenant = with_job_tenant(operator.call)
         count = "a job" if len(requests) == 1 else f"{len(requests)} jobs"
         self._subject = f"{count} of task {requests[0].name} from {_submitting_line()}"
         self._unsettled: weakref.finalize[..., HeldJobs] | None = None
@@ -109,14 +114,14 @@ def submit_committed(
     committed: Iterable[HeldJobs],
     sender: Callable[[Scheduler], Send] = lambda app: app.submit_many_sync,
 ) -> None:
-    """Submits the jobs of a commit, in one request for each application. Logs each failed
-    submission, and then raises the first error."""
-    groups: dict[Scheduler, list[HeldJobs]] = {}
+    """Submits the jobs of a commit, in one request for each application and tenant. Logs each
+    failed submission, and then raises the first error."""
+    groups: dict[tuple[Scheduler, object], list[HeldJobs]] = {}
     for held in committed:
         if held.settle():
-            groups.setdefault(held.app, []).append(held)
+            groups.setdefault((held.app, held.tenant), []).append(held)
     errors: dict[HeldJobs, BaseException] = {}
-    for app, group in groups.items():
+    for (app, _), group in groups.items():
         errors |= _submit_together(sender(app), group)
     ready = [held for group in groups.values() for held in group]
     for held, error in errors.items():
@@ -139,7 +144,7 @@ def _submit_together(send: Send, group: Sequence[HeldJobs]) -> dict[HeldJobs, Ba
     if len(group) > 1:
         requests = [request for held in group for request in held.requests]
     try:
-        send(requests)
+        group[0].call_for_tenant(send, requests)
     except BatchRefused as refusal:
         return _errors_by_submission(group, refusal)
     except BaseException as error:  # A cancelled commit must report its jobs, too.

@@ -34,6 +34,7 @@ from .insert_in_transaction import undo_ascii_escapes
 from .relay_connection import Locked
 from .row_claims import ClaimedBatch, OutboxRow, Outcome, RowClaimer, logger, ordering_key_of
 from .row_contracts import with_contract_field
+from .row_tenants import headers_of, tenant_of, without_tenant_field
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -472,8 +473,15 @@ async def _submit(
     transport: Transport, claim: ClaimedBatch, rows: Sequence[OutboxRow]
 ) -> BatchAnswer:
     """Sends the batch, which the cluster accepts atomically."""
+    headers = headers_of(claim.rows[0].job)
+    if all(headers_of(row.job) == headers for row in claim.rows):
+        rows = [row._replace(job=without_tenant_field(row.job)) for row in rows]
+    else:  # An older relay has claimed the batch. The cluster refuses the rows that name a tenant.
+        headers = {}
+    if not rows and not tenant_of(claim.rows[0].job):
+        headers = {}  # The cluster would refuse even an empty batch from outside any job.
     body = undo_ascii_escapes(f"[{','.join(map(text_now, rows))}]").encode()
-    headers = {"Idempotency-Key": claim.batch, NUMBER_HEADER: claim.batch.rpartition(".")[2]}
+    headers |= {"Idempotency-Key": claim.batch, NUMBER_HEADER: claim.batch.rpartition(".")[2]}
     if "." in (queue := ordering_key_of(claim.rows[0].job).queue):
         headers[QUEUE_HEADER] = quote(queue[:QUEUE_CHARACTERS_MAX])  # Only that cell has the key.
     response = await transport.submit_stored_batch(body, headers)

@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
+from itertools import takewhile
 from math import inf
 from typing import Any, NamedTuple
 
@@ -28,6 +29,7 @@ import msgspec
 from ...wire import decoders
 from .database_drivers import Database
 from .relay_connection import Connection
+from .row_tenants import headers_of, tenant_of
 from .table import MYSQL, REFUSED, TABLE
 
 # -- deferred rows ---------------------------------------------------------------------------------
@@ -77,11 +79,13 @@ class OrderingKey(NamedTuple):
     queue: str
     key: str
     is_ordered: bool
+    tenant: str = ""
 
     @property
     def lane(self) -> str:
         """The common prefix of `batch` for all rows that wait for this queue."""
-        return f"{WAITING}{_digest(self.queue, QUEUE_DIGEST_BYTES)}."
+        queue = f"{self.tenant}.{self.queue}" if self.tenant else self.queue
+        return f"{WAITING}{_digest(queue, QUEUE_DIGEST_BYTES)}."
 
     @property
     def refused(self) -> str:
@@ -99,7 +103,13 @@ def ordering_key_of(job: str) -> OrderingKey:
     key = ""
     if fields.unique_key is not None:
         key = _digest(f"{fields.name}\0{fields.unique_key}", KEY_DIGEST_BYTES)
-    return OrderingKey(str(fields.queue), key, fields.on_conflict in ORDERED)
+    return OrderingKey(str(fields.queue), key, fields.on_conflict in ORDERED, tenant_of(job))
+
+
+def _leading_rows_of_one_tenant(rows: list[OutboxRow]) -> list[OutboxRow]:
+    """A request acts for one tenant. Skipping the rows of others could reorder a key's jobs."""
+    headers = headers_of(rows[0].job)
+    return [*takewhile(lambda row: headers_of(row.job) == headers, rows)]
 
 
 def _digest(text: str, size: int) -> str:
@@ -452,6 +462,7 @@ class RowClaimer:
                 rows = self._choose(self._new_rows(scan_max), rows_max, source)
             if rows:
                 self._was_lane = bool(source)
+                rows = _leading_rows_of_one_tenant(rows)
                 claim = self._divided(ClaimedBatch(batch, rows, source))
                 for part in claim.parts or (claim,):
                     self._execute(

@@ -13,6 +13,7 @@ from .insert_in_transaction import insert_jobs, insert_jobs_sync
 from .placeholder_handles import outbox_handle, sync_outbox_handle
 from .relay_wakeup import wake_relays
 from .row_contracts import contract_suffix
+from .row_tenants import with_tenant_field
 
 
 async def submit(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:
@@ -44,4 +45,4 @@ def submit_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHan
 
 def _rows(requests: Sequence[JobRequest]) -> list[bytes]:
     pairs = zip(checked_requests(requests), requests, strict=True)
-    return [text + contract_suffix(request.contract) for text, request in pairs]
+    return [with_tenant_field(text) + contract_suffix(request.contract) for text, request in pairs]

@@ -18,7 +18,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     scheduled run. `fit` is only sent to a worker whose manifest has a contract for the task.
     `has_locks` is true if the job holds locks, which the report of its end frees.
     `overtime_ms` is added to `timeout_ms` while a durable function that cleans up runs a step that
-    has an undo."""
+    has an undo. `hides_logical_time` is true if the job's cache key does not cover `logical`."""
 
     job_id: int
     attempt: int
@@ -35,6 +35,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     fit: FitCheck | None = None
     has_locks: bool = False
     overtime_ms: int = 0
+    hides_logical_time: bool = False
 
 
 class Registered(Struct, array_like=True, tag="registered"):

@@ -1,0 +1,118 @@
+"""A job that waits for a commit reaches the same tenant as a direct submission."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+from shared_worker_site import Site, running
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from quorate import Context, outside_tenant
+from quorate.contrib.outbox.database_drivers import database_at
+from quorate.contrib.outbox.relay import hand_over
+from quorate.contrib.outbox.row_claims import ClaimedBatch, OutboxRow, RowClaimer, ordering_key_of
+from quorate.contrib.outbox.table import TABLE, table_sql
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> Iterator[sqlite3.Connection]:
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        connection.executescript(table_sql("sqlite"))
+        yield connection
+
+
+async def write(site: Site, database: sqlite3.Connection, text: str, **options: Any) -> None:
+    with database:
+        await site.app.submit("foreign", text, outbox=database, **options)
+
+
+def rows_of(database: sqlite3.Connection) -> list[OutboxRow]:
+    rows = database.execute(f"SELECT id, job, 0 FROM {TABLE} ORDER BY id")
+    return [OutboxRow(*row) for row in rows]
+
+
+async def relay_all(site: Site, folder: Path) -> None:
+    """Does a relay's work without its thread, which would need real time."""
+    with closing(RowClaimer(database_at(f"sqlite:///{folder}/shop.db"))) as claims:
+        outcome = None
+        for number in range(1, 10):
+            if (claim := claims.turn(outcome, f"abc.{number}", 100)) is None:
+                return
+            outcome = await hand_over(site.admin.transport, claim)
+
+
+async def queues_of_jobs(site: Site) -> list[str]:
+    return sorted(
+        job.queue for job in (await site.admin.jobs.list()).items if job.name == "foreign"
+    )
+
+
+async def test_rows_keep_the_tenant_its_keys_and_its_encryption(
+    tmp_path: Path, database: sqlite3.Connection
+) -> None:
+    async with running(tmp_path) as site:
+        await site.run(lambda _: write(site, database, "plain-text", key="k"), "default")
+        await site.run(lambda _: write(site, database, "red-secret", key="k"))
+        await site.run(lambda _: write(site, database, "blue-text", key="k"), "blue.default")
+        await site.run_outside(lambda _: write(site, database, "red-secret", queue="billing"))
+        await relay_all(site, tmp_path)
+        assert await queues_of_jobs(site) == ["billing", "blue.default", "default", "red.default"]
+    files = [each for each in (tmp_path / "data").rglob("*") if each.is_file()]
+    stored = b"".join(each.read_bytes() for each in files)
+    assert b"blue-text" in stored
+    assert b"red-secret" not in stored
+
+
+async def test_the_cluster_refuses_the_rows_that_it_would_refuse_directly(
+    tmp_path: Path, database: sqlite3.Connection
+) -> None:
+    async with running(tmp_path) as site:
+        await site.run(lambda _: write(site, database, "", queue="blue.default"))
+        await asyncio.create_task(write(site, database, ""), context=contextvars.Context())
+        await relay_all(site, tmp_path)
+        assert await queues_of_jobs(site) == []
+    other_tenant, no_job = database.execute(f"SELECT error FROM {TABLE} ORDER BY id")
+    assert "only inside" in other_tenant[0]
+    assert "outside any job" in no_job[0]
+
+
+async def test_a_batch_of_an_older_relay_delivers_no_row_to_the_wrong_tenant(
+    tmp_path: Path, database: sqlite3.Connection
+) -> None:
+    async with running(tmp_path) as site:
+        for queue in ("red.default", "blue.default"):
+            await site.run(lambda _: write(site, database, ""), queue)
+        rows = rows_of(database)
+        outcome = await hand_over(site.admin.transport, ClaimedBatch("abc.1", rows))
+        assert outcome.refused or outcome.needs_smaller_batch
+        assert await queues_of_jobs(site) == []
+    red, blue = (ordering_key_of(row.job) for row in rows)
+    assert red.lane != blue.lane  # A tenant at its quota does not hold up the other.
+
+
+@pytest.mark.parametrize("is_outside", [False, True])
+async def test_after_commit_acts_for_the_tenant_of_the_submission(
+    tmp_path: Path, is_outside: bool
+) -> None:
+    async with running(tmp_path) as site:
+
+        async def submit(_: Context) -> None:
+            session = AsyncSession()
+            await session.begin()
+            deferred = site.where.after_commit(session)
+            await deferred.submit(queue="own")
+            with outside_tenant():
+                await deferred.submit(queue="shared")
+            with outside_tenant() if is_outside else nullcontext():
+                await session.commit()
+
+        await site.run(submit)
+        queues = {job.queue for job in (await site.admin.jobs.list()).items if job.name == "where"}
+        assert queues == {"red.own", "shared"}
