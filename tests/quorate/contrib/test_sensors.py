@@ -187,10 +187,11 @@ async def url() -> AsyncIterator[str]:
 @pytest.mark.real
 async def test_an_http_sensor_waits_for_success(url: str) -> None:
     assert await check(sensors.http(f"{url}200")) is False
-    for status in (404, 503):
+    for status in (202, 404, 503):
         waiting = await check(sensors.http(f"{url}{status}?token=secret"))
         assert waiting == f"waiting for {url}{status} (the server answered with status {status})"
     assert "does not meet" in await check(sensors.http(f"{url}200", until=bool))
+    assert await check(sensors.http(f"{url}202", until=lambda body: body is False)) is False
     with pytest.raises(QuorateError, match="status 403"):
         await check(sensors.http(f"{url}403"))
 
