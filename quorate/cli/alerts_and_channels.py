@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from argparse import ArgumentTypeError, Namespace
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, get_args
 
-from ..wire.alerts import WATCHED, seconds_of_day
-from ..wire.channels import Kind
+from ..wire.alerts import QUIET_SECONDS, WATCHED, AlertView, seconds_of_day
+from ..wire.channels import ChannelView, Kind
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
+from .dropped_options import add_replace_flag, refuse_dropped_options
 from .generated_crud_commands import add_delete, add_list
 from .options import (
     Subparsers,
@@ -23,6 +25,7 @@ from .output import complain, print_done
 if TYPE_CHECKING:
     from ..clients.client import Client
 
+DEFAULT_WINDOW_SECONDS = 600  # A node shows this value for an alert that has set none.
 COLUMNS = ("name", "watch", "limit", "queue", "task", "schedule", "checkin", "notify", "open")
 INCIDENT_COLUMNS = (
     *("id", "alert", "subject", "text", "began_at", "fired_at"),
@@ -96,11 +99,10 @@ def add(verbs: Subparsers) -> None:
         "--for",
         scope="alert",
         type=seconds,
-        default=0,
         help="fire only after the condition has lasted this long (default: 0)",
     )
     option(
-        set_parser, "--quiet", scope="alert", type=seconds, default=300,
+        set_parser, "--quiet", scope="alert", type=seconds,
         help="resolve the alert's incident after the condition has been absent this long "
         "(default: 5min)",
     )  # fmt: skip
@@ -108,9 +110,9 @@ def add(verbs: Subparsers) -> None:
         set_parser,
         "--note",
         scope="alert",
-        default="",
         help="text to include in every notification, such as what to do",
     )
+    add_replace_flag(set_parser)
     add_delete(verbs, "alerts", "delete an alert")
 
 
@@ -141,6 +143,7 @@ def add_channels(verbs: Subparsers) -> None:
         action="append",
         help="for email: a recipient's address; may be repeated",
     )
+    add_replace_flag(set_parser)
 
 
 def _parse_threshold(text: str) -> float:
@@ -176,10 +179,14 @@ async def run_set(client: Client, args: Namespace) -> Printer:
     """Runs `quorate alerts set`."""
     if bool(args.escalate_to) != (args.escalate_after is not None):
         raise UsageError("give --escalate-to and --escalate-after together")
+    await refuse_dropped_options(
+        args, lambda: client.alerts.get(args.name), lambda stored: _dropped_of_alert(stored, args)
+    )
+    quiet = QUIET_SECONDS if args.quiet is None else args.quiet
     view = await client.alerts.set(
         args.name, args.watch, args.limit, queue=args.queue, task=args.task,
         schedule=args.schedule, notify=args.notify or (), window=args.window,
-        lasting=getattr(args, "for"), quiet=args.quiet, note=args.note, checkin=args.checkin,
+        lasting=getattr(args, "for") or 0, quiet=quiet, note=args.note or "", checkin=args.checkin,
         escalate_to=args.escalate_to or (), escalate_after=args.escalate_after,
         problem=args.problem,
     )  # fmt: skip
@@ -191,6 +198,36 @@ async def run_set(client: Client, args: Namespace) -> Printer:
     )
 
 
+def _dropped_of_alert(stored: AlertView, args: Namespace) -> dict[str, object]:
+    is_stored = {
+        "queue": stored.queue,
+        "task": stored.task,
+        "schedule": stored.schedule,
+        "checkin": stored.checkin,
+        "problem": stored.problem,
+        "notify": stored.notify,
+        "window": stored.window_seconds not in (None, DEFAULT_WINDOW_SECONDS),
+        "escalate_to": stored.escalation,
+        "escalate_after": stored.escalation,
+        "for": stored.for_seconds,
+        "quiet": stored.quiet_seconds != QUIET_SECONDS,
+        "note": stored.note,
+    }
+    omitted = (name for name in is_stored if getattr(args, name) is None)
+    return {f"--{name.replace('_', '-')}": is_stored[name] for name in omitted}
+
+
+def _dropped_of_channel(channels: Sequence[ChannelView], args: Namespace) -> dict[str, object]:
+    """Lists only the optional settings. The cluster refuses a channel without a required one."""
+    stored = next((each for each in channels if each.name == args.name), None)
+    if stored is None:
+        return {}
+    return {
+        "--url": stored.server and args.url is None,
+        "--secret": stored.signed and args.secret is None,
+    }
+
+
 def run_set_channel(args: Namespace) -> int:
     """Runs `quorate channels set`."""
     if args.url == args.secret == "-":
@@ -198,12 +235,16 @@ def run_set_channel(args: Namespace) -> int:
     url = args.url and value_or_input_line(args.url)
     secret = args.secret and value_or_input_line(args.secret)
     sender = getattr(args, "from")
-    with_client(
-        args,
-        lambda client: client.channels.set(
+
+    async def store(client: Client) -> None:
+        await refuse_dropped_options(
+            args, client.channels.list, lambda channels: _dropped_of_channel(channels, args)
+        )
+        await client.channels.set(
             args.name, args.kind, url=url, secret=secret, sender=sender, receivers=args.to
-        ),
-    )
+        )
+
+    with_client(args, store)
     text = f"channel {args.name} is stored; test it with: quorate channels test {args.name}"
     print_done(args, text, {"name": args.name})
     return 0

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..wire import decoders
 from .command_helpers import Printer, add_client_command, item_printer, table_printer, text_printer
+from .dropped_options import add_replace_flag, refuse_dropped_options
 from .options import Subparsers, UsageError, parse_json_arg, seconds
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ def add_set(verbs: Subparsers, resource_type: str, request: type[Struct]) -> Non
     set_parser.add_argument("name")
     for flag, options in _flags(request).values():
         set_parser.add_argument(flag, **options)
+    add_replace_flag(set_parser)
 
 
 def add_delete(verbs: Subparsers, resource_type: str, help: str) -> None:
@@ -100,7 +102,18 @@ async def _set(
     except msgspec.ValidationError as error:
         raise UsageError(str(error)) from None
     fields = {name: getattr(body, name) for name in given}
-    view = await _resource(client, resource_type).set(args.name, **fields)
+    resource = _resource(client, resource_type)
+
+    def dropped(stored: Struct) -> dict[str, bool]:
+        """An omitted field has its default in `body`."""
+        return {
+            flag: getattr(stored, name) != getattr(body, name)
+            for name, (flag, _) in _flags(request).items()
+            if name not in given and hasattr(stored, name)
+        }
+
+    await refuse_dropped_options(args, lambda: resource.get(args.name), dropped)
+    view = await resource.set(args.name, **fields)
     return text_printer(f"{singular(resource_type)} {args.name} is set", view)
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
-from ..wire.hooks import SENDERS
+from ..wire.hooks import SENDERS, HookView
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
+from .dropped_options import add_replace_flag, refuse_dropped_options
 from .generated_crud_commands import add_delete, add_list, add_show
 from .options import Subparsers, add_subcommand, option, value_or_input_line, with_client
 from .repairs import add_repair_options, repair
@@ -51,7 +52,7 @@ def add(verbs: Subparsers) -> None:
         help="accept only webhook deliveries of this event type, e.g. push or invoice.*",
     )
     option(
-        set_parser, "--deduplicate-by", scope="hook", choices=("id", "body"), default="id",
+        set_parser, "--deduplicate-by", scope="hook", choices=("id", "body"),
         help="recognise a repeated webhook delivery by its delivery id (default), or by its body "
         "alone",
     )  # fmt: skip
@@ -63,11 +64,11 @@ def add(verbs: Subparsers) -> None:
         set_parser,
         "--encoding",
         scope="hook",
-        default="",
         help="the encoding of the sender's bodies if they declare none or a wrong one, e.g. "
         "windows-1252",
     )
     add_triggered_job_flags(set_parser, "hook")
+    add_replace_flag(set_parser)
     deliveries_parser = add_client_command(
         verbs, "deliveries", run_deliveries, "list the last jobs that a hook has started"
     )
@@ -89,12 +90,32 @@ def run_set(args: Namespace) -> None:
 
 
 async def _set(client: Client, args: Namespace, secret: str) -> Printer:
+    job = triggered_job_from_args(args)
+    await refuse_dropped_options(
+        args, lambda: client.hooks.get(args.name), lambda stored: _dropped(stored, args)
+    )
     view = await client.hooks.set(
-        args.name, args.sender, secret, triggered_job_from_args(args), args.old_secret,
-        args.event or [], args.deduplicate_by, args.headers, args.encoding,
+        args.name, args.sender, secret, job, args.old_secret,
+        args.event or [], args.deduplicate_by or "id", args.headers, args.encoding or "",
     )  # fmt: skip
     address = f"{client.transport.nodes[0]}{view.path}"
     return text_printer(f"deliveries to {address} start task {args.task}", view)
+
+
+def _dropped(stored: HookView, args: Namespace) -> dict[str, object]:
+    """--old-secret is not listed, because omitting it is how a rotation ends."""
+    dropped: dict[str, object] = {
+        "--event": stored.events and args.event is None,
+        "--deduplicate-by": stored.deduplicate_by != "id" and args.deduplicate_by is None,
+        "--headers": stored.headers and not args.headers,
+        "--encoding": stored.encoding and args.encoding is None,
+    }
+    for field in sorted(stored.job.keys() - args.job.keys() - {"name"}):
+        if field in ("queue", "key", "metadata_from"):
+            dropped[f"--{field.replace('_', '-')}"] = getattr(args, field) is None
+        else:
+            dropped[f"{field} in --job"] = True
+    return dropped
 
 
 async def run_deliveries(client: Client, args: Namespace) -> Printer:

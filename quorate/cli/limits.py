@@ -6,6 +6,7 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
 from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
+from .dropped_options import add_replace_flag, refuse_dropped_options
 from .limit_cells import Row, budget_text, declared_limits_text, fill_limit_cells
 from .options import Subparsers, UsageError, option
 from .output import wants_json
@@ -22,7 +23,9 @@ from .queues_and_tasks import (
 
 if TYPE_CHECKING:
     from ..clients.client import Client
+    from ..clients.resources.limits import LimitView
 
+DEFAULT_PROBE_SECONDS = 30  # A node shows this value for a breaker that has set none.
 COLUMNS = (
     "key", "value", "concurrency", "rate", "burst", "weight", "running", "paused", "breaker",
     "breaker_opened_at", "note",
@@ -49,6 +52,7 @@ def add(verbs: Subparsers) -> None:
         type=int,
         help="the relative share in queues that are shared fairly by this limit key (default: 1)",
     )
+    add_replace_flag(set_parser)
     delete = add_client_command(verbs, "delete", run_delete, "delete a limit")
     pause = add_client_command(
         verbs, "pause", run_pause, "stop starting the jobs of one key value; running jobs continue"
@@ -125,6 +129,12 @@ async def run_set(client: Client, args: Namespace) -> Printer:
             else "--budget cannot be combined with flags that only remove limits, so nothing was "
             "changed: use `quorate limits delete`, and then set the budget"
         )
+    if limits:  # A command with only a budget keeps the other limits.
+        await refuse_dropped_options(
+            args,
+            lambda: client.limits.get(args.key, args.value),
+            lambda stored: _dropped(stored, args),
+        )
     for name in ("budget", "timezone", "when_spent"):
         limits[name] = getattr(args, name)
     view = await client.limits.set(args.key, args.value, **limits)
@@ -132,6 +142,17 @@ async def run_set(client: Client, args: Namespace) -> Printer:
     budget = [f"has a budget of {budget_text(vars(view))}"] if view.budget else []
     text = " and ".join(filter(None, [limits_text(view), *budget, *share]))
     return text_printer(f"{_subject(args)} {text}{declared_limits_text(vars(view))}", view)
+
+
+def _dropped(stored: LimitView, args: Namespace) -> dict[str, object]:
+    dropped: dict[str, object] = {
+        f"--{name}": getattr(stored, name) or name in stored.unlimited
+        for name in ("concurrency", "rate", "burst", "weight", "breaker", "adaptive")
+        if getattr(args, name) is None
+    }
+    if args.probe_seconds is None:
+        dropped["--probe-seconds"] = stored.probe_seconds not in (None, DEFAULT_PROBE_SECONDS)
+    return dropped
 
 
 async def run_pause(client: Client, args: Namespace) -> Printer:
