@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
@@ -99,14 +100,72 @@ async def test_a_backlog_starts_in_order_and_does_not_hold_up_other_values(site:
     assert await statuses(site, [*jobs][:8]) == ["completed"] * 6 + ["budget_spent"] * 2
 
 
-async def test_a_job_without_costs_neither_waits_nor_counts(site: Site) -> None:
+@pytest.mark.parametrize("is_eager", [False, True])
+@pytest.mark.parametrize(("used", "starts", "total"), [(None, 3, 3), (2, 2, 4)])
+async def test_a_job_without_costs_counts_as_one_until_it_reports(
+    site: Site, is_eager: bool, used: int | None, starts: int, total: int
+) -> None:
+    app = Scheduler(name="shop") if is_eager else site.app()
+    app.limit("customer", budget="3/month", when_spent="fail")
+
+    @app.task(keys={"customer": Argument("customer")})
+    async def ask(ctx: Context, customer: str) -> None:
+        if used is not None:
+            ctx.used("customer", used)
+
+    if not is_eager:
+        await site.start(app)
+    with eager(app) if is_eager else nullcontext():
+        for _ in range(starts):
+            await (await ask.submit("ann")).result(timeout=10)
+        with pytest.raises(BudgetSpent):
+            await (await ask.submit("ann")).result(timeout=10)
+        assert (await app.client.limits.get("customer", "ann")).spent == total
+
+
+@pytest.mark.parametrize("locks", [[], ["tape"]])
+async def test_a_batch_without_costs_waits_for_its_budget(site: Site, locks: list[str]) -> None:
     app = site.app()
-    ask = metered(app, budget="1/month")
-    free = site.task(app, "free", "free")
+    app.limit("customer", budget="3/month")
+
+    @app.task(keys={"customer": Argument("customer")}, locks=locks)
+    async def ask(customer: str) -> None:
+        pass
+
     await site.start(app)
-    await (await ask.submit("ann")).result(timeout=10)
-    await (await free.with_options(keys={"customer": "ann"}).submit()).result(timeout=10)
-    assert await spent(site) == 400
+    jobs = await ask.submit_many(["ann"] * 20)
+    await (await ask.submit("bob")).result(timeout=10)
+    assert await statuses(site, [*jobs][:4]) == ["completed"] * 3 + ["budget_spent"]
+    assert await spent(site) == 3
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+@pytest.mark.parametrize(("totals", "charged"), [((100, 100, 100), 100), ((100, 200, 300), 300)])
+async def test_steps_report_the_total_of_the_run_across_resumptions(
+    site: Site, is_eager: bool, totals: tuple[int, ...], charged: int
+) -> None:
+    app = Scheduler(name="shop") if is_eager else site.app()
+    app.limit("customer", budget=MONTHLY)
+
+    @app.task(**METERED)
+    async def agent(ctx: Context, customer: str) -> int:
+        async def call_model(total: int) -> None:
+            ctx.used("customer", total)
+
+        await ctx.run("first", call_model, totals[0])
+        await ctx.run("second", call_model, totals[1])
+        await ctx.event("approved", timeout="1d")
+        await ctx.run("third", call_model, totals[2])
+        return ctx.attempt
+
+    if not is_eager:
+        await site.start(app)
+    with eager(app) if is_eager else nullcontext():
+        job = await agent.submit("ann")
+        await asyncio.sleep(0 if is_eager else 600)
+        await app.client.events.send("approved")
+        assert await job.result(timeout=10) > 1
+        assert (await app.client.limits.get("customer", "ann")).spent == charged
 
 
 async def test_a_lower_report_lets_a_waiting_job_start(site: Site) -> None:
@@ -191,11 +250,14 @@ async def test_each_plan_can_have_its_own_key(site: Site) -> None:
     assert await statuses(site, jobs) == ["completed", "failed", "completed", "completed"]
 
 
-async def test_an_agent_fails_without_retries_and_its_undo_runs(site: Site) -> None:
+@pytest.mark.parametrize("costs", [{}, {"customer": 400}])
+async def test_an_agent_fails_without_retries_and_its_undo_runs(
+    site: Site, costs: dict[str, int]
+) -> None:
     app = site.app()
     ask = metered(app, budget="400/month", when_spent="fail")
 
-    @ask.undo(keys={"customer": "ann"}, costs={"customer": 400})
+    @ask.undo(keys={"customer": "ann"}, costs=costs)
     async def retract(job: Any) -> None:
         site.ran.append("retracted")
 
