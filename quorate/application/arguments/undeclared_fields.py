@@ -13,9 +13,9 @@ from msgspec import UNSET, json
 
 from ...clients.custom_codecs import cached, is_pydantic_model
 from ...clients.payloads import encode_payload
-from ...clients.values import markers
 from ...clients.values import type_structure as types
 from ...clients.values.comparison import SCALARS, step_to
+from ...clients.values.type_structure import has_input_rule
 from ...errors import PayloadInvalid
 from .dropped_fields import container_type, field_type, fields_by_key, is_migrated
 
@@ -74,7 +74,7 @@ def _has_fields(kind: Any) -> bool:
 def _undeclared(sent: Any, received: Any, kind: Any, path: str) -> Iterator[str]:
     if kind is Any or type(sent) in SCALARS or _is_own_model(sent, received):
         return
-    if (type(sent) is dict and _leaf_keys(kind).issuperset(sent)) or markers.has_input_rule(kind):
+    if (type(sent) is dict and _leaf_keys(kind).issuperset(sent)) or has_input_rule(kind):
         return
     if types.is_root_model(type(received)):
         received, kind = received.root, types.item_type(type(received), "root")

@@ -23,7 +23,12 @@ from ...clients import payloads
 from ...clients.custom_codecs import is_pydantic_model
 from ...clients.values.codec import Codec, names_only_json
 from ...clients.values.comparison import SCALARS, is_plain
-from ...clients.values.type_structure import class_to_annotate
+from ...clients.values.type_structure import (
+    class_to_annotate,
+    excluded_fields,
+    fields_of,
+    is_record,
+)
 from ...errors import PayloadInvalid, QuorateError
 from ...wire.durable import StepView, decision_name, size_fault
 from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
@@ -41,6 +46,10 @@ ACCEPT = "`quorate jobs retry ID --accept-changes`"
 DUMP_ADVICE = (
     '. If no annotation fits a pydantic model, return its `.model_dump(mode="json")` and annotate '
     "`dict[str, Any]`"
+)
+EXCLUDED_ADVICE = (
+    "pydantic leaves the field `{}` out of the JSON and out of `.model_dump()`, so the saved "
+    "result lacks it. Return that field's value by itself, or in a dataclass of your own"
 )
 
 
@@ -71,19 +80,23 @@ def refusal_of(
     if fault := size_fault(len(text)):
         return lost_result(producer, StepRefused(fault)), b""
     layout = _layout(value) if _needs_only_annotation(value) else ""
+    excluded = _excluded_field(value)
     if layout and layout != layout_of_copy(codec, text):
         annotation = _shown(_annotation_for(value), "the type of each part of its result")
         advice = f"Annotate the {producer.noun}'s function with {annotation}, and the job continues"
     else:
         layout, advice = "", lost.fix
-    allows_json = text == plain and not (names_only_json(codec.kind) or is_plain(value))
+    if excluded and not layout:
+        advice = EXCLUDED_ADVICE.format(excluded)
+    is_whole_json = text == plain and not excluded
+    allows_json = is_whole_json and not (names_only_json(codec.kind) or is_plain(value))
     if allows_json:
         annotation = _shown(_json_annotation_for([json.decode(text)]), "the JSON type of each part")
         advice += (
             ". If your code expects the JSON form, such as a string for a datetime, annotate "
             f"{annotation} instead, which also continues the job"
         )
-    if not layout and _has_model(value):
+    if not (layout or excluded) and _has_model(value):
         advice += DUMP_ADVICE
     if allows_json or _has_model(value):
         advice += ". An annotation with `Any` does not continue the job by itself"
@@ -178,6 +191,19 @@ def _has_model(value: Any) -> bool:
     return is_pydantic_model(type(value)) or any(map(_has_model, _parts(value) or ()))
 
 
+def _excluded_field(value: Any) -> str:
+    """Returns the name of a field, at any depth, that was given a value but is not written."""
+    cls: Any = type(value)
+    excluded = excluded_fields(cls)
+    for name in excluded:
+        if name in value.model_fields_set and getattr(value, name, None) is not None:
+            return name
+    parts = _parts(value) or ()
+    if is_record(cls):
+        parts = [getattr(value, name, None) for name in fields_of(cls) if name not in excluded]
+    return next(filter(None, map(_excluded_field, parts)), "")
+
+
 def _needs_only_annotation(value: Any) -> bool:
     """Returns whether each part of the value arrives unchanged if its class is annotated."""
     if type(value) in SCALARS:
@@ -228,7 +254,8 @@ def _annotation_for(value: Any) -> str:
     fields = {key: _annotation_for(item) for key, item in value.items()}
     if len({*fields.values()}) > 1 and all(type(key) is str for key in fields):
         return "TypedDict('Result', {" + ", ".join(f"{k!r}: {v}" for k, v in fields.items()) + "})"
-    return f"dict[{_union_for(value)}, {_union_for(value.values())}]"
+    items = " | ".join(dict.fromkeys(fields.values()))
+    return f"dict[{_union_for(value)}, {items}]"
 
 
 def _json_annotation_for(values: list[Any]) -> str:

@@ -27,8 +27,10 @@ from ..secret_reference import Secret
 from .type_structure import (
     class_to_annotate,
     common_item_type,
+    excluded_fields,
     fields_of,
     generic_model_of,
+    has_input_rule,
     is_record,
     item_type,
     key_type,
@@ -256,7 +258,8 @@ class Comparison:
             after = got_fields[position::width]
             if SCALARS.issuperset(map(type, before + after)) and before == after:
                 continue
-            if found := self._of_field(name, before, after, record):
+            compare = self._of_excluded if name in excluded_fields(cls) else self._of_field
+            if found := compare(name, before, after, record):
                 return found
         if has_private or (is_model and any(map(_extra_fields, sent))):
             return self._of_undeclared(sent, got, record)
@@ -269,6 +272,18 @@ class Comparison:
                 return found.at(found.row, name)
         found = self._of_column(sent, got, item_type(record, name), True)
         return found and found.at(found.row, name)
+
+    def _of_excluded(self, name: str, sent: Column, got: Column, record: Any) -> _Found | None:
+        """The field is not sent, so another type is its default and never a conversion. Like a
+        private attribute, it has no JSON that could stand for data without a type."""
+        exact = Comparison(
+            checks_unset=self.checks_unset,
+            checks_untyped=self.checks_untyped or _is_data(sent),
+            allows_conversion=False,
+        )
+        found = exact._of_field(name, sent, got, record)
+        self.has_conversion |= exact.has_conversion
+        return found and _Found(found.row, _CHANGED).at(found.row, name)
 
     def _of_undeclared(self, sent: Column, got: Column, record: Any) -> _Found | None:
         """Compares the extra fields and private attributes of pydantic models."""
@@ -391,6 +406,8 @@ def _extra_names(model: Any) -> set[str]:
 
 def _other_type(sent: Any, got: Any, kind: Any) -> Difference:
     problem = f"is sent as {type(sent).__name__} but arrives as {type(got).__name__}"
+    if type(got).__name__ == "ValidatorIterator":
+        return Difference(problem, _ITERABLE_FIX)
     is_enum_value = isinstance(sent, Enum) and type(got) is type(sent.value)
     if is_enum_value and _names(kind, type(sent)) and not _names(kind, type(got)):
         return Difference(problem, _ENUM_VALUE_FIX)
@@ -412,6 +429,10 @@ _CHANGED = Difference(
 _ENUM_VALUE_FIX = (
     "With use_enum_values=True, pydantic converts only the values that it validates. Set "
     "validate_default=True on the model, or use the member's .value"
+)
+_ITERABLE_FIX = (
+    "pydantic reads an `Iterable` as an iterator that works only once. Annotate a list instead, "
+    "such as `list[dict[str, Any]]` for the messages of a provider's SDK"
 )
 _OVERLAP_FIX = "Members of its union have the same JSON. Remove one, or wrap each in its own class"
 _TO_JSON_TYPE: dict[str, tuple[type, ...]] = {
@@ -442,13 +463,22 @@ def _names(kind: Any, cls: type) -> bool:
 
 def _is_conversion(sent: Any, got: Any, kind: Any, member: Any) -> bool:
     """Returns whether the annotation asks for the other type with which a value arrives."""
+    if got is None and not has_input_rule(kind) and _json_of(sent) is not None:
+        return False
     if is_numpy_scalar(sent):
         return True
     if member is Any or _names(kind, type(sent)):
         return False
     if is_record(type(sent)) and is_record(type(got)):  # Only `Page` may become `Page[int]`.
         return generic_model_of(type(got)) is type(sent)
+    if is_record(type(sent)) and not isinstance(got, Mapping):
+        return has_input_rule(kind) or type(_json_of(sent)) is not dict  # such as a RootModel
     return True
+
+
+def _json_of(value: Any) -> Any:
+    """Returns what the value's own serializer writes, or the value if it could never be sent."""
+    return to_builtins(value, enc_hook=to_plain) if _is_data(value) else value
 
 
 def _of_scalars(sent: Any, got: Any) -> Difference | None:

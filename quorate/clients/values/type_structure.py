@@ -353,6 +353,29 @@ def has_record(kind: Any) -> bool:
     return any(map(is_record, types_in([kind])))
 
 
+def is_input_rule(metadata: Any) -> bool:
+    """Returns whether this metadata of `Annotated` may see a value before pydantic parses it."""
+    is_validator = hasattr(type(metadata), "__get_pydantic_core_schema__")
+    return is_validator and type(metadata).__name__ != "AfterValidator"
+
+
+@cached
+def has_input_rule(kind: Any) -> bool:
+    """Returns whether such a rule applies to the value as a whole."""
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin is typing.Annotated:
+        return any(map(is_input_rule, arguments[1:])) or has_input_rule(arguments[0])
+    is_union = origin in (typing.Union, UnionType)
+    return any(map(has_input_rule, arguments if is_union else alias_targets(kind)))
+
+
+@lru_cache(maxsize=1_000)
+def excluded_fields(cls: Any) -> tuple[str, ...]:
+    """Returns the names of the fields that a pydantic model leaves out of its JSON."""
+    fields = cls.model_fields if is_pydantic_model(cls) else {}
+    return tuple(name for name, field in fields.items() if field.exclude)
+
+
 def parts_of(kind: Any) -> list[Any]:
     """Returns the annotations of the fields, keys and items of a type that is not a union."""
     if is_record(kind) or is_typed_dict(kind):

@@ -30,7 +30,7 @@ _MISREAD = Difference(
 def may_see_input(kind: Any) -> bool:
     """Returns whether the annotation has such a validator at any depth."""
     parts = types.contents_of(kind)
-    return any(markers.is_input_rule(each) or _has_input_schema(each) for each in parts)
+    return any(types.is_input_rule(each) or _has_input_schema(each) for each in parts)
 
 
 def _has_input_schema(kind: Any) -> bool:
@@ -68,7 +68,7 @@ class InputMarker:
         if not may_see_input(kind) or (is_plain(value) and not self._validates_later):
             return raw
         has_model = any(map(_has_input_schema, types.members_of(kind)))
-        if markers.has_input_rule(kind) or (has_model and isinstance(value, Mapping)):
+        if types.has_input_rule(kind) or (has_model and isinstance(value, Mapping)):
             fitting = self._fitting_json(value, kind, raw)
             if fitting is None:
                 self.lost = self.lost or _MISREAD._replace(path=path)
@@ -117,7 +117,7 @@ class InputMarker:
 
         if _gives(expected, received):
             return raw
-        if markers.has_input_rule(kind):
+        if types.has_input_rule(kind):
             marked = markers.with_input_type(value, raw)
             if _gives(value, lambda: markers.decoder(kind)(marked)):
                 return Raw(marked)

@@ -1,7 +1,9 @@
 """A provider's SDK builds its pydantic models without validation. A step may return them."""
 
+from collections.abc import Iterable
+from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import pytest
 
@@ -10,10 +12,13 @@ from quorate.application.durable.refused_results import Producer, is_usable, ref
 from quorate.application.durable.step_result_encoding import StepRefused
 from quorate.clients import payloads
 from quorate.clients.values.codec import Codec
+from quorate.clients.values.messages import checked_message
+from quorate.errors import PayloadInvalid
 from quorate.testing import run_task
 
 pytest.importorskip("pydantic")
-from pydantic import BaseModel
+from pydantic import BaseModel, BeforeValidator, Field, RootModel, field_serializer
+from typing_extensions import TypedDict
 
 Content = TypeVar("Content")
 Format = TypeVar("Format")
@@ -123,3 +128,106 @@ def test_a_long_annotation_is_not_advised_in_part():
         nested = {"inner": nested}
     record, _ = refusal({**value, "nested": nested}, Any)
     assert "`->" not in record.problem
+
+
+class Text(BaseModel):
+    text: str = ""
+    parsed_output: None = Field(default=None, exclude=True)
+    details: dict[str, str] = Field(default={}, exclude=True)
+
+
+class Reply(BaseModel):
+    content: list[Text]
+
+
+def reply(**fields):
+    return Reply(content=[Text.model_construct(text="{}", **fields)])
+
+
+@pytest.mark.parametrize("parsed", [Refund(amount=Decimal(1)), [1], {"a": 1}, Decimal(1)])
+def test_an_excluded_field_that_arrives_as_none_is_refused(parsed):
+    value = reply(parsed_output=parsed)
+    text = payloads.encode_result(value)
+    assert loss(value, Reply).path == ".content[0].parsed_output"
+    with pytest.raises(PayloadInvalid, match="parsed_output"):
+        Codec(Reply).checked_result(value, text, "the result")
+    with pytest.raises(PayloadInvalid, match="parsed_output"):
+        checked_message(value, text)
+    app = Scheduler(name="agent")
+
+    @app.task()
+    def judge(answer: Reply) -> None:
+        pass
+
+    with pytest.raises(PayloadInvalid, match="parsed_output"):
+        judge.job(value)
+
+
+def test_a_result_does_not_lose_an_excluded_field_without_a_type():
+    class Answer(BaseModel):
+        parsed_output: Any = Field(default=None, exclude=True)
+
+    value = Answer(parsed_output=Refund(amount=Decimal(1)))
+    with pytest.raises(PayloadInvalid, match="parsed_output"):
+        Codec(Answer).checked_result(value, payloads.encode_result(value), "the result")
+
+
+def test_a_record_does_not_become_the_default_of_an_excluded_field():
+    assert loss(reply(details=Refund(amount=Decimal(1))), Reply).path == ".content[0].details"
+
+
+def test_an_excluded_field_that_has_its_default_is_no_loss():
+    assert loss(reply(parsed_output=None), Reply) is None
+
+
+@pytest.mark.parametrize("annotation", [Reply, Message, Any])
+def test_no_advice_leads_to_the_loss_of_an_excluded_field(annotation):
+    record, _ = refusal(reply(parsed_output=Refund(amount=Decimal(1))), annotation)
+    assert "the field `parsed_output`" in record.problem
+    assert "`->" not in record.problem
+    assert "return its `.model_dump" not in record.problem
+    assert not record.allows_json
+
+
+@pytest.mark.parametrize("written", [None, "hidden"])
+def test_a_record_that_arrives_without_its_content_is_refused(written):
+    class Holder(BaseModel):
+        part: type(written)
+
+        @field_serializer("part")
+        def hide(self, _):
+            return written
+
+    assert loss(Holder.model_construct(part=Refund(amount=Decimal(1))), Holder).path == ".part"
+
+
+def test_a_validator_may_ask_for_none():
+    @dataclass
+    class Form:
+        age: Annotated[int | None, BeforeValidator(lambda age: age or None)]
+
+    app = Scheduler(name="agent")
+
+    @app.task()
+    def register(form: Form) -> None:
+        pass
+
+    assert b'"age":[]' in bytes(register.job(Form(age=[])).payload)
+
+
+def test_a_root_model_may_arrive_as_its_content():
+    assert loss(RootModel[list[int]]([1]), list[int]) is None
+
+
+def test_a_lazily_validated_iterable_gets_the_advice_to_annotate_plain_types():
+    class Prompt(TypedDict):
+        content: str | Iterable[Refund | Text]
+
+    app = Scheduler(name="agent")
+
+    @app.task()
+    def ask(messages: list[Prompt]) -> None:
+        pass
+
+    with pytest.raises(PayloadInvalid, match=r"`list\[dict\[str, Any\]\]`"):
+        ask.job([{"content": "hello"}])
