@@ -90,10 +90,23 @@ def misspelt_key_limits(app: Scheduler) -> list[str]:
     ]
 
 
-def _keys_in_code(app: Scheduler) -> set[str]:
+def require_costs_for_budgets(app: Scheduler) -> None:
+    """Raises TaskDefinitionError if the code uses a key with a budget, but never gives it a cost.
+    A key that only submissions name may get its costs there too."""
+    budgeted = {key for (key, _), limit in app._key_limits.items() if limit.budget}
+    if budgeted and (uncounted := (budgeted & _keys_in_code(app)) - _keys_in_code(app, "costs")):
+        key = min(uncounted)
+        raise TaskDefinitionError(
+            f"the budget of the limit key {key!r} would limit nothing, because only jobs with "
+            f'costs count. Add costs={{"{key}": 1}}, or your own estimate, to the tasks that '
+            "spend it"
+        )
+
+
+def _keys_in_code(app: Scheduler, option: str = "keys") -> set[str]:
     declarations = [
         *(task.options for task in app.tasks.values()),
         *(spec.options for spec in app.schedules),
         *(step.fields for flow in [*app._flows.values()] for step in flow.steps.values()),
     ]
-    return {key for options in declarations for key in options.get("keys") or ()}
+    return {key for options in declarations for key in options.get(option) or ()}

@@ -138,7 +138,7 @@ def _move_to_budget_queues(
         row = lock_queues.by_job[job_id]
         if row.is_in_budget_queue or not (_is_held(state, row) and lock_queues.is_first(row)):
             continue
-        values = [key.subject for key in state.tables.job_keys.of(job_id)]
+        values = [key.subject for key in state.tables.job_keys.of(job_id) if key.has_cost]
         queue, task, priority = row.lane
         suffix = f"{BUDGET_SUFFIX}{crc32(encode_stable(values))}"
         lock_queues.leave(job_id)

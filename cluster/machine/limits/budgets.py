@@ -1,7 +1,7 @@
 """Decides whether a budget lets a job start, and charges the job (feature level 18).
 
-A budget applies to a job's first start, if the job has the key and is no undo. The job is charged
-the estimate, which is 1 without `costs`. Reports correct the same period for as long as it lasts.
+A budget applies to a job's first start, if the job has `costs` for the key and is no undo. That
+start is charged the estimate, and reports correct the same period for as long as it lasts.
 
 A declared budget counts the jobs of its application, and an operator's budget counts all jobs.
 Both read the same rows, so neither an override nor a deploy resets what has been spent.
@@ -79,13 +79,14 @@ def budget_checks(state: State, lane: Lane, keys: Iterable[JobKey]) -> list[Budg
     return [
         check
         for key in keys
+        if key.has_cost
         for subject in _subjects(state.tables, lane, key)
         for check in budgets_of(state, subject)
     ]
 
 
 def _budgeted_keys(tables: Tables, job_id: int) -> list[JobKey]:
-    keys = list(tables.job_keys.of(job_id))
+    keys = [key for key in tables.job_keys.of(job_id) if key.has_cost]
     job = tables.jobs.row(job_id) if keys else None  # A job without a row has never started.
     # While a worker reclaims a lost first attempt, only `worker_id` shows that the job has started.
     has_started = job is not None and (job.attempt > 0 or job.worker_id > 0)
@@ -162,5 +163,5 @@ def exempt_undos(state: State, job_ids: Iterable[int]) -> None:
     if state.level < LEVEL_18 or not job_keys.jobs:
         return
     for job_id in job_ids:
-        if job_keys.of(job_id):
+        if any(key.has_cost for key in job_keys.of(job_id)):
             job_keys.charges.mark_undo(job_id)

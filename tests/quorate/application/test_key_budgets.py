@@ -100,43 +100,31 @@ async def test_a_backlog_starts_in_order_and_does_not_hold_up_other_values(site:
     assert await statuses(site, [*jobs][:8]) == ["completed"] * 6 + ["budget_spent"] * 2
 
 
+async def test_a_job_without_costs_neither_waits_nor_counts(site: Site) -> None:
+    app = site.app()
+    ask = metered(app, budget="1/month")
+    free = site.task(app, "free", "free")
+    await site.start(app)
+    await (await ask.submit("ann")).result(timeout=10)
+    await (await free.with_options(keys={"customer": "ann"}).submit()).result(timeout=10)
+    assert await spent(site) == 400
+
+
 @pytest.mark.parametrize("is_eager", [False, True])
-@pytest.mark.parametrize(("used", "starts", "total"), [(None, 3, 3), (2, 2, 4)])
-async def test_a_job_without_costs_counts_as_one_until_it_reports(
-    site: Site, is_eager: bool, used: int | None, starts: int, total: int
-) -> None:
+async def test_a_budget_that_no_task_could_spend_is_refused(site: Site, is_eager: bool) -> None:
     app = Scheduler(name="shop") if is_eager else site.app()
-    app.limit("customer", budget="3/month", when_spent="fail")
+    app.limit("customer", budget=MONTHLY)
 
     @app.task(keys={"customer": Argument("customer")})
-    async def ask(ctx: Context, customer: str) -> None:
-        if used is not None:
-            ctx.used("customer", used)
-
-    if not is_eager:
-        await site.start(app)
-    with eager(app) if is_eager else nullcontext():
-        for _ in range(starts):
-            await (await ask.submit("ann")).result(timeout=10)
-        with pytest.raises(BudgetSpent):
-            await (await ask.submit("ann")).result(timeout=10)
-        assert (await app.client.limits.get("customer", "ann")).spent == total
-
-
-@pytest.mark.parametrize("locks", [[], ["tape"]])
-async def test_a_batch_without_costs_waits_for_its_budget(site: Site, locks: list[str]) -> None:
-    app = site.app()
-    app.limit("customer", budget="3/month")
-
-    @app.task(keys={"customer": Argument("customer")}, locks=locks)
     async def ask(customer: str) -> None:
         pass
 
-    await site.start(app)
-    jobs = await ask.submit_many(["ann"] * 20)
-    await (await ask.submit("bob")).result(timeout=10)
-    assert await statuses(site, [*jobs][:4]) == ["completed"] * 3 + ["budget_spent"]
-    assert await spent(site) == 3
+    with pytest.raises(TaskDefinitionError, match=r'Add costs=\{"customer": 1\}'):
+        if is_eager:
+            with eager(app):
+                await ask.submit("ann")
+        else:
+            await site.start(app)
 
 
 @pytest.mark.parametrize("is_eager", [False, True])
@@ -250,14 +238,11 @@ async def test_each_plan_can_have_its_own_key(site: Site) -> None:
     assert await statuses(site, jobs) == ["completed", "failed", "completed", "completed"]
 
 
-@pytest.mark.parametrize("costs", [{}, {"customer": 400}])
-async def test_an_agent_fails_without_retries_and_its_undo_runs(
-    site: Site, costs: dict[str, int]
-) -> None:
+async def test_an_agent_fails_without_retries_and_its_undo_runs(site: Site) -> None:
     app = site.app()
     ask = metered(app, budget="400/month", when_spent="fail")
 
-    @ask.undo(keys={"customer": "ann"}, costs=costs)
+    @ask.undo(keys={"customer": "ann"}, costs={"customer": 400})
     async def retract(job: Any) -> None:
         site.ran.append("retracted")
 
@@ -402,9 +387,9 @@ async def test_a_cost_of_one_counts(site: Site, way: str) -> None:
     app = site.app()
     app.limit("customer", budget="2/month")
     costs = {"customer": 1}
-    declared: dict[str, Any] = {"costs": costs} if way in ("declared", "step") else {}
+    declared = costs if way in ("declared", "step") else {"customer": 50}
 
-    @app.task(keys={"customer": Argument("customer")}, **declared)
+    @app.task(keys={"customer": Argument("customer")}, costs=declared)
     async def ask(customer: str) -> str:
         return customer
 
