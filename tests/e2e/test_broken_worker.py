@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -34,9 +35,14 @@ async def test_a_full_disk_costs_no_jobs(
     for number in range(3):
         await cluster.worker(f"healthy-{number}", APP, 8, [], env)
     jobs = await asyncio.gather(*(client.submit(task) for _ in range(400)))
-    while not (notices := await client.problems.list(notices=True)):  # noqa: ASYNC110
+
+    async def rest_notices() -> list[Any]:
+        """A busy machine adds other notices."""
+        notices = await client.problems.list(notices=True)
+        return [notice for notice in notices if notice.kind == "worker_resting"]
+
+    while not (notices := await rest_notices()):  # noqa: ASYNC110
         await asyncio.sleep(0.2)
-    assert notices[0].kind == "worker_resting"
     assert f"(full-disk) rests from task {task} " in notices[0].text
     assert "(OSError)" in notices[0].text
     await asyncio.gather(*(job.result() for job in jobs), return_exceptions=True)
