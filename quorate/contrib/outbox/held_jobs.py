@@ -16,8 +16,8 @@ from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...clients.job_request_builder import JobRequest
-from ...clients.job_tenant import job_tenant, lacks_job, with_job_tenant
 from ...errors import BatchRefused, QuorateError, Unavailable
+from ...extend import submission_headers, with_job_tenant
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -61,7 +61,7 @@ class HeldJobs:
         self.requests = requests
         self.on_accepted = on_accepted
         # The commit may happen on the other side of `outside_tenant`, or in another thread.
-        self.tenant = job_tenant(), lacks_job()
+        self.tenant = tuple(submission_headers().items())
         self.call_for_tenant = with_job_tenant(operator.call)
         count = "a job" if len(requests) == 1 else f"{len(requests)} jobs"
         self._subject = f"{count} of task {requests[0].name} from {_submitting_line()}"

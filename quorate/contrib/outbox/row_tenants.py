@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from ...clients.job_tenant import tenant_headers
+from ...extend import submission_headers
 from ...wire.cluster import TENANT_HEADER
 from ...wire.cluster_identity import SOURCE_HEADER
 
@@ -18,7 +18,7 @@ _match_field = re.compile(r'\{"(job_tenant|source_tenant)":"([a-z0-9_*,; -]+)",'
 
 def with_tenant_field(job: bytes) -> bytes:
     """Adds the caller's tenant, if it may have one, to a job's JSON."""
-    headers = tenant_headers("POST", "/v1/jobs/batch")
+    headers = submission_headers()
     for field, header in HEADERS.items():
         if header in headers:
             return f'{{"{field}":"{headers[header]}",'.encode() + job[1:]
