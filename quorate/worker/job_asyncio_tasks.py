@@ -24,6 +24,7 @@ from msgspec import Raw
 from ..application.arguments.fixed_arguments import ArgumentFixer, Past
 from ..application.arguments.saved_arguments import fixed_payload, past_of, read_past
 from ..application.attempts import forked_child_exit
+from ..application.attempts.job_secrets import JobSecrets
 from ..application.context import CURRENT, Context, GetContext
 from ..application.durable import refused_task_results
 from ..application.durable.asyncio_hooks import observed
@@ -202,6 +203,8 @@ class AttemptTasks(JobPort):
                         text = executor.task._checked_result(value, text, definition.feeds_job)
                 except PayloadInvalid as refused:
                     raise error_for(run.context(), executor.task, refused, value)  # noqa: B904
+                if (context := run.created_context) is not None and context._secrets is not None:
+                    text = refused_task_results.without_secrets(context, executor.task, text)
                 output = text
             if definition.fit is not None and definition.fit.needs_list and not run.saved_result:
                 refused_task_results.require_list(run.context(), definition.executor.task, output)
@@ -319,6 +322,8 @@ class AttemptTasks(JobPort):
                     payload = await self.resolve_references(run.key, payload)
             self.admit(run.key)
             has_secrets = isinstance(payload, payloads.PayloadWithSecrets)
+            if isinstance(payload, payloads.PayloadWithSecrets) and payload.secrets:
+                run.context()._secrets = JobSecrets(payload.secrets, is_built_in=task is None)
             if fixer is None or not (
                 run.has_steps or fixer.has_factories or past.saved or has_secrets
             ):

@@ -115,9 +115,7 @@ class PollLink:
             credentials=parts.credentials,
             follow_members=parts.follow_members,
         )
-        self._chunk_poster = ChunkPoster(
-            parts.reports.stream_chunks, parts.reports.mask.json, self._put_chunks
-        )
+        self._chunk_poster = ChunkPoster(parts.reports.stream_chunks, self._put_chunks)
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
         self._leaving = False

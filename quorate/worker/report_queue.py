@@ -83,7 +83,7 @@ class ReportQueue:
         self.wake = asyncio.Event()
         self.columns = False  # whether the link has offered to send successes in columns
         self.held: set[AttemptKey] = set()  # results that are not acknowledged yet
-        self.mask = SecretMask()  # hides all secrets that this worker's jobs have received
+        self.mask = SecretMask()  # hides the secrets of all jobs, but only in text for people
         register_log_mask(self.mask)
         self._queued = _empty_queues()
         self._text_bytes = 0
@@ -126,9 +126,8 @@ class ReportQueue:
             queued.append(key)
             self.held.add(key)
             return
-        if self.mask.knows_any:
-            output = None if output is None else self.mask.json(output)
-            log = None if log is None else self.mask(log)
+        if log is not None and self.mask.knows_any:
+            log = self.mask(log)
         queued = self._queued["done"]
         if not queued:
             self.wake.set()
@@ -221,8 +220,8 @@ class ReportQueue:
         self._arm_reports()
 
     def checkpoint(self, key: AttemptKey, state: bytes) -> None:
-        """Queues a checkpoint, with secrets masked."""
-        self.checkpoints.put(key, self.mask.json(state) if state else state)
+        """Queues a checkpoint."""
+        self.checkpoints.put(key, state)
 
     def log(self, key: AttemptKey, text: str) -> None:
         """Queues a live log line. Excess lines are dropped, but the durable log still keeps its
@@ -270,7 +269,7 @@ class ReportQueue:
         if self.measures:
             frames += self.measures.frames()
         if self.stream_chunks:
-            frames += self.stream_chunks.frames(self.mask.json, self._next_seq)
+            frames += self.stream_chunks.frames(self._next_seq)
         if self._log and (done := self._queued["done"]):  # A result carries its attempt's log.
             ended = {item[:2] for item in done if item[3]}
             self._log = [line for line in self._log if line[:2] not in ended]

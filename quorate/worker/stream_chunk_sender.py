@@ -98,9 +98,7 @@ class ChunkOutbox:
 
     # -- the stream ------------------------------------------------------------------------------
 
-    def frames(
-        self, mask: Callable[[bytes], bytes], next_number: Callable[[], int]
-    ) -> Iterator[bytes]:
+    def frames(self, next_number: Callable[[], int]) -> Iterator[bytes]:
         """Yields the unsent chunks as frames. `next_number` supplies each frame's sequence
         number."""
         items: list[tuple[object, ...]] = []
@@ -110,7 +108,7 @@ class ChunkOutbox:
             buffer = self._by_key.get(key)
             if buffer is None:
                 continue
-            buffer.number(mask)
+            buffer.number()
             for number, texts, step, restarts in buffer.unsent():
                 items.append((*key, number, texts, step, restarts))
                 sent.append((buffer, buffer.next_to_send - 1))
@@ -154,11 +152,9 @@ class ChunkPoster:
     def __init__(
         self,
         outbox: ChunkOutbox,
-        mask: Callable[[bytes], bytes],
         put: Callable[[int, PiecesRequest], Awaitable[PiecesAnswer]],
     ) -> None:
         self._outbox = outbox
-        self._mask = mask
         self._put = put
         self._in_flight: dict[AttemptKey, asyncio.Task[None]] = {}
 
@@ -178,7 +174,7 @@ class ChunkPoster:
         try:
             is_over = False
             while not is_over:
-                buffer.number(self._mask)
+                buffer.number()
                 group = next(buffer.unsent(), None)
                 if group is None and not buffer.is_over:
                     return

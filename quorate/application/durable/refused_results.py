@@ -18,9 +18,11 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Raw, json
+from msgspec.structs import replace
 
 from ...clients import payloads
 from ...clients.custom_codecs import is_pydantic_model
+from ...clients.texts.log_masking import mask_text
 from ...clients.values.codec import Codec, names_only_json
 from ...clients.values.comparison import SCALARS, is_plain
 from ...clients.values.type_structure import (
@@ -144,10 +146,9 @@ def is_usable(refusal: RefusedResult, codec: Codec, text: bytes) -> bool:
 
 async def save(function: Function, refusal: RefusedResult, began: int) -> None:
     key = names.read(refusal.of)
-    name, value = decision_name(key, REFUSED_RESULT), Raw(json.encode(refusal))
-    answer = await function.send_move(
-        DurableRequest("completed", name, value, began, is_shown=True)
-    )
+    masked = replace(refusal, problem=mask_text(refusal.problem))
+    name, value = decision_name(key, REFUSED_RESULT), Raw(json.encode(masked))
+    answer = await function.send_move(DurableRequest("completed", name, value, began))
     record = StepView(json.decode(name), "step", "completed", answer.number, began)
     function.journal.refusals[key] = record, refusal
 

@@ -63,6 +63,16 @@ def error_for(
     return ResultRefused(replace(refusal, result=text.decode()))
 
 
+def without_secrets(context: Context, task: Task[Any] | None, output: bytes) -> bytes:
+    """Returns the output to store. A result with a secret of the job is refused, and not saved."""
+    try:
+        return output if context._secrets is None else context._secrets.checked(output, "result")
+    except PayloadInvalid as error:
+        if not stops_job(context, task):
+            raise
+        raise ResultRefused(refused_results.lost_result(_producer(context.name), error)) from None
+
+
 def for_size(context: Context, output: bytes, error: QuorateError, *, is_saved: bool) -> Exception:
     """Returns what to raise for a valid result that cannot become the job's output. `is_saved` says
     that it is the `saved_result`."""

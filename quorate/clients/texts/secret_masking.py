@@ -11,7 +11,7 @@ import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from typing import Any
-from urllib.parse import quote, quote_plus
+from urllib.parse import quote, quote_plus, unquote
 
 import msgspec
 
@@ -59,8 +59,11 @@ class SecretMask:
         self.knows_any = self.knows_any or bool(new)
         for each in new:
             self._secrets[each] = None
-            for form in dict.fromkeys(forms_of(each)):
+            for form in dict.fromkeys(self._forms_of(each)):
                 self._add_pattern(form)
+
+    def _forms_of(self, secret: str) -> Iterator[str]:
+        return forms_of(secret)
 
     def _add_pattern(self, form: str) -> None:
         prefix, suffix = form[:FRAGMENT_CHARACTERS], form[-FRAGMENT_CHARACTERS:]
@@ -142,6 +145,21 @@ class SecretMask:
         return text
 
 
+class CredentialMask(SecretMask):
+    """Hides only whole secrets and the credentials in them, but no fragment that ordinary data may
+    contain too, such as a host or a database's name."""
+
+    def _forms_of(self, secret: str) -> Iterator[str]:
+        for text in (secret.strip(), *_credentials_in(secret)):
+            for variant in {text, text.replace("\\n", "\n")}:
+                if len(variant) >= FRAGMENT_CHARACTERS:
+                    yield from _escaped_forms(variant)
+                    yield from _as_base64(variant)
+
+    def _hide_partial_secrets(self, text: str) -> str:
+        return text
+
+
 # -- secret encodings ------------------------------------------------------------------------------
 # Lists the encodings in which a secret may appear in output: JSON, repr, URL, HTML and base64.
 #
@@ -152,6 +170,10 @@ WRAPPED_AT = 76  # `base64` and mail break lines there
 PLAIN_FIELDS = ("type",)  # such as "service_account"
 
 _ESCAPE = re.compile(r"\\(?:u([0-9a-f]{4})|.)")
+_URL_PASSWORD = re.compile(r'://([^\s/:@"]*):([^\s/@"]+)@')
+_CREDENTIAL_FIELD = re.compile(
+    r"(pass(word|wd|phrase)?|pwd|secret|token|key|credential|auth(orization)?)s?$", re.IGNORECASE
+)
 _MARKUP = re.compile("[<>&]")
 _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 
@@ -159,7 +181,8 @@ _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 def forms_of(secret: str) -> Iterator[str]:
     """Yields the strings to mask for a secret, possibly with duplicates. Each has at least
     FRAGMENT_CHARACTERS characters."""
-    for text in (secret, *_json_strings_in(secret)):
+    values = (value for _, value in _json_strings_in(secret))
+    for text in (secret, *values):
         for variant in {
             text,
             text.replace("\\n", "\n"),
@@ -171,22 +194,32 @@ def forms_of(secret: str) -> Iterator[str]:
             yield from _as_base64(variant)
 
 
-def _json_strings_in(secret: str) -> Iterator[str]:
-    """Yields the string values of a JSON secret, except URLs."""
+def _credentials_in(secret: str) -> Iterator[str]:
+    """Yields the passwords in a secret's URLs, and its JSON fields that are named like one."""
+    for user, password in _URL_PASSWORD.findall(secret):
+        if password != user:  # as in postgres:postgres
+            yield from (password, unquote(password))
+    for name, value in _json_strings_in(secret):
+        if _CREDENTIAL_FIELD.search(name):
+            yield value.strip()
+
+
+def _json_strings_in(secret: str) -> Iterator[tuple[str, str]]:
+    """Yields the string values of a JSON secret, except URLs, each after its field's name."""
     if not secret.lstrip().startswith(("{", "[")):
         return
     try:
-        stack: list[Any] = [msgspec.json.decode(secret)]
+        stack: list[tuple[str, Any]] = [("", msgspec.json.decode(secret))]
     except (msgspec.DecodeError, RecursionError):
         return
     while stack:
-        value = stack.pop()
+        field, value = stack.pop()
         if isinstance(value, dict):
-            stack += (inner for name, inner in value.items() if name not in PLAIN_FIELDS)
+            stack += ((name, inner) for name, inner in value.items() if name not in PLAIN_FIELDS)
         elif isinstance(value, list):
-            stack += value
+            stack += ((field, inner) for inner in value)
         elif isinstance(value, str) and len(value) >= FRAGMENT_CHARACTERS and "://" not in value:
-            yield value
+            yield field, value
 
 
 def _escaped_forms(part: str) -> Iterator[str]:

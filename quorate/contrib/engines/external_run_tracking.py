@@ -19,7 +19,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...application.context import Context
-from ...extend import StepRecords
+from ...clients.payloads import encode_result
+from ...errors import PayloadInvalid
+from ...extend import StepRecords, mask_secrets
 from ...wire import decoders
 from ...wire.durable import StepView
 
@@ -149,10 +151,26 @@ class ExternalRun:
 
     async def end(self, outcome: Outcome) -> None:
         """Saves the outcome before the work is removed. A large output is stored externally."""
+        self._remove_secrets(outcome)
         outcome.output = await self._records.offload(outcome.output, above_bytes=LARGE_BYTES)
         outcome.failures, outcome.restarts = self._context.failures, self._restarts
-        await self._records.save(_step_name(self.number, "end"), outcome, mask=True)
+        await self._records.save(_step_name(self.number, "end"), outcome)
         self.outcome = outcome
+
+    def _remove_secrets(self, outcome: Outcome) -> None:
+        """Masks the outcome's error. A refused output turns the outcome into a final failure."""
+        outcome.error = mask_secrets(outcome.error)
+        if (job_secrets := self._context._secrets) is None:
+            return
+        try:
+            text = job_secrets.checked(encode_result(outcome.output), "result")
+        except PayloadInvalid as error:
+            outcome.output = None
+            outcome.error = error.message
+            outcome.error_type = error.code
+            outcome.retry = False
+        else:
+            outcome.output = msgspec.json.decode(text)
 
 
 def _step_name(number: int, part: str = "") -> list[str | int]:

@@ -186,7 +186,7 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
         async with Worker(app, slots=4):
             for make in ("in_process", "in_thread", "in_batch"):
                 steps = [
-                    {"id": "make", "name": make, "payload": Secret("word")},
+                    {"id": "make", "name": make, "payload": "word"},
                     {"id": "a", "name": "count", "after": ["make"]},
                     {"id": "b", "name": "count_in_process", "after": ["make"]},
                     {"id": "c", "name": "count_in_batch", "after": ["make"]},
@@ -195,9 +195,11 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
                 view = await app.client.workflows.get(view.id, wait=60)
                 outputs = [view.step(name).output for name in "abc"]
                 assert (view.status, outputs) == ("completed", [3_001] * 3), view
+                with pytest.raises(JobFailed, match="the result contains a secret"):
+                    await (await app.submit(make, Secret("word"))).result(60)
         await app.close()
     files = [path.read_bytes() for path in (tmp_path / "outputs").glob("*.json")]
-    assert [json.loads(each) for each in files] == [["(hidden)", *["-" * 1_000] * 3_000]] * 3
+    assert [json.loads(each) for each in files] == [["word", *["-" * 1_000] * 3_000]] * 3
 
 
 @pytest.mark.slow

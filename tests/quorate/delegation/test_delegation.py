@@ -16,7 +16,7 @@ import pytest
 from engine_in_memory import EngineInMemory
 
 import quorate
-from quorate import Context, Scheduler, Secret, Worker
+from quorate import Context, JobFailed, Scheduler, Secret, Worker
 from quorate.attached import Attached
 from quorate.contrib.engines import base
 from quorate.contrib.engines.base import run_on_engine
@@ -299,9 +299,10 @@ async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> No
         await app.client.secrets.set("token", "what-nobody-may-read", tasks=["*"])
         async with Worker(app):
             job = await elsewhere.submit(Secret("token"))
-            assert await job.result(60) == ["(hidden)"]
+            with pytest.raises(JobFailed, match="the result contains a secret"):
+                await job.result(60)
             steps = await app.client.transport.json("GET", f"/v1/jobs/{job.id}/steps")
-        assert [each["result"].get("output") for each in steps["items"]] == [None, ["(hidden)"]]
+        assert [each["result"].get("output") for each in steps["items"]] == [None, None]
         await app.close()
 
 

@@ -72,10 +72,9 @@ async def test_secrets_reach_jobs_and_no_disk(
             except KeyError:
                 logger.exception("this is in the traceback alone")
             ctx.progress(0.5, value)
-            ctx.checkpoint({"have": value})
             if fails:
                 raise ValueError(value)
-            return [SEEN, value]
+            return [SEEN]
 
         await app.client.upgrade()  # A slow node may not have upgraded itself yet.
         for name, value in values.items():
@@ -83,7 +82,7 @@ async def test_secrets_reach_jobs_and_no_disk(
         assert [each.name for each in await app.client.secrets.list()] == sorted(values)
         async with Worker(app, slots=4, built_in=["command", "http"]):
             for job in await tell.submit_many([{"value": f"<{Secret(name)}>"} for name in values]):
-                assert await job.result(60) == [SEEN, f"<{HIDDEN}>"]
+                assert await job.result(60) == [SEEN]
             with pytest.raises(JobFailed, match=r"^<\(hidden\)>$"):
                 await (await tell.submit(f"<{Secret('s1')}>", fails=True)).result(60)
             shell = {"command": 'echo "$KEY"', "env": {"KEY": Secret("s2")}}

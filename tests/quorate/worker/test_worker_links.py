@@ -296,19 +296,18 @@ async def test_measurements_of_an_attempt_add_up_and_are_resent_with_overruns() 
         outbox.restart((), 0)
 
 
-async def test_no_report_shows_a_secret() -> None:
+async def test_no_text_for_people_shows_a_secret() -> None:
     secret = "value-of-the-report-test"
     outbox = ReportQueue()
     outbox.takes_checkpoints = True
     outbox.mask.add([secret])
-    outbox.add_success((1, 1), f'"output {secret}"'.encode(), f"success {secret}")
+    outbox.add_success((1, 1), b'"output"', f"success {secret}")
     outbox.add_failure((2, 1), "Error", f"message {secret}", True, f"failure {secret}")
     outbox.progress((3, 1), 0.5, f"progress {secret}")
-    outbox.checkpoint((3, 1), f'"state {secret}"'.encode())
     outbox.log((3, 1), f"line {secret}")
     outbox.resend_logs({(4, 1): f"resent {secret}"})
     sent = b"".join(outbox.take_frames()).decode("latin-1")
-    words = "output", "success", "message", "failure", "progress", "state", "line", "resent"
+    words = "success", "message", "failure", "progress", "line", "resent"
     assert all(f"{word} " in sent for word in words)
     assert secret not in sent
 

@@ -565,10 +565,10 @@ async def test_only_an_output_above_the_jobs_limit_is_stored(
     canned: CannedNode, secrets: SecretReader
 ) -> None:
     files = Mock(put=lambda *arguments, encrypt: arguments)
-    store = large_output_store.OutputStore(files, Mock(json=bytes.upper), secrets)
+    store = large_output_store.OutputStore(files, secrets)
     canned.on("GET jobs/7/output-limit", {"bytes": 4, "mark": "m"})
     assert await store.keep(KEY, b"four") == b"four"
-    assert await store.keep(KEY, b"large") == (7, 2, b"LARGE", "m")
+    assert await store.keep(KEY, b"large") == (7, 2, b"large", "m")
     canned.on("GET jobs/7/output-limit", NO_QUORUM._replace(seconds=5))
     with pytest.raises(large_output_store.OutputNotStored):
         await store.keep(KEY, b"large")
