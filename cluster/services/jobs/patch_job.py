@@ -32,7 +32,7 @@ from cluster.services.jobs.lookup_and_listing import describe_job, find_job
 from cluster.services.jobs.request_to_job_groups import due_ms
 from cluster.services.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.services.jobs.single_jobs import retry_command
-from cluster.services.jobs.step_journal_queries import has_diverged
+from cluster.services.jobs.step_journal_queries import advise_payload_repair, has_diverged
 from cluster.services.jobs.submission_warnings import change_warnings
 from cluster.services.jobs.submitting_job import with_parent_of
 from quorate.wire import jobs as wire
@@ -51,9 +51,8 @@ ALREADY_STARTED_MESSAGE = (
     "payload only after the function has failed or stopped. A new job would repeat its steps."
 )
 STOPPED_MESSAGE = (
-    "The job's function has started with its payload and then stopped, so nothing was changed. To "
-    "correct the payload and keep the completed steps, run "
-    "`quorate dlq replay {job_id} --merge JSON --keep-steps`."
+    "The job's function has started with its payload and then stopped, so nothing was changed. If "
+    "the payload is wrong, {advice}."
 )
 
 REQUIREMENT_FIELDS = Wants.__struct_fields__
@@ -150,7 +149,8 @@ async def patch_job(
     has_new_payload = changes.payload is not None
     if result is Rejected.NOT_READY and has_new_payload and has_begun(node.raft.state, job_id):
         if has_diverged(node, old):
-            raise ProblemError("conflict", STOPPED_MESSAGE.format(job_id=job_id))
+            advice = advise_payload_repair(node, job_id)
+            raise ProblemError("conflict", STOPPED_MESSAGE.format(advice=advice))
         raise ProblemError("conflict", ALREADY_STARTED_MESSAGE)
     if isinstance(result, Rejected):
         if result in REJECTION_MESSAGES:

@@ -24,6 +24,7 @@ from cluster.history import HistoryError
 from cluster.history.step_journals import OmittedValue
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
+from cluster.machine.durable.retry_obstacles import obstacle_to_new_payload
 from cluster.machine.durable.step_journal import (
     COMPLETED,
     ENDED,
@@ -38,6 +39,7 @@ from cluster.machine.durable.step_journal import (
     UnusedUndo,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
+    REFUSE,
     UNDONE_MARK,
     has_unfinished_undo,
     is_completed_undo,
@@ -309,11 +311,20 @@ def describe_stop(node: NodeParts, view: JobView) -> tuple[str, int]:
         f"retry {view.id}`. Add `--accept-changes` to let it go on with the code as it is"
     )
     if message.startswith(FUNCTION_RAISES):
-        text += (
-            f". If its payload is the cause, correct it with `quorate dlq replay {view.id} "
-            "--merge JSON --keep-steps`"
-        )
+        text += f". If its payload is the cause, {advise_payload_repair(node, view.id)}"
     return text, next_ms
+
+
+def advise_payload_repair(node: NodeParts, job_id: int) -> str:
+    """Says how to correct the payload of a stopped function and keep its completed steps."""
+    command = f"quorate dlq replay {job_id} --merge JSON --keep-steps"
+    if obstacle_to_new_payload(node.raft.state, job_id, REFUSE, reruns=False) is None:
+        return f"correct it with `{command}`"
+    # An `except` or `finally` block may have refunded before the function stopped.
+    return (
+        f"look at `quorate jobs steps {job_id}`. If nothing was refunded or otherwise compensated, "
+        f"correct the payload with `{command} --failed-steps force`"
+    )
 
 
 def describe_waits(node: NodeParts, view: JobView) -> Iterator[tuple[str, int]]:

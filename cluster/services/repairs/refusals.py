@@ -84,9 +84,9 @@ MESSAGES: dict[Cause, str] = {
         "{step}`. With another payload, `force` draws a new value unless you add `--keep-steps`."
     ),
     "own_ending": (
-        "Job {job} ended by its own decision or a deadline, so its last steps, such as {name!r}, "
-        "may have compensated earlier work. With another payload it would go on as if that work "
-        "still stood." + CHOICE_OF_KEYS
+        "Job {job} raised an exception outside its steps or passed a deadline, so its last steps, "
+        "such as {name!r}, may have compensated earlier work. With another payload it would go on "
+        "as if that work still stood." + CHOICE_OF_KEYS
     ),
     "completed_call": (
         "The call {name!r} of job {job} has used an idempotency key or has an undo. As a new "

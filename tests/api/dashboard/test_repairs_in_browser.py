@@ -118,7 +118,9 @@ async def test_a_key_without_payloads_can_repeat_steps_but_not_choose_one() -> N
 
 
 @asynccontextmanager
-async def begun_order(address: dict[str, str]) -> AsyncIterator[tuple[Browsing, Any, list[str]]]:
+async def begun_order(
+    address: dict[str, str], *, notifies: bool = False
+) -> AsyncIterator[tuple[Browsing, Any, list[str]]]:
     """Opens a job that has charged. It stops without a zip code, and otherwise waits if its
     address says so. The list has the effects of its steps."""
     effects: list[str] = []
@@ -128,6 +130,8 @@ async def begun_order(address: dict[str, str]) -> AsyncIterator[tuple[Browsing, 
         @app.task()
         async def order(address: dict[str, str], ctx: Context) -> None:
             await ctx.run("charge", lambda: effects.append("charge"))
+            if notifies:
+                await ctx.run("notify", lambda: current().step_key)
             if "later" in address:
                 await ctx.sleep("rest", "1h")
             code = address["zip"]
@@ -155,6 +159,23 @@ async def test_a_stopped_function_is_repaired_without_a_second_charge() -> None:
         area = at.page.locator("dialog textarea")
         await area.fill((await area.input_value()).replace("plz", "zip"))
         await at.page.get_by_label("Keep the completed steps").check()
+        await at.click("Replay 1 job")
+        await at.closes_dialog()
+        await job.result(30)
+        assert effects == ["charge", "ship to 1"]
+
+
+async def test_a_stopped_function_with_two_steps_is_repaired_if_nothing_was_refunded() -> None:
+    async with begun_order({"plz": "1"}, notifies=True) as (at, job, effects):
+        await at.click("Replay…")
+        await shows(at, "charge", "kept")
+        area = at.page.locator("dialog textarea")
+        await area.fill((await area.input_value()).replace("plz", "zip"))
+        await at.page.get_by_label("Keep the completed steps").check()
+        dialog = at.page.locator("dialog")
+        await expect(dialog).to_contain_text("such as 'notify', may have compensated earlier work")
+        await at.page.get_by_label("Nothing was refunded or otherwise compensated").check()
+        await expect(dialog).not_to_contain_text("The cluster refuses")
         await at.click("Replay 1 job")
         await at.closes_dialog()
         await job.result(30)

@@ -130,6 +130,24 @@ async def test_a_stopped_function_takes_the_repairs_of_a_dead_letter(
     assert (await shop.job.status(), keys(shop)) == ("completed", {"charge": charges, "ship": 1})
 
 
+async def test_the_advice_for_a_stop_after_two_steps_works(shop: Shop) -> None:
+    async def order(address: str, number: int, ctx: Context) -> None:
+        await shop.step("charge", undo="refund")
+        await shop.step("notify")
+        await shop.step({"home": "ship"}[address])
+
+    shop.options["on_error"] = "stop"
+    await shop.begin(order, payload=BAD)
+    flags = "--keep-steps --failed-steps force"
+    advised = f"`quorate dlq replay {shop.job.id} --merge JSON {flags}`"
+    assert advised in await shop.why()
+    with pytest.raises(Conflict, match=advised):
+        await shop.jobs.change(shop.job.id, payload=BAD | {"address": "home"})
+    await command(shop, f"dlq replay {shop.job.id} {MERGE} {flags}")
+    assert await shop.job.status() == "completed"
+    assert keys(shop) == {"charge": 1, "notify": 1, "ship": 1}
+
+
 async def test_the_handler_of_a_stopped_function_is_marked(shop: Shop) -> None:
     async def order(address: str, number: int, ctx: Context) -> None:
         await shop.step("charge")

@@ -16,13 +16,16 @@ const MARKS = {
   list_may_change: "its list is computed again",
 };
 
+export const NOT_COMPENSATED = "Nothing was refunded or otherwise compensated";
+
 /** Names another repair by the choices of the replay dialog. */
 function choicesText({ from_step: step, keep_steps: keepsSteps, failed_steps: failedSteps }) {
+  const forcing = keepsSteps ? NOT_COMPENSATED : "quorate dlq replay --failed-steps force";
   const choices = [
     step !== undefined && `Start from ${step}`,
     keepsSteps && "Keep the completed steps",
     failedSteps === "repeat" && "Repeat the failed and undone steps",
-    failedSteps === "force" && "quorate dlq replay --failed-steps force",
+    failedSteps === "force" && forcing,
   ];
   return choices.filter(Boolean).join(", and ") || "No further choice";
 }

@@ -12,7 +12,7 @@ import { HIDDEN, Trouble } from "./parts.js";
 import { AmbiguousEdit, changeText, changesBetween, comparisonOf } from "./patch.js";
 import { conversionProblem, isDoubtful, patchOf, placeOf, withoutRename } from "./patch.js";
 import { usePreview } from "./previews.js";
-import { RepairPreview, repair } from "./repairs.js";
+import { NOT_COMPENSATED, RepairPreview, repair } from "./repairs.js";
 import { routes } from "./routes.js";
 
 const OTHER_STEP = true; // No step has this name.
@@ -117,7 +117,11 @@ function stepFields({ names, hasMore, wasRefused }, isChanged, seesNames) {
       title: "Keep the completed steps",
       kind: "switch",
     },
-    repeat: (values) => !values.start && wasRefused && {
+    force: (values) => values.keep_steps && wasRefused && {
+      title: NOT_COMPENSATED,
+      kind: "switch",
+    },
+    repeat: (values) => !values.start && !values.force && wasRefused && {
       title: "Repeat the failed and undone steps",
       kind: "switch",
     },
@@ -159,7 +163,7 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
     queue: form.values.queue,
     from_step: choices.values.from_step ?? (choices.values.start || undefined),
     keep_steps: choices.values.keep_steps || undefined,
-    failed_steps: choices.values.repeat ? "repeat" : undefined,
+    failed_steps: ["force", "repeat"].find((choice) => choices.values[choice]),
   };
   const hasOptions = Object.values(options).some((value) => value !== undefined);
   const isComplete = counting.total > 0 && form.isValid && choices.isValid && !edit.problem;
@@ -218,7 +222,7 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
     <${Fields} form=${choices} />
     <${RepairPreview} preview=${dryRun?.preview} isReplay />
     ${refusal && html`<p class="warning">The cluster refuses ${jobs(refusals.length)},
-        ${" "}such as job ${refusal.id}: ${!refused && refusal.detail}</p>
+        ${" "}such as job ${refusal.id}: ${refusal.detail}</p>
       <${RepairPreview} preview=${refusal.preview} isReplay />`}
   <//>`;
 }
