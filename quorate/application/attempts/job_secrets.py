@@ -7,9 +7,16 @@ for people, such as logs and errors, is masked (see secret_masking.py).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
+from msgspec import json
+
+from ...clients.payloads import encode_result
 from ...clients.texts.secret_masking import CredentialMask, SecretMask
 from ...errors import PayloadInvalid
+
+if TYPE_CHECKING:
+    from ..context import Context
 
 
 class JobSecrets:
@@ -37,3 +44,10 @@ class JobSecrets:
     def masked(self, text: bytes) -> bytes:
         """Returns the JSON with the secrets and their fragments hidden."""
         return SecretMask(self._values).json(text)
+
+
+def result_without_secrets(context: Context, result: Any) -> Any:
+    """Returns the result to store. Raises PayloadInvalid if it contains a secret of the job."""
+    if context._secrets is None:
+        return result
+    return json.decode(context._secrets.checked(encode_result(result), "result"))

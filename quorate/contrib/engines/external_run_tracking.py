@@ -19,9 +19,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...application.context import Context
-from ...clients.payloads import encode_result
 from ...errors import PayloadInvalid
-from ...extend import StepRecords, mask_secrets
+from ...extend import StepRecords, mask_secrets, result_without_secrets
 from ...wire import decoders
 from ...wire.durable import StepView
 
@@ -160,17 +159,13 @@ class ExternalRun:
     def _remove_secrets(self, outcome: Outcome) -> None:
         """Masks the outcome's error. A refused output turns the outcome into a final failure."""
         outcome.error = mask_secrets(outcome.error)
-        if (job_secrets := self._context._secrets) is None:
-            return
         try:
-            text = job_secrets.checked(encode_result(outcome.output), "result")
+            outcome.output = result_without_secrets(self._context, outcome.output)
         except PayloadInvalid as error:
             outcome.output = None
             outcome.error = error.message
             outcome.error_type = error.code
             outcome.retry = False
-        else:
-            outcome.output = msgspec.json.decode(text)
 
 
 def _step_name(number: int, part: str = "") -> list[str | int]:
