@@ -34,16 +34,34 @@ class JobSecrets:
         """Returns the JSON to store. Raises `refusal` if it contains a secret."""
         if self._is_built_in:
             return self.masked(text)
-        if self._credentials.json(text) != text:
+        masked_text = self._credentials.json(text)
+        if masked_text != text:
+            path = _path_of_difference(json.decode(text), json.decode(masked_text))
             raise refusal(
-                f"the {noun} contains a secret of this job, so it is not stored: leave the secret "
-                "out, and pass a `Secret` to each job that needs the value"
+                f"the {noun} contains a secret of this job at `${path}`, so it is not stored: "
+                "leave out the secret and the passwords and keys in it, and pass a `Secret` to "
+                "each job that needs the value"
             )
         return text
 
     def masked(self, text: bytes) -> bytes:
         """Returns the JSON with the secrets and their fragments hidden."""
         return SecretMask(self._values).json(text)
+
+
+def _path_of_difference(value: Any, masked: Any) -> str:
+    """Returns the JSON path of the first place that was masked. The path has only masked keys."""
+    if isinstance(value, list):
+        for index, inner in enumerate(value):
+            if inner != masked[index]:
+                return f"[{index}]{_path_of_difference(inner, masked[index])}"
+    if isinstance(value, dict):
+        for key, masked_key in zip(value, masked, strict=False):
+            if key != masked_key:
+                return f".{masked_key}"
+            if value[key] != masked[key]:
+                return f".{key}{_path_of_difference(value[key], masked[key])}"
+    return ""
 
 
 def result_without_secrets(context: Context, result: Any) -> Any:

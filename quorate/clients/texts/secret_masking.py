@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
@@ -149,14 +149,28 @@ class CredentialMask(SecretMask):
     """Hides only whole secrets and the credentials in them, but no fragment that ordinary data may
     contain too, such as a host or a database's name."""
 
+    def __init__(self, secrets: Sequence[str]) -> None:
+        self._credentials = {each for secret in secrets for each in _credentials_in(secret)}
+        super().__init__([*(secret.strip() for secret in secrets), *self._credentials])
+
     def _forms_of(self, secret: str) -> Iterator[str]:
-        for text in (secret.strip(), *_credentials_in(secret)):
-            for variant in {text, text.replace("\\n", "\n")}:
-                if len(variant) >= FRAGMENT_CHARACTERS:
-                    yield from _escaped_forms(variant)
-                    yield from _as_base64(variant)
+        for variant in {secret, secret.replace("\\n", "\n")}:
+            if len(variant) >= FRAGMENT_CHARACTERS:
+                yield from _escaped_forms(variant)
+                yield from _as_base64(variant)
 
     def _hide_partial_secrets(self, text: str) -> str:
+        """Hides all of `text` if a truncated credential is at either end."""
+        size = TRUNCATED_CHARACTERS
+        if len(text) < size:
+            return text
+        for credential in self._credentials:
+            start = text.rfind(credential[:size])
+            if start >= 0 and len(credential) > size and credential.startswith(text[start:]):
+                return HIDDEN
+            start = credential.find(text[:size])
+            if start >= 0 and text.startswith(credential[start:]):
+                return HIDDEN
         return text
 
 
@@ -166,14 +180,19 @@ class CredentialMask(SecretMask):
 # Parts of a secret count too, such as the lines of a PEM key or the values in a JSON document.
 
 FRAGMENT_CHARACTERS = 8  # Shorter fragments of a secret are not masked.
+TRUNCATED_CHARACTERS = 16  # Data may contain a shorter start or end of a credential.
 WRAPPED_AT = 76  # `base64` and mail break lines there
 PLAIN_FIELDS = ("type",)  # such as "service_account"
 
 _ESCAPE = re.compile(r"\\(?:u([0-9a-f]{4})|.)")
-_URL_PASSWORD = re.compile(r'://([^\s/:@"]*):([^\s/@"]+)@')
-_CREDENTIAL_FIELD = re.compile(
-    r"(pass(word|wd|phrase)?|pwd|secret|token|key|credential|auth(orization)?)s?$", re.IGNORECASE
-)
+_URL_PASSWORD = re.compile(r'://[^\s/:@"]*:([^\s/@"]+)@')
+_PASSWORD_NAME = r"(?i)(?:pass(?:word|wd|phrase)?|pwd|secret|token|(?:api|secret).?key)s?"
+_PASSWORD_FIELD = re.compile(_PASSWORD_NAME + "$")
+_PASSWORD_SETTING = re.compile(_PASSWORD_NAME + r""" *[=:] *('[^']*'|"[^"]*"|[^\s;&]+)""")
+# A URL's user and host count as a separator, so they are never taken for a credential.
+_SEPARATOR = re.compile(r"""://[^\s/?;,]*/?|\\n|[\s;&=?,:"']""")
+_HOST = re.compile(r"[a-z0-9.@-]+\.[a-z]{2,}")
+_WORD_OR_NUMBER = re.compile(r"([A-Z]{,15}|[a-z]{,15}([A-Z][a-z]{2,15})*)\d{,2}|\d{,12}")
 _MARKUP = re.compile("[<>&]")
 _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 
@@ -181,7 +200,7 @@ _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 def forms_of(secret: str) -> Iterator[str]:
     """Yields the strings to mask for a secret, possibly with duplicates. Each has at least
     FRAGMENT_CHARACTERS characters."""
-    values = (value for _, value in _json_strings_in(secret))
+    values = (value for _, value in _json_strings_in(secret) if "://" not in value)
     for text in (secret, *values):
         for variant in {
             text,
@@ -195,17 +214,32 @@ def forms_of(secret: str) -> Iterator[str]:
 
 
 def _credentials_in(secret: str) -> Iterator[str]:
-    """Yields the passwords in a secret's URLs, and its JSON fields that are named like one."""
-    for user, password in _URL_PASSWORD.findall(secret):
-        if password != user:  # as in postgres:postgres
+    """Yields a secret's passwords, and its parts that do not read like a name."""
+    fields = list(_json_strings_in(secret)) or [("", secret)]
+    passwords = [value.strip() for name, value in fields if _PASSWORD_FIELD.search(name)]
+    parts = []
+    for _, value in fields:
+        passwords += _URL_PASSWORD.findall(value)
+        passwords += (each.strip("'\"") for each in _PASSWORD_SETTING.findall(value))
+        parts += _SEPARATOR.split(value)
+    for password in passwords:
+        is_also_a_name = secret.count(password) > passwords.count(password)  # postgres:postgres
+        if not (is_also_a_name and _reads_like_a_name(password)):
             yield from (password, unquote(password))
-    for name, value in _json_strings_in(secret):
-        if _CREDENTIAL_FIELD.search(name):
-            yield value.strip()
+    for part in parts:
+        if not _reads_like_a_name(part):
+            yield from (part, unquote(part))
+
+
+def _reads_like_a_name(text: str) -> bool:
+    """Returns whether `text` is a host, or has only words and numbers, unlike a generated key."""
+    if _HOST.fullmatch(text):
+        return True
+    return all(_WORD_OR_NUMBER.fullmatch(each) for each in re.findall("[A-Za-z0-9]+", text))
 
 
 def _json_strings_in(secret: str) -> Iterator[tuple[str, str]]:
-    """Yields the string values of a JSON secret, except URLs, each after its field's name."""
+    """Yields the string values of a JSON secret, each after its field's name."""
     if not secret.lstrip().startswith(("{", "[")):
         return
     try:
@@ -218,7 +252,7 @@ def _json_strings_in(secret: str) -> Iterator[tuple[str, str]]:
             stack += ((name, inner) for name, inner in value.items() if name not in PLAIN_FIELDS)
         elif isinstance(value, list):
             stack += ((field, inner) for inner in value)
-        elif isinstance(value, str) and len(value) >= FRAGMENT_CHARACTERS and "://" not in value:
+        elif isinstance(value, str) and len(value) >= FRAGMENT_CHARACTERS:
             yield field, value
 
 

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 
 from quorate import Context, JobFailed, Scheduler, Secret, Worker
+from quorate.application.attempts.job_secrets import JobSecrets
+from quorate.errors import PayloadInvalid
 from quorate.testing import local_node
 
 PASSWORD = "Zx81kkq0PPa7"
@@ -17,6 +19,8 @@ SECRETS = {
     "json": json.dumps({"password": PASSWORD, "stage": "production", "account": "10203040"}),
 }
 DATA = ["analytics/2027/a.csv", "engine: postgresql", "production", 10203040]
+TOKEN = "q7Rw2LxP9vKd4TzB8mYc1HsN"
+PEM = f"-----BEGIN PRIVATE KEY-----\n{TOKEN}+a/1\n{TOKEN[::-1]}==\n-----END PRIVATE KEY-----\n"
 
 
 @pytest.fixture
@@ -108,3 +112,70 @@ async def test_the_output_of_a_command_is_masked(app: Scheduler) -> None:
     async with Worker(app, built_in=["command"]):
         output = await (await app.submit("command", shell)).result(60)
     assert output["stdout"] == "(hidden)\n"
+
+
+@pytest.mark.parametrize(
+    ("secret", "data"),
+    [
+        (PEM, PEM.splitlines()),
+        (PEM, "".join(PEM.splitlines()[1:-1])),
+        (json.dumps({"pem": PEM}), PEM.splitlines()[2]),
+        (json.dumps({"SECRET_KEY_BASE": "9f86d081884c7d65"}), "9f86d081884c7d65"),
+        (json.dumps({"AccessKeyId": "AKIAIOSFODNNXEXAMPLE"}), "AKIAIOSFODNNXEXAMPLE"),
+        (json.dumps({"cookie": f"session={PASSWORD}"}), PASSWORD),
+        (json.dumps({"connection_string": "Server=x;Password=sunshine"}), "sunshine"),
+        (json.dumps({"password": "open sesame", "again": {"pwd": "open sesame"}}), "open sesame"),
+        ("host=db user=app password=sunshine", {"password": "sunshine"}),
+        ("host=db password='open sesame'", "open sesame"),
+        ("postgresql://app:sunshine@db/x", "sunshine"),
+        (f"Bearer {TOKEN}", TOKEN),
+        (f"https://api.example/v1?sig={TOKEN}", f"https://api.example/v1?page=2&sig={TOKEN}"),
+        (f"https://hooks.example/services/{TOKEN}", f"/services/{TOKEN}"),
+        (f"sk_live_{TOKEN}", f"request failed with key sk_live_{TOKEN}"[:52]),
+        (f"sk_live_{TOKEN}", f"{TOKEN[4:]} was refused"),
+    ],
+)
+def test_a_credential_from_inside_a_secret_is_refused(secret: str, data: Any) -> None:
+    with pytest.raises(PayloadInvalid, match="contains a secret"):
+        JobSecrets([secret]).checked(json.dumps(data).encode(), "result")
+
+
+SETTINGS = {
+    "region": "northamerica-northeast1",
+    "bucket": "acme-analytics-exports-2027",
+    "project_key": "PLATFORM",
+    "key": "exports/daily",
+    "database": "SalesReports",
+    "host": "db.c9akciq32xyz.rds.example.com",
+}
+
+
+@pytest.mark.parametrize(
+    ("secret", "data"),
+    [
+        (json.dumps({**SETTINGS, "token": TOKEN}), SETTINGS),
+        (json.dumps({"user": "postgres", "password": "postgres"}), "postgresql 16"),
+        (f"postgresql://app7x9k2:{PASSWORD}@pg7x9k2m/analytics", ["app7x9k2", "pg7x9k2m"]),
+        ("postgresql://app:analytics-pw@db.internal/analytics", "db.internal/analytics"),
+        (f"host=db.internal user=reporting password={PASSWORD}", "host=db.internal user=reporting"),
+        (f"eyJhbGciOiJIUzI1NiJ9.{TOKEN}", "eyJhbGciOiJIUzI1NiJ9.another"),
+    ],
+)
+def test_a_name_from_inside_a_secret_is_stored(secret: str, data: Any) -> None:
+    text = json.dumps(data).encode()
+    assert JobSecrets([secret]).checked(text, "result") == text
+
+
+@pytest.mark.parametrize(
+    ("data", "path"),
+    [
+        (TOKEN, "$"),
+        ({"count": 1, "rows": ["a", {"link": TOKEN}]}, "$.rows[1].link"),
+        ({"rows": {TOKEN: TOKEN}}, "$.rows.(hidden)"),
+    ],
+)
+def test_a_refusal_says_where_the_secret_is(data: Any, path: str) -> None:
+    with pytest.raises(PayloadInvalid) as refusal:
+        JobSecrets([TOKEN]).checked(json.dumps(data).encode(), "result")
+    assert f" at `{path}`," in str(refusal.value)
+    assert TOKEN not in str(refusal.value)
