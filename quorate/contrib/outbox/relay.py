@@ -271,6 +271,9 @@ class Relay:
             outcomes = await self._after_misplaced(client, outcomes)
         for each in outcomes:
             self._log_waiting(each)
+            if each.is_unknown and each.claim.batch.startswith(self._name):
+                # After a later batch of this name, the cluster would report this one as settled.
+                self._name = uuid4().hex
         if not claim.parts:
             return outcomes[0]
         return Outcome(
@@ -319,7 +322,7 @@ class Relay:
             return outcome
 
     def _log_waiting(self, outcome: Outcome) -> None:
-        if outcome.no_room and len(outcome.claim.rows) == 1:
+        if outcome.is_unknown or (outcome.no_room and len(outcome.claim.rows) == 1):
             route = ordering_key_of(outcome.claim.rows[0].job)
             if route.lane not in self._full_queues:
                 self._full_queues[route.lane] = route.queue
@@ -435,7 +438,11 @@ async def hand_over(transport: Transport, claim: ClaimedBatch) -> Outcome:
         # the rows go into another batch.
         try:
             response = await _submit(transport, claim, ())
-        except QuorateError:
+        except QuorateError as second_error:
+            if second_error.status == FORBIDDEN and tenant_of(claim.rows[0].job):
+                # The batch's key is in the tenant's namespace, which this API key may not use. A
+                # request without the tenant would miss an attempt that another relay has made.
+                return Outcome(claim, no_room=str(error), is_unknown=True)
             raise error from None  # The first error is more informative.
         if not response.ids:
             return _after_refusal(claim, error, is_invalid)._replace(seconds=seconds)

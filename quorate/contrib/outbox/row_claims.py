@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
-from itertools import takewhile
 from math import inf
 from typing import Any, NamedTuple
 
@@ -106,10 +105,19 @@ def ordering_key_of(job: str) -> OrderingKey:
     return OrderingKey(str(fields.queue), key, fields.on_conflict in ORDERED, tenant_of(job))
 
 
-def _leading_rows_of_one_tenant(rows: list[OutboxRow]) -> list[OutboxRow]:
-    """A request acts for one tenant. Skipping the rows of others could reorder a key's jobs."""
+def _rows_of_first_tenant(rows: list[OutboxRow]) -> list[OutboxRow]:
+    """A request acts for one tenant. No row overtakes a skipped row with the same key."""
     headers = headers_of(rows[0].job)
-    return [*takewhile(lambda row: headers_of(row.job) == headers, rows)]
+    chosen: list[OutboxRow] = []
+    skipped_keys: set[str] = set()
+    for row in rows:
+        is_same_tenant = headers_of(row.job) == headers
+        key = ordering_key_of(row.job).key if skipped_keys or not is_same_tenant else ""
+        if is_same_tenant and key not in skipped_keys:
+            chosen.append(row)
+        elif key:
+            skipped_keys.add(key)
+    return chosen
 
 
 def _digest(text: str, size: int) -> str:
@@ -209,6 +217,7 @@ class Outcome(NamedTuple):
     * `needs_smaller_batch`: the next batch must be smaller.
     * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
     * `is_misplaced`: some jobs belong to another cell, so the cell has accepted none.
+    * `is_unknown`: this relay may not ask whether the cluster has the batch, so the batch stays.
     * `parts`: the outcomes of a divided batch.
     """
 
@@ -220,6 +229,7 @@ class Outcome(NamedTuple):
     seconds: float = 0.0
     is_misplaced: bool = False
     parts: Sequence[Outcome] = ()
+    is_unknown: bool = False
 
 
 class RowClaimer:
@@ -230,6 +240,7 @@ class RowClaimer:
         self._connection = Connection(database)
         self._floor_id, self._full_scan_at = 0, 0.0
         self._lanes: dict[str, LaneBackoff] = {}
+        self._left_until: dict[str, float] = {}  # the batches that are left to other relays
         self._was_lane = False  # lanes and new rows take turns
         self._reviewed_key = SERIAL
         self._review_at = self._review_earliest_at = 0.0
@@ -315,13 +326,18 @@ class RowClaimer:
         is_expired = (
             f"abs({dialect.age_of('claimed_at')}) > {CLAIM_SECONDS}"  # the clock may be set back
         )
+        now = time.monotonic()
+        left = {name: until for name, until in self._left_until.items() if until > now}
+        self._left_until = left
+        if left:
+            is_expired += f" AND batch NOT IN ({','.join([placeholder] * len(left))})"
         expired_query = (
             f"SELECT batch FROM {TABLE} WHERE {IS_CLAIMED} AND {is_expired} ORDER BY batch LIMIT 1"
         )
-        if not self._query(expired_query):
+        if not self._query(expired_query, *left):
             return None
         with self._connection.transaction():
-            if not (expired := self._query(expired_query + dialect.lock)):
+            if not (expired := self._query(expired_query + dialect.lock, *left)):
                 return None
             (batch,) = expired[0]
             self._execute(
@@ -390,6 +406,9 @@ class RowClaimer:
         claim, placeholder = outcome.claim, self._dialect.mark
         if any(KEY_FIELD in row.job for row in claim.rows):
             self._review_soon()
+        if outcome.is_unknown:
+            self._leave(outcome)
+            return
         if outcome.no_room:
             self._defer(outcome)
             return
@@ -413,6 +432,24 @@ class RowClaimer:
         self._execute(f"DELETE {source} WHERE batch = {placeholder}", claim.batch)
         if claim.lane in self._lanes:
             self._lanes[claim.lane].accepted(self._dialect.rows_max)
+
+    def _leave(self, outcome: Outcome) -> None:
+        """Lets any other relay take a batch over at once, and this relay after CLAIM_SECONDS.
+
+        Later rows of its queues wait in their lanes. The lanes pause until after the next attempt,
+        so that such batches do not pile up.
+        """
+        claim, placeholder = outcome.claim, self._dialect.mark
+        self._execute(
+            f"UPDATE {TABLE} SET claimed_at = '{LONG_AGO}', error = {placeholder} "
+            f"WHERE batch = {placeholder}",
+            _storable(outcome.no_room),
+            claim.batch,
+        )
+        retry_at = time.monotonic() + CLAIM_SECONDS
+        self._left_until[claim.batch] = retry_at
+        for name in {ordering_key_of(row.job).lane for row in claim.rows}:
+            self._lanes.setdefault(name, LaneBackoff()).due_at = retry_at + CLAIM_SECONDS
 
     def _defer(self, outcome: Outcome) -> None:
         """Moves the rows of a batch for which the cluster had no room into the lanes of their
@@ -462,8 +499,10 @@ class RowClaimer:
                 rows = self._choose(self._new_rows(scan_max), rows_max, source)
             if rows:
                 self._was_lane = bool(source)
-                rows = _leading_rows_of_one_tenant(rows)
-                claim = self._divided(ClaimedBatch(batch, rows, source))
+                chosen = _rows_of_first_tenant(rows)
+                if len(chosen) < len(rows):  # The next scan must find the skipped rows.
+                    self._floor_id = min(self._floor_id, rows[0].id)
+                claim = self._divided(ClaimedBatch(batch, chosen, source))
                 for part in claim.parts or (claim,):
                     self._execute(
                         f"UPDATE {TABLE} SET batch = {self._dialect.mark}, claimed_at = "

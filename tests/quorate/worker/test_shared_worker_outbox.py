@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
@@ -14,10 +14,16 @@ import pytest
 from shared_worker_site import Site, running
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from quorate import Context, outside_tenant
+from quorate import Client, Context, outside_tenant
 from quorate.contrib.outbox.database_drivers import database_at
-from quorate.contrib.outbox.relay import hand_over
-from quorate.contrib.outbox.row_claims import ClaimedBatch, OutboxRow, RowClaimer, ordering_key_of
+from quorate.contrib.outbox.relay import Relay, hand_over
+from quorate.contrib.outbox.row_claims import (
+    ClaimedBatch,
+    OutboxRow,
+    Outcome,
+    RowClaimer,
+    ordering_key_of,
+)
 from quorate.contrib.outbox.table import TABLE, table_sql
 
 
@@ -95,6 +101,81 @@ async def test_a_batch_of_an_older_relay_delivers_no_row_to_the_wrong_tenant(
         assert await queues_of_jobs(site) == []
     red, blue = (ordering_key_of(row.job) for row in rows)
     assert red.lane != blue.lane  # A tenant at its quota does not hold up the other.
+
+
+async def serve(site: Site, folder: Path, key: str | None) -> None:
+    """Runs a relay's loop for a while, without its thread."""
+
+    async def call(function: Callable[..., Any], *values: Any) -> Any:
+        return function(*values)
+
+    relay = Relay(f"sqlite:///{folder}/shop.db")
+    async with Client(site.url, key=key) as client:
+        client.transport.acts_for_jobs = False
+        serving = asyncio.create_task(relay._serve(client, call))
+        await asyncio.sleep(1)
+        relay.stop()
+        await asyncio.wait_for(serving, 5)
+    relay._close()
+
+
+@pytest.mark.parametrize("was_accepted", [False, True])
+async def test_only_the_rows_of_a_tenant_that_the_key_does_not_cover_wait(
+    tmp_path: Path, database: sqlite3.Connection, was_accepted: bool
+) -> None:
+    async with running(tmp_path) as site:
+        for queue in ("blue.default", "default") * 3:
+            await site.run(lambda _: write(site, database, ""), queue)
+        if was_accepted:  # A relay with a wider key dies before it records the outcome.
+            with closing(RowClaimer(database_at(f"sqlite:///{tmp_path}/shop.db"))) as claims:
+                claim = claims.turn(None, "abc.1", 1)
+                assert claim is not None
+                await hand_over(site.admin.transport, claim)
+                claims.abandon(claim.batch)
+        narrow = await site.admin.access.create("narrow", role="submitter", queues=["default"])
+        await serve(site, tmp_path, narrow.key)
+        assert (await queues_of_jobs(site)).count("default") == 3
+        assert len(rows_of(database)) == 3
+        await serve(site, tmp_path, site.app.key)
+        assert await queues_of_jobs(site) == ["blue.default"] * 3 + ["default"] * 3
+        assert rows_of(database) == []
+
+
+def claimed_batches(
+    folder: Path, database: sqlite3.Connection, jobs: list[tuple[str, str]]
+) -> list[list[int]]:
+    """Writes a row for each tenant and key. Returns the rows' positions, one list per request."""
+    id_step = 100  # The gaps put skipped rows far behind the last scanned row.
+    with database:
+        for position, (tenant, key) in enumerate(jobs, 1):
+            job = f'{{"job_tenant":"{tenant}; strict","name":"mail","unique_key":"{key}"}}'
+            insert = f"INSERT INTO {TABLE} (id, job, size) VALUES (?, ?, ?)"
+            database.execute(insert, (position * id_step, job, len(job)))
+    batches: list[list[int]] = []
+    with closing(RowClaimer(database_at(f"sqlite:///{folder}/shop.db"))) as claims:
+        outcome = None
+        while claim := claims.turn(outcome, f"abc.{len(batches)}", 500):
+            batches.append([row.id // id_step for row in claim.rows])
+            assert claims._floor_id < min(
+                (row.id for row in rows_of(database) if row.id // id_step not in batches[-1]),
+                default=claim.rows[-1].id,
+            )
+            outcome = Outcome(claim)
+    return batches
+
+
+def test_interleaved_tenants_need_one_request_each(
+    tmp_path: Path, database: sqlite3.Connection
+) -> None:
+    jobs = [(tenant, f"{tenant}{number}") for number in range(40) for tenant in "abcde"]
+    assert [len(each) for each in claimed_batches(tmp_path, database, jobs)] == [40] * 5
+
+
+def test_a_row_does_not_overtake_a_skipped_row_of_its_key(
+    tmp_path: Path, database: sqlite3.Connection
+) -> None:
+    jobs = [("a", "x"), ("b", "y"), ("a", "y"), ("a", "z")]
+    assert claimed_batches(tmp_path, database, jobs) == [[1, 4], [2], [3]]
 
 
 @pytest.mark.parametrize("is_outside", [False, True])
