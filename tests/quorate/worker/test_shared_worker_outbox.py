@@ -26,6 +26,8 @@ from quorate.contrib.outbox.row_claims import (
 )
 from quorate.contrib.outbox.table import TABLE, table_sql
 
+BATCH_NAMES = f"SELECT batch FROM {TABLE}"
+
 
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[sqlite3.Connection]:
@@ -116,6 +118,8 @@ async def serve(site: Site, folder: Path, key: str | None) -> None:
         await asyncio.sleep(1)
         relay.stop()
         await asyncio.wait_for(serving, 5)
+    # A later batch of the same name would make a batch that was left look settled.
+    assert not any(relay._name in name for (name,) in relay._claims._query(BATCH_NAMES))
     relay._close()
 
 
