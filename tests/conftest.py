@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import os
+import signal
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -37,6 +38,10 @@ pytest_plugins = ["tests.lanes.plugin", "tests.lanes.results", "tests.lanes.shar
 # Compiling all tests takes longer than running those of one subject, so bytecode is written even if
 # PYTHONDONTWRITEBYTECODE is set.
 sys.dont_write_bytecode = False
+
+# Under nohup, the processes that tests start would ignore SIGHUP too. A handler is not inherited.
+if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 def pytest_runtest_teardown() -> None:
