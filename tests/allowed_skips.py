@@ -44,6 +44,9 @@ ALLOWED = {
     "An archive or a shallow clone has no earlier releases.": (
         "needs git and a checkout that contains commit",
     ),
+    "A release has no tests in a folder that was added after it.": (
+        "the last release predates this folder of tests",
+    ),
 }
 
 

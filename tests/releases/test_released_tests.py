@@ -70,6 +70,6 @@ def test_the_public_tests_pass(python: Path, tmp_path: Path, area: str) -> None:
     tests, share = AREAS[area]
     paths = sorted((folder / tests).rglob("test_*.py"))[share]
     if not paths:
-        pytest.skip(f"release {LAST_RELEASE} has no {tests}")
+        pytest.skip(f"the last release predates this folder of tests: {tests}")
     files = [path.relative_to(folder).as_posix() for path in paths]
     check_failures(python, folder, files, ["-p", "tests.releases.upgrade_steps"])
