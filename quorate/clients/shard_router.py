@@ -41,11 +41,6 @@ class ShardRouter:
         self._placements: dict[tuple[str, str, str], TaskPlacementView] = {}
         self._reads: LoopLocal[dict[object, asyncio.Task[Any]]] = LoopLocal(dict)
 
-    @property
-    def _has_other_cells(self) -> bool:
-        """Whether the map is known to list a cell besides `home`."""
-        return self.map is not None and any(cell.number for cell in self.map.cells)
-
     def mark_outdated(self) -> None:
         self._is_outdated = True
 

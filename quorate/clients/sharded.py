@@ -35,7 +35,7 @@ from .one_time_warnings import warn_once
 from .resources.jobs import Jobs
 from .resources.mailbox_messages import ByKey, Messages, Recipient
 from .shard_router import ShardRouter
-from .transport import SUBMISSION_PATHS, Transport
+from .transport import Transport
 
 T = TypeVar("T")
 
@@ -89,11 +89,8 @@ class _HomeTransport(_CellTransport):
         transport = client._client_of(cell).transport
         if transport is not self:
             return await transport.request(method, path, body, **options)
-        # A submission with a header takes no detour, so it has one only where a node needs it.
-        is_submission = method == "POST" and path in SUBMISSION_PATHS
-        if not is_submission or not self.router._has_other_cells:
-            named = {SHARD_KEY_HEADER: quote(client._shard_key)}
-            options["headers"] = {**(options.get("headers") or {}), **named}
+        named = {SHARD_KEY_HEADER: quote(client._shard_key)}
+        options["headers"] = {**(options.get("headers") or {}), **named}
         return await super().request(method, path, body, **options)
 
 

@@ -34,6 +34,7 @@ from quorate.clients.resources.job_progress_stream import RECONNECT_TIMEOUT_SECO
 from quorate.clients.resources.mailbox_messages import ByKey
 from quorate.clients.resources.workflows import Run
 from quorate.wire.cluster import SPREAD_HEADER
+from quorate.wire.shards import SHARD_KEY_HEADER
 
 BATCH = "POST jobs/batch"
 CONFLICT = problem(409, "conflict")
@@ -154,6 +155,21 @@ async def test_small_submissions_take_the_detour_that_the_leader_offers(
     await asyncio.sleep(61)  # The last offer has expired.
     await both.submit("e")
     assert [body[0]["name"] for body in other.bodies(BATCH)] == ["b", "c"]
+
+
+@pytest.mark.parametrize("cells", [[], ["home"], ["home", "east"]], ids=str)
+async def test_a_sharded_application_takes_the_detour_too(
+    canned: CannedNode, other: CannedNode, cells: list[str]
+) -> None:
+    views = [{"name": name, "number": number} for number, name in enumerate(cells)]
+    canned.on("GET shards", {"key": "customer", "cells": views} if cells else {})
+    canned.on("GET shards/placement", {})
+    canned.on(BATCH, Reply(accepted("1"), headers={SPREAD_HEADER: other.url}))
+    other.on(BATCH, accepted("2"))
+    app = Scheduler([canned.url, other.url], name="shop", shard_by="customer")
+    async with app.client as client:
+        assert [(await client.submit("t")).id for _ in range(2)] == ["1", "2"]
+    assert other.to(BATCH)[0].headers[SHARD_KEY_HEADER] == "customer"
 
 
 # -- submissions ---------------------------------------------------------------------------------
