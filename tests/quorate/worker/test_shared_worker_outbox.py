@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 from shared_worker_site import Site, running
-from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate import Client, Context, outside_tenant
 from quorate.contrib.outbox.database_drivers import database_at
@@ -186,10 +185,11 @@ def test_a_row_does_not_overtake_a_skipped_row_of_its_key(
 async def test_after_commit_acts_for_the_tenant_of_the_submission(
     tmp_path: Path, is_outside: bool
 ) -> None:
+    sessions = pytest.importorskip("sqlalchemy.ext.asyncio")
     async with running(tmp_path) as site:
 
         async def submit(_: Context) -> None:
-            session = AsyncSession()
+            session = sessions.AsyncSession()
             await session.begin()
             deferred = site.where.after_commit(session)
             await deferred.submit(queue="own")
