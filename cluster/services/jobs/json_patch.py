@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Raw
@@ -27,7 +27,7 @@ INDEX = re.compile(r"0|[1-9][0-9]{0,8}")
 END_OF_ARRAY = "-"
 TESTS = ("test", "test_if_present")
 
-_decode_container = msgspec.json.Decoder(dict[str, Raw] | list[Raw]).decode
+_CONTAINERS: msgspec.json.Decoder[Any] = msgspec.json.Decoder(dict[str, Raw] | list[Raw])
 
 
 class _MisfitError(Exception):
@@ -117,7 +117,7 @@ def _opened(value: Value) -> Container:
     if not isinstance(value, Raw):
         return value
     try:
-        container: Container = _decode_container(value)
+        container: Container = _CONTAINERS.decode(value)
     except msgspec.DecodeError:
         raise _MisfitError("its payload has no object or array on this path") from None
     if isinstance(container, dict):

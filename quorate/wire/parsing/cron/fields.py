@@ -1,8 +1,9 @@
 """Splits and validates the fields of a cron expression, and expands them with croniter.
 
 Three behaviours of croniter are overridden: an equal range (`3-3`) would be the whole cycle, a
-range that wraps around (`23-7/2`) would lose its step at the end of the cycle, and `R` would be
-drawn anew at each reading. `H` is a hash of the schedule's id, so it is always the same.
+range of days or months that ends in 0 (`6-0`, which stored schedules may have) would be refused,
+and `R` would be drawn anew at each reading. `H` is a hash of the schedule's id, so it is always the
+same.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ _RANDOM = re.compile(r"(^|,)r($|[,(/])")
 _HASHED = re.compile(r"(^|,)h($|[,(/])")
 _YEARS = re.compile(r"(?:\*|(\d{4})(?:-(\d{4}))?)(?:/([1-9]\d{0,3}))?")
 _EQUAL_RANGE = re.compile(r"^(\w+)-\1(/[1-9]\d*)?$")
-_STEPPED_RANGE = re.compile(r"(\d+|[a-z]{3})-(\d+|[a-z]{3})/(0*[1-9]\d*)")
+_RANGE_TO_ZERO = re.compile(r"(\d+|[a-z]{3})-0+(?:/(0*[1-9]\d*))?")
 
 
 def split_fields(expression: str) -> tuple[str, ...]:
@@ -162,20 +163,9 @@ def invalid_field_error(place: int, field: str) -> TimingError:
 def _normalise_term(position: int, term: str) -> str:
     if equal := _EQUAL_RANGE.match(term):
         return equal[1]
-    if stepped := _STEPPED_RANGE.fullmatch(term):
-        return _expand_wrapping_range(position, *stepped.groups()) or term
+    if position in (DAY, MONTH) and (to_zero := _RANGE_TO_ZERO.fullmatch(term)):
+        start, step = to_zero.groups("1")
+        (first,) = expand_field(position, start, "")
+        _, last = FIELD_RANGES[position]
+        return ",".join(map(str, range(first, last + 1, int(step))))
     return HASHED_DAY if term == "h" and position == DAY else term
-
-
-def _expand_wrapping_range(position: int, start: str, end: str, step: str) -> str:
-    """Lists the values of a range that wraps around: hours `23-7/2` are `23,1,3,5,7`. Returns an
-    empty string for any other range, including an invalid one."""
-    try:
-        (first,), (last,) = expand_field(position, start, ""), expand_field(position, end, "")
-    except TimingError:
-        return ""
-    if first <= last:
-        return ""
-    low, high = FIELD_RANGES[position]
-    cycle = [*range(first, high + 1), *range(low, last + 1)]
-    return ",".join(map(str, cycle[:: int(step)]))
