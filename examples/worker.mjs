@@ -1,4 +1,4 @@
-// A worker in JavaScript, as docs/use/protocol.md describes one. Node 20 or newer, no packages:
+// A worker in JavaScript, as docs/use/protocol.md describes one. Node 26 or newer, no packages:
 //
 //     node examples/worker.mjs http://127.0.0.1:8001 http://127.0.0.1:8002
 //     quorate submit shout --payload '"hello"' --wait

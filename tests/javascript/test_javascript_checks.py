@@ -19,8 +19,8 @@ OPTIONS = {
     "eslint": ["--max-warnings", "0", "--config", str(HERE / "eslint.config.mjs")],
     "tsc": [
         *("--allowJs", "--checkJs", "--noEmit", "--skipLibCheck", "--pretty", "false"),
-        *("--target", "es2024", "--module", "preserve", "--moduleDetection", "force"),
-        *("--typeRoots", str(MODULES / "@types"), "--types", "node"),
+        *("--target", "esnext", "--module", "preserve", "--moduleDetection", "force"),
+        *("--typeRoots", str(MODULES / "@types"), "--types", "node", "--strict", "false"),
     ],
 }
 

@@ -75,7 +75,7 @@ export async function repair(run, body = {}, { isReplay = false } = {}) {
     } catch (error) {
       if (error.code !== "unconfirmed") throw error;
       if (await agrees(error.preview, isReplay)) confirm = error.preview.digest;
-      else throw new Error("The repair was not confirmed.");
+      else throw new Error("The repair was not confirmed.", { cause: error });
     }
   }
 }
