@@ -21,7 +21,8 @@ ALLOWED = {
     ),
     "Ray is too large for CI. The other Ray tests use a stand-in for its API.": ("ray is large",),
     "The run on the other version of Python covers these tests.": (
-        "the snapshot is that of Python 3.11",
+        "the snapshot is that of Python 3.15",
+        "counts are those of Python 3.11",
         "needs Python 3.12",
         "Python has no eager tasks yet",
         "before Python 3.14",

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: python:3.11-bookworm # .ci/install uses Debian's packages.
+      image: python:3.15-bookworm # .ci/install uses Debian's packages.
       options: --init --shm-size=6g # The tests orphan processes, and keep their files in memory.
     steps:
       - uses: actions/checkout@v5
@@ -27,7 +27,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none

@@ -30,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - if: github.ref_type == 'tag'
         run: .ci/release tag "$GITHUB_REF_NAME"
       - run: .ci/release readme "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_SHA"

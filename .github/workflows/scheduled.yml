@@ -13,7 +13,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 15
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
     outputs:
       parts: ${{ steps.list.outputs.parts }}
     steps:
@@ -31,7 +31,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: python:3.11-bookworm # .ci/install uses Debian's packages.
+      image: python:3.15-bookworm # .ci/install uses Debian's packages.
       options: --init --shm-size=6g # The tests orphan processes, and keep their files in memory.
     steps:
       - uses: actions/checkout@v5
@@ -40,7 +40,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
@@ -56,7 +56,7 @@ jobs:
       matrix:
         part: ${{ fromJSON(needs.list.outputs.parts) }}
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size=6g --privileged # Some parts mount volumes and create cgroups.
     steps:
       - uses: actions/checkout@v5
@@ -65,7 +65,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none

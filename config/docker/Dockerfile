@@ -11,7 +11,7 @@
 #
 # `quorate` can run as PID 1: it reaps orphans and forwards signals. It exits well within the 10 s of `docker stop`.
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 COPY pyproject.toml README.md LICENSE hatch_build.py package.json package-lock.json /src/
 COPY quorate /src/quorate

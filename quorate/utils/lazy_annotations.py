@@ -27,7 +27,9 @@ if sys.version_info >= (3, 14):
         references."""
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
 else:
-    header_of = inspect.signature
+
+    def header_of(function: Callable[..., Any]) -> inspect.Signature:
+        return inspect.signature(function)
 
 
 def return_type_of(function: Callable[..., Any]) -> Any:

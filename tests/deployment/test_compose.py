@@ -1,7 +1,7 @@
 """Types the manual's page on Docker Compose, with the real Compose on Podman's Docker API.
 
 No registry is within reach, so stand-ins have the names of two images: Debian with its own Python
-for `python:3.13-slim`, and the same with Debian's Prometheus. Grafana is not started.
+for `python:3.15-slim`, and the same with Debian's Prometheus. Grafana is not started.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def import_stand_ins(folder: Path, podman: dict[str, str]) -> None:
     next((root / "wheels").glob("quorate_scheduler-*.whl")).unlink()
     pip_settings = "no-index = true\nfind-links = /wheels\nbreak-system-packages = true"
     (root / "etc/pip.conf").write_text(f"[global]\n{pip_settings}\n")
-    import_image("docker.io/library/python:3.13-slim")
+    import_image("docker.io/library/python:3.15-slim")
     shutil.copy(shutil.which("prometheus") or "", root / "usr/bin")
     run("install", "-d", "-o", "65534", root / "prometheus")
     command = [

@@ -1,5 +1,5 @@
 """Tests jobs in real containers. They need Docker or Podman at DOCKER_HOST, and an image with
-Python there: QUORATE_TEST_IMAGE, or else python:3.13-slim."""
+Python there: QUORATE_TEST_IMAGE, or else python:3.15-slim."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.e2e.conftest import SHORT_TTL
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
-IMAGE = os.environ.get("QUORATE_TEST_IMAGE", "python:3.13-slim")
+IMAGE = os.environ.get("QUORATE_TEST_IMAGE", "python:3.15-slim")
 LINES = 60
 PROGRAM = f"import time\nfor n in range({LINES}): print(n, flush=True); time.sleep(0.1)"
 

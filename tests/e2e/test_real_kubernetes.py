@@ -4,7 +4,7 @@
     QUORATE_TEST_NAMESPACE=default chaos/live/kubernetes/one_node.sh run \\
         .venv/bin/python -m pytest tests/e2e/test_real_kubernetes.py
 
-The cluster needs an image with Python: QUORATE_TEST_IMAGE, or else python:3.13-slim.
+The cluster needs an image with Python: QUORATE_TEST_IMAGE, or else python:3.15-slim.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.testing import ContextStub
 
 NAMESPACE = os.environ.get("QUORATE_TEST_NAMESPACE", "")
-IMAGE = os.environ.get("QUORATE_TEST_IMAGE", "python:3.13-slim")
+IMAGE = os.environ.get("QUORATE_TEST_IMAGE", "python:3.15-slim")
 pytestmark = [
     pytest.mark.real,
     pytest.mark.timeout(240),

@@ -53,7 +53,7 @@ class Part:
     arguments: Sequence[str]  # They select tests, together with `markers`.
     markers: str = "nightly"
     environment: dict[str, str] = field(default_factory=dict)
-    python: str = ""  # A version that `.ci/install` knows. The default is this interpreter.
+    python: str = ""  # An environment of `.ci/install`. The default is this interpreter.
     installs: Sequence[str] = ()  # The parts of `.ci/install` that only this part needs.
     runs_alone: bool = False  # It measures CPU time, or needs two cores to end in time.
     mostly_waits: bool = False  # Its tests sleep on the real clock.
@@ -144,7 +144,10 @@ def all_parts() -> list[Part]:
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
         Part("released-programs", ["tests/docs/test_released_programs.py"]),
-        *in_shards(3, Part("released-tests", [released_tests], mostly_waits=True)),
+        # The last release's tests were written for Python 3.11 with `os.pidfd_open`.
+        *in_shards(
+            3, Part("released-tests", [released_tests], python="python3.11", mostly_waits=True)
+        ),
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
     seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]
@@ -167,8 +170,8 @@ def all_parts() -> list[Part]:
         ),
         # The worker patches asyncio, which differs in every version. Other runs have 3.11 and 3.15.
         *(
-            Part(f"python{version}", ["tests/quorate"], "not nightly", python=version)
-            for version in ("3.12", "3.13", "3.14")
+            Part(name, ["tests/quorate"], "not nightly", python=name, installs=[name])
+            for name in ("python3.12", "python3.13", "python3.14")
         ),
     ]
 
@@ -194,13 +197,12 @@ def run_part(part: Part, folder: Path, limit_s: float = LIMIT_S) -> Outcome:
     """Runs one part. Its output goes to a file in `folder`."""
     file, log_file = folder / f"{part.name}.json", folder / f"{part.name}.log"
     file.unlink(missing_ok=True)
-    python = f"build/python{part.python}/bin/python" if part.python else sys.executable
+    python = f"build/{part.python}/bin/python" if part.python else sys.executable
     options = ["-m", part.markers, f"--results={file}", f"--timeout={limit_s}", "--durations=3"]
-    installs = [*part.installs, f"python{part.python}"] if part.python else part.installs
     began_s = time.monotonic()
     with log_file.open("w") as log:
         start = partial(subprocess.Popen, cwd=ROOT, stdout=log, stderr=subprocess.STDOUT)
-        if installs and start([".ci/install", *installs]).wait():
+        if part.installs and start([".ci/install", *part.installs]).wait():
             verdict = "NOT INSTALLED"
         else:
             command = [python, "-m", "pytest", *options, *part.arguments]

@@ -3,7 +3,7 @@
 # Each process imports only the tests of its part. `make test-api`, `make full-api` and
 # `make real-api` run one part of `make test`, `make test-full` and `make test-real`.
 
-.PHONY: bytecode scenario test-newest test-lowest test-native after-test
+.PHONY: bytecode scenario test-oldest test-lowest test-native after-test
 
 # The folders of tests lie in memory where there is enough: they wait for the disk a third of their time.
 IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/dev/shm' if shutil.disk_usage('/dev/shm').free > 4 << 30 else '')" 2>/dev/null)
@@ -86,17 +86,18 @@ real-%: setup
 # -- other versions --------------------------------------------------------------------------------
 # These parts have tests of both lanes. `.ci/install` installs what they need.
 
-newest-%:
-	@echo "make $@"; $(IN_MEMORY) build/python3.15/bin/python -m pytest --hypothesis-profile=ci -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_$*)
+OLDEST_PYTEST = $(IN_MEMORY) build/python3.11/bin/python -m pytest --hypothesis-profile=ci
 
-test-newest: newest-sdk newest-features ;
+oldest-%:
+	@echo "make $@"; $(OLDEST_PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_$*)
 
-# The tests of what the worker patches in asyncio and in the classes of processes and threads, and
-# those that Python 3.11 skips.
+test-oldest: oldest-sdk oldest-features oldest-cluster ;
+
+# The tests of what the worker patches in asyncio and in the classes of processes and threads.
 TESTS_hooks = $(patsubst %,tests/quorate/%.py, \
 	durable/test_event_loops durable/test_leaving durable/test_races \
 	worker/test_attempt_boundaries worker/test_shared_process worker/test_shared_task \
-	executors/test_job_threads executors/test_thread_call application/test_late_annotations)
+	executors/test_job_threads executors/test_thread_call)
 
 # The tests that exercise the dependencies most: codecs, the HTTP server, time zones and metrics.
 TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_validation.py \
@@ -107,22 +108,23 @@ TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_v
 	tests/quorate/cli/test_tls_cli.py tests/services/tenants/test_api_encryption.py tests/broker
 test-lowest: setup
 	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
-	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
+	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(OLDEST_PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
 
 # conda-forge's Python lacks os.pidfd_open and os.memfd_create, so workers use their fallbacks there.
-# The tests of that code, and the budgets of frames and memory, also run on the machine's Python.
-TESTS_native = tests/budget/test_budgets.py tests/quorate/executors/test_executors.py \
+# The tests of that code also run on the machine's Python 3.11, as do the budgets, whose counts are
+# those of that version.
+TESTS_native = tests/budget tests/quorate/executors/test_executors.py \
 	tests/quorate/utils/test_stop_signal_races.py \
 	$(patsubst %,tests/quorate/worker/test_%.py,shared_process watchdog worker_edges worker_harm)
 test-native:
-	@echo "make $@"; $(IN_MEMORY) build/native/bin/python -m pytest --hypothesis-profile=ci -m "$(REAL)" $(RECORD) $(TESTS_native)
+	@echo "make $@"; $(OLDEST_PYTEST) -m "$(IN_SCOPE)" $(RECORD) $(TESTS_native)
 
 # -- what `.ci/run` and `make test-all` run after `make test` --------------------------------------
 
 FIRST_ci =
-LAST_ci = newest-hooks test-native
-FIRST_all = newest-sdk
-LAST_all = newest-features test-lowest test-native
+LAST_ci = oldest-hooks test-native
+FIRST_all = oldest-sdk
+LAST_all = oldest-features oldest-cluster test-lowest test-native
 
 # One queue of parts keeps all cores busy. The parts that never wait come last, where they use the
 # time that the last real tests leave idle.

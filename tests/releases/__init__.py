@@ -39,16 +39,9 @@ def unpack(commit: str, folder: Path, *paths: str) -> Path:
     return folder
 
 
-def _base_python() -> Path:
-    """Released tests call `os.pidfd_open`, which conda-forge's Python lacks. `.ci/install` also
-    prepares the machine's own Python."""
-    native = ROOT / "build/native/bin/python"
-    return native if native.exists() and not hasattr(os, "pidfd_open") else Path(sys.executable)
-
-
 def install_wheel(folder: Path) -> Path:
     """Returns an interpreter with the wheel, and with the third-party packages of this one."""
-    subprocess.run([_base_python(), "-m", "venv", "--without-pip", folder], check=True)
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
     install = [sys.executable, "-m", "pip", "--python", folder, "install", "--no-deps", ROOT]
     subprocess.run(install, env=INSTALLER_ENVIRONMENT, check=True)
     (packages,) = folder.glob("lib/*/site-packages")

@@ -172,7 +172,7 @@ def test_the_manual_and_the_examples_import_only_released_names() -> None:
     assert internal == []
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the snapshot is that of Python 3.11")
+@pytest.mark.skipif(sys.version_info[:2] != (3, 15), reason="the snapshot is that of Python 3.15")
 @pytest.mark.slow
 def test_the_snapshot_has_the_whole_public_api() -> None:
     """If these names are meant to be public and to stay, run `make api`."""
