@@ -136,7 +136,7 @@ def decode_batch(data: bytes) -> Batch:
     commands."""
     try:
         return _decoder.decode(data)
-    except (msgspec.ValidationError, UnicodeDecodeError, RecursionError):
+    except (msgspec.DecodeError, RecursionError):
         return _decode_one_by_one(data)
 
 

@@ -43,7 +43,7 @@ LARGE = msgspec.msgpack.encode({"ids": ["x" * 50] * 1_000, "all": True})
     [
         (LARGE[:-1], "invalid_json"),
         (LARGE + b"\xc0", "invalid_json"),
-        (LARGE.replace(b"x", b"\xc1"), "validation"),
+        (LARGE.replace(b"x", b"\xc1"), "invalid_json"),
         (b"\x92\xc1" + LARGE, "invalid_json"),
         (b"\x92" + msgspec.msgpack.encode(msgspec.msgpack.Ext(5, b"x")) + LARGE, "validation"),
         (b"\x91" * 50_000, "validation"),
