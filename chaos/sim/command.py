@@ -265,7 +265,3 @@ def _describe(told: Told, options: argparse.Namespace) -> None:
     print(
         f"  replay: python -m chaos.sim --world {told.world} --seed {told.seed} {more}", flush=True
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.sim import fast_paths
-from chaos.sim.__main__ import Told, options_of, tell
+from chaos.sim.command import Told, options_of, tell
 from chaos.sim.raft import world as raft
 from chaos.sim.world import run_seed
 from cluster.machine.jobs.storage import bulk_fast_paths
