@@ -39,6 +39,17 @@ def unpack(commit: str, folder: Path, *paths: str) -> Path:
     return folder
 
 
+def python_of_old_releases() -> str:
+    """Returns Python 3.11, because the workers of the oldest releases do not start on 3.15. Skips
+    the test if there is none."""
+    if sys.version_info[:2] == (3, 11):
+        return sys.executable
+    python = ROOT / "build/python3.11/bin/python"
+    if not python.exists():
+        pytest.skip("needs `.ci/install python3.11`")
+    return str(python)
+
+
 def install_wheel(folder: Path) -> Path:
     """Returns an interpreter with the wheel, and with the third-party packages of this one."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)

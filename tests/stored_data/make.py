@@ -1,6 +1,6 @@
 """Makes an archive of stored data with the real nodes and the real SDK of a release.
 
-    python -m tests.stored_data.make level-17
+    build/python3.11/bin/python -m tests.stored_data.make level-17
 
 An archive has one folder for each way in which the nodes ended, `stopped` (SIGTERM) or `killed`
 (SIGKILL). Each of them holds:

@@ -1,4 +1,4 @@
-"""Makes Python on Linux look like Python 3.11 on macOS, in every process with this folder in its
+"""Makes Python on Linux look like Python on macOS, in every process with this folder in its
 PYTHONPATH. It hides the Linux-only functions, /proc and /sys, and adds `F_FULLFSYNC`.
 
 Each sync appends `full` or `weak` to the file that SYNC_LOG names."""
@@ -66,3 +66,4 @@ for module, names in LINUX_ONLY.items():
 sys.addaudithook(audit)
 os.stat, os.fsync, fcntl.fcntl, fcntl.F_FULLFSYNC = stat, sync, control, 51
 ctypes.CDLL.__getitem__ = symbol
+os.process_cpu_count = os.cpu_count  # On Linux, it calls `sched_getaffinity`.

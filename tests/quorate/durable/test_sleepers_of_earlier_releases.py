@@ -8,7 +8,6 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from sleepers import app
 
 from quorate import Worker
 from quorate.testing import free_port, local_node, replay_jobs
+from tests.releases import python_of_old_releases
 
 pytestmark = pytest.mark.counts_work
 
@@ -31,7 +31,7 @@ def put_to_sleep(commit: str, folder: Path, listen: str) -> list[str]:
         pytest.skip(f"needs git and a checkout that contains commit {commit}")
     shutil.unpack_archive(folder / "code.zip", folder)
     printed = subprocess.check_output(
-        [sys.executable, sleepers.__file__, "data", listen, *RELEASES[commit]],
+        [python_of_old_releases(), sleepers.__file__, "data", listen, *RELEASES[commit]],
         cwd=folder, env={**os.environ, "PYTHONPATH": str(folder)}, timeout=200,
     )  # fmt: skip
     package, job_ids = json.loads(printed)
