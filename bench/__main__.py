@@ -3,8 +3,6 @@
 That file is not part of the repository. The current figures are in docs/judge/performance.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -131,7 +129,7 @@ def commit() -> str:
     try:
         command = ["git", "describe", "--always", "--dirty"]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

@@ -1,7 +1,5 @@
 """Background load: submits batches of jobs at a steady rate while something else is measured."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

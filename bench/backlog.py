@@ -6,8 +6,6 @@ disk. Then every cell must count its jobs, return a random sample, and run its o
 disk space, the nodes keep no old log for `quorate bisect`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -8,8 +8,6 @@ Digests, the history and its retention are at work in every row. The exit code i
 of a chore was wrong.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

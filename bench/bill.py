@@ -6,8 +6,6 @@ and by task. It also submits jobs during and between reports. On a busy machine,
 comparable. The exit code is 1 if a sum differs by a millionth, or if the command takes 3 s.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -3,8 +3,6 @@
 Most workers have few jobs. A worker with very many must not stall the cluster for the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -7,8 +7,6 @@ loaded node, with its share of copying the directory. One cell is an ordinary cl
 Memory is measured in new processes, because freed memory of earlier work would hide some growth.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

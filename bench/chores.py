@@ -1,7 +1,5 @@
 """The chores that `bench.beside` gives the nodes. Each checks its outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Schedules and calendars that are expensive to evaluate; see `extreme_requests`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

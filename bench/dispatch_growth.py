@@ -4,8 +4,6 @@ Workers take turns between their queues. A backlog keeps its
 size, because each finished job is replaced by one of its kind.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

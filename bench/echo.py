@@ -1,7 +1,5 @@
 """A bare aiohttp server that echoes the request body. It is the baseline for row P3."""
 
-from __future__ import annotations
-
 import sys
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """The largest frames that a worker may send, by their type; see `extreme_requests`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

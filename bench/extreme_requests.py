@@ -4,8 +4,6 @@
 compares the rows with the route table.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """The largest requests about templates; see `extreme_requests`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.invalid_bodies import Body

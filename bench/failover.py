@@ -6,8 +6,6 @@ attempt and a deadline each. They do not know the leader. A second measure comes
 logs: from the fault until a new leader opens its epoch, which is its first commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -75,7 +73,7 @@ class Probes:
                         self._note(sent_s, time.time())
                     else:
                         self.failed += 1
-            except (aiohttp.ClientError, TimeoutError, OSError):
+            except aiohttp.ClientError, TimeoutError, OSError:
                 self.failed += 1
             await asyncio.sleep(PROBE_PAUSE_S)
 

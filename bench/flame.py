@@ -7,8 +7,6 @@ py-spy (`pip install --group profile`) must be in PATH or next to this Python. I
 to trace another process of the same user, which the kernel may reserve for the parent or for root.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

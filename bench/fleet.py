@@ -7,8 +7,6 @@ for a backlog of short jobs, which keeps the leader busy. The workers' ledger mu
 worker was lost, and that every job started exactly once.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

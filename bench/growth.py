@@ -6,8 +6,6 @@ with each kind of requirement. The log commits immediately, without disk, follow
 `--share 0.1` uses a tenth of the sizes, which is the minimum.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -1,7 +1,5 @@
 """Shared code of all rows: requests to a cluster, memory readings, quantiles and results."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Records every latency in an HdrHistogram, with three significant digits at any magnitude."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from hdrh.histogram import HdrHistogram

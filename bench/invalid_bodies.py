@@ -1,7 +1,5 @@
 """Invalid request bodies in every format, which all routes must refuse; see `extreme_requests`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 

@@ -6,8 +6,6 @@ repeats a slow request once, so that a busy machine causes no false alarms. The 
 both tries exceed `--limit` ms, or the first exceeds twice that. `--odd` is slow; use `--only` too.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -4,8 +4,6 @@ The speed of virtual machines and their disks varies by the minute. So each run 
 a fixed Python loop, the time of an fsync, and the share of CPU time that the host stole.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import tempfile

@@ -1,7 +1,5 @@
 """Fills a node with very many objects of every kind, which can make cheap requests expensive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cluster.machine.access.tenants import SetQuotas, Tenant

@@ -1,7 +1,5 @@
 """Concrete paths for the rows of the route table, and invalid queries for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 

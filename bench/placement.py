@@ -4,8 +4,6 @@ This happens when a command runs on every host, or when jobs state their memory 
 jobs for absent hosts, which must not slow down anything else while they wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

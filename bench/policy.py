@@ -4,8 +4,6 @@ The log commits immediately and the worker is a timer. Waiting times are measure
 so they depend only on the leader's decisions and not on how busy the machine is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -5,8 +5,6 @@ response times in milliseconds, in order. It is a separate process because the l
 loop stalls too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -4,8 +4,6 @@ It has a real socket, and follows the leader with the steps, timeouts and backof
 `WebSocketLink`. It runs no task: a job is a timer, and an entry in the `Ledger`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import ssl

@@ -1,7 +1,5 @@
 """Submissions as bytes, with the headers that common HTTP clients send."""
 
-from __future__ import annotations
-
 import os
 
 _OWN = "Authorization: Bearer {key}\nIdempotency-Key: {request}\nContent-Type: application/json"

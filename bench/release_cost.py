@@ -4,8 +4,6 @@ Both releases run as real processes, with three nodes each, and take turns under
 their public interfaces are used, so any release will do. `make release-check` runs this comparison.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -3,8 +3,6 @@
 A table row of that page ends with its result and the name of its benchmark.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

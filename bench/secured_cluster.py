@@ -1,7 +1,5 @@
 """A local cluster with mutual TLS between its nodes, and HTTPS for its API."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The application of `bench.shards`. BENCH_SHARD_KEY names the shard key of a deployment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Any

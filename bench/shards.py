@@ -9,8 +9,6 @@ the application bench-shards there, and starts a worker for each cell. The rate 
 cells' own counters, so you can run the command on several machines at once to add load.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

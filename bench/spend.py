@@ -4,8 +4,6 @@ py-spy samples each process in a separate run. The kernel gives the total CPU ti
 divide it up: each sample belongs to its innermost frame that matches GROUPS.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

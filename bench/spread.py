@@ -7,8 +7,6 @@ turns, with and without options, so that a change in the host's speed affects al
 cover all threads of a node, from submission until the jobs have completed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -1,8 +1,6 @@
 """The application of `bench.spread`. It has several tasks of each kind, because jobs of different
 tasks cannot share all of the leader's work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ millisecond. It uses the product's forked child, files and state machine. The di
 same after the state has been written and loaded.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

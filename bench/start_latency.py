@@ -1,7 +1,5 @@
 """Submits single jobs at a steady rate, and measures the latency from submission to start."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping

@@ -4,8 +4,6 @@ A latency counts from the planned moment. So a stall also shows in the requests 
 a free caller, as the requests of a web server's threads would.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -6,8 +6,6 @@ the first half million are generated, because fifty million would take an hour. 
 with later ids and times.
 """
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Tasks of the benchmark's workers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

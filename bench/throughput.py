@@ -4,8 +4,6 @@ The nodes and the worker are separate processes, and this process generates the 
 sampled: CPU time comes from the kernel and counts from the nodes. The outcome is verified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

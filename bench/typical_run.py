@@ -1,7 +1,5 @@
 """Picks the typical run of a variant. Variants take turns, because the machine's speed varies."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 

@@ -5,8 +5,6 @@ CPU time comes from the kernel's scheduler in nanoseconds, because the hundredth
 that writes a snapshot, for which there is nothing finer.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ time means that the loop waited for the disk, the GIL or a core.
 delay in ms, and the code location.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

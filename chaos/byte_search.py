@@ -1,7 +1,5 @@
 """Finds marks in bytes and files as an auditor would, without the product's decoders."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from contextlib import suppress

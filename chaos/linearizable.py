@@ -5,8 +5,6 @@ its call and its return. An operation without a response may take effect at any 
 or never. The caller supplies a model that says how an operation changes the state.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass

@@ -27,8 +27,6 @@ To embed a node in another asyncio program:
         await node.ready()
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

@@ -9,8 +9,6 @@ Clocks cannot sleep. Use the event loop to wait, and the replicated timer wheel 
 matter to the cluster.
 """
 
-from __future__ import annotations
-
 import platform
 import threading
 import time
@@ -97,7 +95,7 @@ def host_id() -> str:
     exactly the processes that share this kernel, including those in containers."""
     try:
         name = BOOT_ID.read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         name = f"{platform.node()} {uuid.getnode()}"
     return blake2b(name.encode(), digest_size=8).hexdigest()
 

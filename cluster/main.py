@@ -4,8 +4,6 @@ Exit codes: 0 stopped as asked, 1 could not start, 2 bad settings, 70 broken dis
 (docs/reference/operate.md has them all).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

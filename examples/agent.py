@@ -10,8 +10,6 @@ End the worker with `kill -9` while it works: the next one goes on where it was,
 in the folder for temporary files shows that no call was paid twice.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from pathlib import Path

@@ -7,8 +7,6 @@ The program writes three days of sample files and backfills these days. It then 
 and reruns the days from the step `extract`. The files are in the folder SALES_FOLDER.
 """
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import os

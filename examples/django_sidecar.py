@@ -6,8 +6,6 @@ In a project the two lines about `node` stand in `wsgi.py`, which only servers l
 `manage.py migrate` starts a node.
 """
 
-from __future__ import annotations
-
 import os
 
 import django

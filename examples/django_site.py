@@ -10,8 +10,6 @@ A project of several files has `manage.py quorate_worker`, which runs Django's o
 docs/move/django.md.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

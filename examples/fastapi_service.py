@@ -6,8 +6,6 @@ quorate worker fastapi_service:app
 curl -X POST localhost:8090/reports -H 'Content-Type: application/json' -d '{"year": 2026}'
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -6,8 +6,6 @@
 The first process carries the node and all of them run jobs. When it ends, the next one takes over.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

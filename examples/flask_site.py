@@ -6,8 +6,6 @@ quorate worker flask_site:app
 curl -X POST localhost:8090/users/ann && curl localhost:8090/users/ann
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -5,8 +5,6 @@ make up                       # in one terminal
 python examples/photos.py     # in another; more workers share the work: quorate worker photos:app
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

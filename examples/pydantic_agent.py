@@ -11,8 +11,6 @@ quorate questions answer ID true
 `Agent("anthropic:...")` or another one in its place.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar

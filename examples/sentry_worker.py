@@ -6,8 +6,6 @@ cd examples && SENTRY_DSN=... quorate worker sentry_worker:app
 quorate submit divide --payload 0
 """
 
-from __future__ import annotations
-
 import os
 
 import sentry_sdk

@@ -7,8 +7,6 @@ machine; QUORATE_HTTP names one, where more workers may join. Three copies of th
 cluster with the variables in docs/run/embedding.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -5,8 +5,6 @@
 and `quorate submit checksum --payload 100000 --wait` gives it something to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 

@@ -4,8 +4,6 @@ make up                           # in one terminal
 python examples/thumbnails.py     # in another
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from quorate import EndedJob, Scheduler, Worker

@@ -5,8 +5,6 @@ make up                          # in one terminal
 python examples/warehouse.py     # in another: two nights. By schedule: quorate worker warehouse:app
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`python -m quorate` is the same as the `quorate` command."""
 
-from __future__ import annotations
-
 import sys
 
 from .cli import main

@@ -4,17 +4,13 @@
 indicate a bug in this package.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import isnan
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .clients.durations import Duration, retry_delay_seconds
 from .clients.texts.secret_masking import mask_urls
-
-if TYPE_CHECKING:
-    from .wire.repairs import RepairPreview
+lazy from .wire.repairs import RepairPreview
 
 RETRY_LATER_SECONDS_MAX = 86_400
 

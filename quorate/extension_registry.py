@@ -4,8 +4,6 @@ The core knows an extension only by *targets*, strings of the form `"package.mod
 this module imports nothing of Quorate. Extensions register through `quorate.extend`.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module

@@ -7,8 +7,6 @@ The server is the package `cluster`. Your program may have its own module or pac
 unless one of its submodules has the same name as one of the server's.
 """
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import pkgutil
@@ -17,10 +15,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from cluster.node import Node
-    from cluster.settings import Settings, SettingsError
-    from cluster.startup.preflight import NodeStartError, owner_of
+lazy from cluster.node import Node
+lazy from cluster.settings import Settings, SettingsError
+lazy from cluster.startup.preflight import NodeStartError, owner_of
 
 HOME = Path(__file__).parent.parent / "cluster" / "__init__.py"
 

@@ -3,8 +3,6 @@
 Names are imported lazily, because `outbox_table` needs SQLAlchemy.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from quorate.contrib import outbox as _implementation

@@ -5,16 +5,12 @@ configuration. They work in both sync and async tests. The SDK is imported only 
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from .clients.sync import LoopThread
-    from .testing.eager_cluster import SubmittedJobs
+lazy from .clients.sync import LoopThread
+lazy from .testing.eager_cluster import SubmittedJobs
 
 
 @pytest.fixture

@@ -4,8 +4,6 @@
 `cluster`.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 CI sets the variable. Never list a package or a program that `.ci/install` can install.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 from typing import TypeVar

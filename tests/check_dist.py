@@ -3,8 +3,6 @@
 Each goes into a fresh environment outside the checkout, on a PATH without npm.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Nothing is executed or imported, so a broken module cannot hide here.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The hooks and fixtures that apply to all tests."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

@@ -1,7 +1,5 @@
 """Applies commands to a state machine as a node would, but without a log."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from cluster.machine import snapshot

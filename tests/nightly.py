@@ -1,7 +1,5 @@
 """Divides the cases of a test between CI and `make nightly`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

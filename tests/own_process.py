@@ -1,7 +1,5 @@
 """Runs a test in an interpreter of its own, if it changes that interpreter for good."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ never elects, replicates or times out by itself. The test says who leads, who th
 whether an entry commits, waits, is refused or loses its response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

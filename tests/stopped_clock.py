@@ -9,8 +9,6 @@ Code that waits for a timer hangs, unless it runs in `StoppedClock.stopped_insid
 `clock_without_pauses` builds on the stopped clock, for tests that have short timeouts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator

@@ -4,8 +4,6 @@ refused forever.
 `PAIRS` holds (sender's limit, receiver's limit), mostly in bytes. A character counts as
 four bytes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.api.http import forwarding

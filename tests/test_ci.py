@@ -1,7 +1,5 @@
 """Tests that CI cannot pass by skipping tests, and that its pinned versions are current."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a replica with jobs, dead letters and events on disk equals one without."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

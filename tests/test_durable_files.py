@@ -1,7 +1,5 @@
 """Tests that files survive a power failure once they have been reported as written."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

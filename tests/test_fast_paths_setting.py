@@ -1,7 +1,5 @@
 """Tests the setting `fast_paths` on real nodes, with real sockets and threads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

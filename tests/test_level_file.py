@@ -1,7 +1,5 @@
 """Tests the feature-level file, which keeps an older release from reading a newer data folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

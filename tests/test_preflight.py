@@ -1,8 +1,6 @@
 """Tests a node's startup checks. A node that must not use a data folder opens nothing in it,
 because opening the history would change it."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that scratch files return what was written, report damage and release their space."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Tests that a replica with its step results on disk equals one that has them in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests the estimates of a state's size, the disk budgets, and snapshots that copy few pages."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

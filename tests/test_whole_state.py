@@ -1,7 +1,5 @@
 """Tests that code that scans the whole state never sees a partly applied log entry."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any, cast

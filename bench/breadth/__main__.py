@@ -5,8 +5,6 @@ confirm that it is clearly slower than on the baseline. PEERS_HOME is the folder
 installed (default: .peers).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -1,7 +1,5 @@
 """The aims for the workloads that users wait for most. A missed aim does not fail a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from statistics import median
 

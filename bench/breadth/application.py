@@ -1,7 +1,5 @@
 """The application to which the subjects add their tasks, with the tasks that several share."""
 
-from __future__ import annotations
-
 from quorate import Scheduler
 
 app = Scheduler(name="breadth")

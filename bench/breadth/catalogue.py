@@ -1,7 +1,5 @@
 """Loads all subjects. The worker of each set-up serves `app` of this module."""
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """The measurements of programs that a workload starts. Quorate and Celery share them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

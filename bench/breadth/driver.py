@@ -4,8 +4,6 @@ It reads one order from each line of its input, and answers each with one line. 
 both ends of its `timed` block, until the benchmark has read the CPU time and orders it to continue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

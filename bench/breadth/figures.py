@@ -1,7 +1,5 @@
 """The measured costs, and the rule for a regression."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from statistics import median
 

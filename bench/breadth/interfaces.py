@@ -1,7 +1,5 @@
 """The objects through which workloads reach Quorate: the SDK in both forms, HTTP and the CLI."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

@@ -1,7 +1,5 @@
 """Chooses rows, and measures them in rounds on this checkout and on a baseline."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Starts one set-up from one checkout, and measures rows on it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """The figures as Markdown tables."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 

@@ -1,7 +1,5 @@
 """How a workload is declared, and what it gets when it runs."""
 
-from __future__ import annotations
-
 import math
 import reprlib
 import secrets

@@ -10,8 +10,6 @@ the SDK. With `batch`, they send batches of one job. With `followers`, they spre
 followers. These scenarios have API keys, and run only when `--scenario` names them.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

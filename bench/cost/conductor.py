@@ -4,8 +4,6 @@ In each *round*, the callers submit their jobs, and the worker reports the jobs 
 round. The leader puts both into one log entry, as it does under steady load.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

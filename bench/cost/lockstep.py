@@ -1,19 +1,16 @@
 """Runs the event loop of a node or a worker, one step for each command of the conductor."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools
 import time
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import uvloop
 
-if TYPE_CHECKING:
-    from bench.cost.process import Control
+lazy from bench.cost.process import Control
 
 TURNS = 6  # A role has handled its input after this many turns of its event loop.
 SLOW_TIMER_S = 0.25  # Such timers drive periodic work, which is measured apart from the jobs.

@@ -1,7 +1,5 @@
 """Meters, which run inside a role's process. A reading holds the totals so far, by name."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

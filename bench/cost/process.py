@@ -1,7 +1,5 @@
 """The main module of a role's process. It stops the clocks before Quorate's modules import them."""
 
-from __future__ import annotations
-
 import random
 import sys
 import time

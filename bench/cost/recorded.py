@@ -1,7 +1,5 @@
 """The recorded Python calls of one job, which a test compares with those of the current code."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

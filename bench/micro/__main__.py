@@ -1,7 +1,5 @@
 """`python -m bench.micro` prints the microbenchmarks, and by default appends them to `runs.md`."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import sys

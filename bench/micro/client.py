@@ -1,7 +1,5 @@
 """Microbenchmarks of the client SDK: encoding a submission and decoding its response."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

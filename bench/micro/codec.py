@@ -1,7 +1,5 @@
 """Microbenchmarks of log entries, which the leader encodes once and every node decodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.micro import replay

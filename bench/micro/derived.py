@@ -1,7 +1,5 @@
 """Microbenchmarks of what every node derives from effects: ready queues, metrics and history."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Microbenchmarks of journal and history writes, on the disk of the temporary folder."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import count

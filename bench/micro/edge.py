@@ -1,7 +1,5 @@
 """Microbenchmarks of decoding a batch request and grouping its jobs for one command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.harness import batch_body

@@ -3,8 +3,6 @@
 There is no disk, follower or socket, so a commit costs only its `apply`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Callable, Coroutine

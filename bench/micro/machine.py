@@ -1,7 +1,5 @@
 """Microbenchmarks of `apply`, which every node runs, for each command in batches of 1,000."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

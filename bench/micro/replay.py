@@ -1,7 +1,5 @@
 """Builds the log entries of a batch's lifecycle, and the state at any point of it."""
 
-from __future__ import annotations
-
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,

@@ -1,7 +1,5 @@
 """Microbenchmarks of the timing wheel."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

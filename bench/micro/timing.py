@@ -4,8 +4,6 @@ It measures this thread's CPU time, so other processes interfere only through ca
 collector is off, because nothing here creates cycles.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable

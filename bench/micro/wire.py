@@ -1,7 +1,5 @@
 """Microbenchmarks of the frames between nodes, and between the leader and a worker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

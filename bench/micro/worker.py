@@ -1,7 +1,5 @@
 """Microbenchmarks of the worker SDK, from decoded assignments to encoded results of no-op jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

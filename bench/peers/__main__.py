@@ -4,8 +4,6 @@ The tables are appended to bench/runs.md. A peer that cannot run here, or that f
 left out and named. PEERS_HOME is the folder in which the peers are installed (default: .peers).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

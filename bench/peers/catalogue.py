@@ -4,8 +4,6 @@ Versions are pinned so that a figure can be reproduced. `setting` names whatever
 peer's defaults, because the figure depends on it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

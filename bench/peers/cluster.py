@@ -3,8 +3,6 @@
 No limit is ever reached, so the figures show what it costs to check the limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

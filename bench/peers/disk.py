@@ -1,7 +1,5 @@
 """Measures the disk's fsync latency, which bounds every durable queue, and makes a disk slower."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

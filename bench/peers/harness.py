@@ -4,8 +4,6 @@ Before each measurement the worker is warm and the queue is empty. Times come fr
 tasks and producers write, all from one clock. The servers are only asked whether jobs are left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -4,8 +4,6 @@ System packages are named, but never installed. Each Python peer gets a virtual 
 JavaScript peers share one module folder, so they never conflict with Quorate's dependencies.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys
@@ -91,7 +89,7 @@ def obstacle(peer: Peer) -> str:
         return f"needs {', '.join(lacks)}"
     try:
         install(peer)
-    except (subprocess.CalledProcessError, OSError):
+    except subprocess.CalledProcessError, OSError:
         return f"cannot install {' '.join(peer.packages)}"
     return ""
 

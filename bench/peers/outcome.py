@@ -1,7 +1,5 @@
 """Records which jobs of a run ran and when, and checks that each ran exactly once."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence

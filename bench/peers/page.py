@@ -3,8 +3,6 @@
 The page marks each generated part with a pair of comments. All other text is written by hand.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

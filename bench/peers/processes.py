@@ -4,8 +4,6 @@ Each process leads its own group. All stay in one session, because Linux divides
 sessions first, so a peer with many sessions would get more CPU time than one with few.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

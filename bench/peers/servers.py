@@ -4,8 +4,6 @@ Each server is started for one peer in an empty folder and stopped afterwards. R
 to call fsync before it acknowledges a write. The others keep their default durability.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import platform

@@ -1,7 +1,5 @@
 """The tables of a run: the median and the spread of each figure over the rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median

@@ -1,7 +1,5 @@
 """F1: the time from a kill -9 of the leader under load to the next commit."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

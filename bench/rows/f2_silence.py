@@ -3,8 +3,6 @@
 The leader is paused with SIGSTOP, or its port on the network bridge is taken down (needs root).
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

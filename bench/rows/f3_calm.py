@@ -4,8 +4,6 @@ The faults are a 200 ms stall, a restart after kill -9 or SIGTERM, a partition t
 link between the leader and one follower. The last two need root.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -3,8 +3,6 @@
 It measures the duration of a transfer, and the longest time around it without an acknowledgement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -5,8 +5,6 @@ process exits. An equally long period without a signal gives the baseline. It al
 from the signal until the next leader opened its epoch from the nodes' logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

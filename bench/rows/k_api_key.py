@@ -5,8 +5,6 @@ with a submitter's key. The run ends at the first refusal. The time for which th
 counts as part of the run, so a quota shows in the rate.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """L: the latency from submission to start, as in P4, under a steady load of other jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It is measured without workers, and with many idle connected workers. The log mu
 either measurement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """P11: a fleet of workers goes through a stopped and a killed leader. See `bench/fleet.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

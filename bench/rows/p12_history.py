@@ -5,8 +5,6 @@ repeated several times. Its CPU time is that of the whole process, which a busy 
 little. `held` is the longest stall of the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys

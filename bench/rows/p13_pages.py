@@ -5,8 +5,6 @@ same rate. Periods with and without pages alternate. A light load, which gives t
 shows their CPU cost on the nodes. Full load (P2), with every core busy, shows the lost throughput.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -6,8 +6,6 @@ with sequential single jobs. Submission to start is an equally long path, so the
 comparable even on a busy machine.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import pairwise
 from pathlib import Path

@@ -4,8 +4,6 @@ It runs in one process and measures only the replicated state: the memory that P
 still hold after the jobs or the list of items were applied. All payloads have the same size.
 """
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from pathlib import Path

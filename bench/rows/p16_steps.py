@@ -5,8 +5,6 @@ machine. Then 100 functions save steps concurrently. Finally, event latency is m
 function that waits on its worker, and for one that is suspended while it waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -3,8 +3,6 @@
 The leader is configured to take a snapshot during the run. A run without one counts as failed.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.harness import QUIET, Result, Scale

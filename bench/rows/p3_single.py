@@ -1,7 +1,5 @@
 """P3: one job per POST over 32 connections, alternating with a bare aiohttp echo server."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

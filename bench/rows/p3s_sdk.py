@@ -1,7 +1,5 @@
 """P3s: single `submit` calls from concurrent tasks, which the SDK batches automatically."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -5,8 +5,6 @@ run also measures a bare aiohttp server at the same rate. That shows the cost of
 network hops that a job takes (client, leader, a follower and back, worker).
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """P5: the delay from due time to start with many pending timers, with and without other load."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from typing import Any

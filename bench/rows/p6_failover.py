@@ -3,8 +3,6 @@
 It is measured on an empty cluster, and again with many delayed jobs pending.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

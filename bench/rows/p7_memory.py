@@ -4,8 +4,6 @@ This includes all overhead: the ready queues, the tail of the log that followers
 memory that the allocator retains.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

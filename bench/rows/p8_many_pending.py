@@ -4,8 +4,6 @@ A small and a large replica in one process take turns, so that a busy machine sl
 restores the number of pending jobs.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import statistics

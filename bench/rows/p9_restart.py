@@ -5,8 +5,6 @@ It also reports the memory per job, on the nodes that received the jobs and on t
 P9S is the same time for a single node that has finished many jobs, each from a request of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -4,8 +4,6 @@ A file stands in for the provider. Each call appends its time and tokens to it, 
 counts twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

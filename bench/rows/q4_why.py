@@ -1,8 +1,6 @@
 """Q4: the accuracy and latency of `why` for twelve jobs that wait for different reasons, among very
 many other pending jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 The two variants alternate. The leader's CPU time is also shown, as a busy machine affects it less.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.harness import QUIET, Result, Scale

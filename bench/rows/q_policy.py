@@ -3,8 +3,6 @@ customers share a queue, the throughput with a limit on each of very many keys, 
 unavailable service is called.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

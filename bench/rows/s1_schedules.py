@@ -2,8 +2,6 @@
 in a burst, the stalls of the leader's loop, and the duration of a failover.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

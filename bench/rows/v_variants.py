@@ -5,8 +5,6 @@ and the second gives the baseline's CPU time by thread. The /livez probe runs al
 so their rates are a little below P2's.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ formula. Memory includes the forks that write snapshots. The full size needs 10 
     python -m bench.storage backlog --prefix 'systemd-run --user --scope -p MemoryMax={mb}M'
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The command line that the storage benchmarks share."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Collection
 from pathlib import Path

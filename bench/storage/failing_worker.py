@@ -4,8 +4,6 @@ It speaks the stream protocol directly, because a Python worker would spend most
 time on formatting tracebacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import aiohttp

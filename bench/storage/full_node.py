@@ -8,8 +8,6 @@ The kernel must kill nothing, and no snapshot may be abandoned. Once the state i
 gone, the node must accept work without a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import tempfile

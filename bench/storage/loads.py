@@ -1,7 +1,5 @@
 """The loads of the storage benchmark. Each runs on a fresh cluster and checks its jobs' outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

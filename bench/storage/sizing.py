@@ -1,7 +1,5 @@
 """The formula of docs/judge/performance.md, in bytes."""
 
-from __future__ import annotations
-
 MIB = 1 << 20
 JOB_MEMORY, DEAD_LETTER_MEMORY, KEY_MEMORY = 620, 300, 15
 JOB_SNAPSHOT, KEY_SNAPSHOT, JOB_HISTORY = 170, 25, 500

@@ -1,7 +1,5 @@
 """The tasks of the storage benchmark, and the jobs that it submits."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from hashlib import shake_128
 from typing import Any

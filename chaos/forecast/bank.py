@@ -1,8 +1,6 @@
 """A bank's workload: two reports with parallel steps that join and whose run times differ a
 hundredfold, and payments with a higher priority."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

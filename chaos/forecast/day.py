@@ -1,8 +1,6 @@
 """Simulates days of a cluster in virtual time and without faults. The leader and its history are
 the real code; the workers and the users' daily workload are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,8 +1,6 @@
 """A laboratory's workload: a chain of steps with many jobs each. The first step is limited to six
 instruments, and there are enough workers for the rest."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import msgspec

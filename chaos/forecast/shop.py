@@ -2,8 +2,6 @@
 rate-limited partner, and a nightly workflow that runs after most workers have left.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from cluster.machine.limits.table import SetLimit, rate_of

@@ -1,8 +1,6 @@
 """A studio's workload: most workers run only from 07:00 to 19:00, each partner has a concurrency
 limit, and more jobs arrive for partners while earlier ones still wait."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from cluster.machine.commands import JobGroup, SubmitJobs

@@ -10,8 +10,6 @@ with the data and all logs is kept. `all` runs each scenario in turn for a minut
 have passed. Given the log of an earlier run, it resumes that run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Turns on API keys for the clusters of a scenario or a benchmark."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Identifies the build under test, because results are valid only for that build."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

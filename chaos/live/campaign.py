@@ -5,8 +5,6 @@ count and are not repeated. A log from another commit is refused, because it say
 build.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

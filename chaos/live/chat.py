@@ -7,8 +7,6 @@ random node with the id of the last event. The exit code is 1 unless each reader
 once and in order, and then the result.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

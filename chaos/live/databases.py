@@ -5,8 +5,6 @@ stopped by the process ids that were started here. Neither server runs as root, 
 runs as the system user of its package.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

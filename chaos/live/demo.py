@@ -3,8 +3,6 @@
 Each act prints what it proves. The exit code is 0 only if every check passed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

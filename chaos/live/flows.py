@@ -6,8 +6,6 @@
 The exit code is 1 if a scenario violates its guarantee.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

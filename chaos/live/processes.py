@@ -4,8 +4,6 @@ The demo, the end-to-end tests and the benchmarks use it. It signals only the pr
 started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -335,7 +333,7 @@ class LocalCluster:
             raise RuntimeError(f"{node.name} ended: {node.log_text()[-3000:]}")
         try:
             status, _ = await self.request("GET", "/readyz", node, timeout_s=2.0)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
         return status == 200
 

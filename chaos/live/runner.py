@@ -1,7 +1,5 @@
 """Runs one scenario: a cluster under load, faults one after the other, and a verdict at the end."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

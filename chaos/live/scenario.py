@@ -1,7 +1,5 @@
 """Loads scenario files, which define the cluster, the load, and the faults and their durations."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from random import Random

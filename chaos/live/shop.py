@@ -8,8 +8,6 @@ the cluster accepted them. Each page must be indexed in its last version. Otherw
 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hmac

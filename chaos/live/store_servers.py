@@ -1,7 +1,5 @@
 """Real object stores on loopback: SeaweedFS and moto for S3, and rclone for SFTP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -7,8 +7,6 @@ the finished jobs, the store may hold only the payload of one waiting job. The R
 at most 1 KiB per result. Otherwise the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

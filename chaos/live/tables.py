@@ -8,8 +8,6 @@ and target must have equal counts and checksums. Otherwise the exit code is 1 an
 kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -9,8 +9,6 @@ The exit code is 1 unless each real change causes one activation, and nothing el
 version.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -7,8 +7,6 @@ leader during the rollback.
 The exit code is 1 if a job is lost, runs twice or runs both versions, or if the bad one continues.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

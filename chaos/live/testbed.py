@@ -1,7 +1,5 @@
 """Sets up the cluster, workers, network, disk and HTTP client for a fault test."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -3,13 +3,11 @@
 The worker runs the real batch executor in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,11 +23,9 @@ from quorate.clients.current_job import CURRENT
 from quorate.executors import Executor
 from quorate.executors.base import NeverStarted, Tools
 from quorate.executors.batched import Batched
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
-    from quorate.wire.frames.from_node import Assignment
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
+lazy from quorate.wire.frames.from_node import Assignment
 
 QUEUE, ALL, LATEST = "batches", "index_all", "index_latest"
 ATTEMPTS_MAX = 50  # More than a job can use up through lost workers.

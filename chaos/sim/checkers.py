@@ -4,24 +4,19 @@ A checker keeps its own model, which is far simpler than the state machine. It r
 of every log entry once and in order, from whichever node applies that entry first.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
 
 from cluster.machine import invariants
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry
 from cluster.machine.tables import Job
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.worker import SimWorker
-    from chaos.sim.world import World
-    from cluster.machine.state import State
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.worker import SimWorker
+lazy from chaos.sim.world import World
+lazy from cluster.machine.state import State
 
 INVARIANTS_EVERY = 200  # log entries
 LATE_MS = 2_000

@@ -3,12 +3,10 @@
 They repeat unanswered requests. The checkers compare the cluster with what it acknowledged to them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.command_results import PerJobCodes, Result, Submitted
@@ -20,10 +18,8 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 T = TypeVar("T")
 
@@ -80,7 +76,7 @@ class SimClient:
             node = self._leader()
             try:
                 return await self._call(node, partial(propose, node, command))
-            except (NotLeader, OutcomeUnknown, Overloaded, Unanswered):
+            except NotLeader, OutcomeUnknown, Overloaded, Unanswered:
                 await asyncio.sleep(self.world.rng.uniform(0.02, 0.3))
 
     def _leader(self) -> SimNode:

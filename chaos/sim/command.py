@@ -4,8 +4,6 @@
 consensus guard in turn and reports how many seeds it takes to detect that.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import textwrap

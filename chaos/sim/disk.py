@@ -6,8 +6,6 @@ sector. As on Linux, a failed fsync drops the data that it should have saved, an
 reports success. The caller controls capacity, errors and corruption.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -6,14 +6,12 @@ checkers on its own. One log, however, must have the same outcome both ways. So 
 applies its log to a `Twin`, which is an extra replica with the opposite setting.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from unittest.mock import patch
 
 from chaos.sim.checkers import INVARIANTS_EVERY, Checker
@@ -42,10 +40,8 @@ from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.jobs.storage.table import single_jobs
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 # A function, given by its owner and name, and a test of its result that shows a path was taken.
 Probe = tuple[object, str, Callable[[Any], object]]

@@ -1,7 +1,5 @@
 """Runs one seeded simulation, and records its events and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import hashlib

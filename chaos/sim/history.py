@@ -1,7 +1,5 @@
 """A job history without SQLite. Records become durable after a delay; a crash loses the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path

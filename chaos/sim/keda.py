@@ -1,8 +1,6 @@
 """Simulates KEDA and Kubernetes with `config/kubernetes/keda.yaml`, following their documentation.
 KEDA scales between zero pods and one, and the HorizontalPodAutoscaler does all other scaling."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -4,12 +4,9 @@ Leaders die while jobs hold capacity under a limit. The checker verifies that no
 as a result, and that all capacity is released in the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -31,10 +28,8 @@ from cluster.machine.workers.job_requirements import (
     ResourceReservations,
     Wants,
 )
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 CUSTOMERS = ("c1", "c2", "c3")
 # The first two start one job at a time. The others start several jobs of a block in one entry.
@@ -68,7 +63,7 @@ class KeyedClient(SimClient):
             node = self._leader()
             try:
                 result = await self._call(node, partial(_submit, node, command, keyed))
-            except (NotLeader, OutcomeUnknown, Overloaded, Unanswered):
+            except NotLeader, OutcomeUnknown, Overloaded, Unanswered:
                 await asyncio.sleep(world.rng.uniform(0.02, 0.3))
         assert isinstance(result, Submitted), result
         ids = result.ids or list(range(result.first, result.first + result.count))

@@ -3,8 +3,6 @@
 If no seed fails, the guard is either redundant or not exercised by the simulation.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 

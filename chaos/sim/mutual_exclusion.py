@@ -4,11 +4,9 @@ An attempt holds its locks, limit capacity and resources until its worker has en
 happens to the job. A workflow's compensation must not start while one of its steps still runs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from chaos.sim.checkers import Checker
 from chaos.sim.worker import Key, SimWorker
@@ -19,11 +17,9 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import offered_amount
 from cluster.machine.workflows.table import WORKFLOWS
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
-    from quorate.wire.frames.from_node import Assignment
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
+lazy from quorate.wire.frames.from_node import Assignment
 
 STOP_S = (0.02, 0.6)  # How long a job usually takes to stop.
 LONG_STOP_S = (2.5, 8.0)  # An occasional slow stop, which the worker reports.

@@ -1,20 +1,15 @@
 """Injects faults at random times, and repairs everything when the fault phase ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.consensus import TransferError
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.jobs import lifecycle
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000
 WRONG_MS_MAX = 5 * HOUR_MS

@@ -4,11 +4,8 @@ The checker collects the schedules' events and checks their order. At the end it
 the occurrences that each plan yields when it is evaluated from the start, without faults.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from chaos.sim.checkers import Checker
 from chaos.sim.schedules import Entry
@@ -18,10 +15,8 @@ from cluster.machine.schedules.recent_outcomes import OUTCOMES_MAX
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.policy.timing import Occurrence, OmittedInstant, iter_instants
 from cluster.policy.timing.catchup import UNCOUNTED
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 LATE_MS = 2_000
 PLANNED = ("launched", "late")

@@ -2,12 +2,10 @@
 declares holidays at short notice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from chaos.sim.client import RETRY, TIMEOUT_MS, SimClient, Unanswered
 from chaos.sim.schedules import CALENDAR, DAY_MS, Entry
@@ -28,10 +26,8 @@ from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.shared_value_types import OVERLAPS, JobSpec
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import TimingError
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 SPEC = JobSpec("work", "default", 5, 2, RETRY, TIMEOUT_MS)
 BACKFILL_MS = 60_000  # The time range of one backfill.
@@ -60,7 +56,7 @@ class Operator(SimClient):
         node = self._leader()
         try:
             return await self._call(node, partial(work, node))
-        except (NotLeader, OutcomeUnknown, Overloaded, Unanswered):
+        except NotLeader, OutcomeUnknown, Overloaded, Unanswered:
             return None
 
     async def _until_done(self, work: Callable[[SimNode], Coroutine[Any, Any, Result]]) -> Result:

@@ -1,7 +1,5 @@
 """The invariants of `quarters`, which compare the lists of dates with the tables and incidents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from itertools import pairwise

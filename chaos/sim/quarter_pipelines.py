@@ -7,8 +7,6 @@
 * `report` runs twice a week in a third zone, and copies the sales of its interval.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections import Counter

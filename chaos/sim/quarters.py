@@ -10,8 +10,6 @@ Invariant: a green date that is not stale holds exactly the right rows, and ever
 in an open incident.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

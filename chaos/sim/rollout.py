@@ -5,12 +5,10 @@ The older release is a replica that cannot read commands above its feature level
 checks that it never receives one and never runs at a higher level, however the cluster prevents it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -18,10 +16,8 @@ from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
 from cluster.machine.commands import RaiseLevel, encode_entry
 from cluster.machine.feature_level_support import COMMAND_LEVELS, HIGHEST_LEVEL, MemberLevels
 from cluster.raft_state import BatchCallback, RaftState
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 OLD, NEW = OLDEST_SERVED_LEVEL, HIGHEST_LEVEL
 DELAY_S = 5.0  # From when all nodes support the level until it is raised.

@@ -3,8 +3,6 @@
 The leader's scaling advice and `quorate scaling run` are the real code. Machines start in a minute.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

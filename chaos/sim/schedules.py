@@ -4,8 +4,6 @@ A run starts shortly before a time zone's clock change, on an ordinary day, or a
 month. Its schedules are drawn from the pool below.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from random import Random

@@ -4,8 +4,6 @@ Every node applies every entry of the simulated log, so that checkers can compar
 restart begins with the node's last snapshot, and with the part of its history that was synced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

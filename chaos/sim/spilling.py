@@ -3,8 +3,6 @@
 The checkers compare the digests of the nodes, and their contents with a twin that spills nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import cycle

@@ -3,10 +3,7 @@
 Only pending jobs are cancelled, so in the end each job must run as if it had never been cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
@@ -16,10 +13,8 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.commands import BeginUndo, Undo
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 PART_JOBS = 8  # Jobs per command. A real command has thousands.
 PARTS = 5

@@ -3,20 +3,16 @@
 This minimal client needs no task and no HTTP session, so thousands of reconnects stay cheap.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgspec
 
 from cluster.api.workers import stream_websocket
 from quorate.testing.simulation.network import Line
 from quorate.wire.frames import SUBPROTOCOL, from_node
-
-if TYPE_CHECKING:
-    from chaos.sim.worker import SimWorker
+lazy from chaos.sim.worker import SimWorker
 
 HANDSHAKE = (
     "GET /v1/workers/stream HTTP/1.1\r\nHost: 127.0.0.1\r\n"

@@ -1,7 +1,5 @@
 """Runs a node's real Raft connections, journal and history without threads or sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable

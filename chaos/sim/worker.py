@@ -4,11 +4,9 @@ It speaks the same protocol as `quorate.worker`. On demand, it also crashes, sta
 and reports late, never reports, or releases its jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from chaos.sim.snapshot_storage import WORKER_TTL_MS
 from chaos.sim.websocket import Connection
@@ -17,10 +15,8 @@ from cluster.settings import parse_address
 from quorate.testing.simulation.network import NoNetwork
 from quorate.wire.frames import from_node
 from quorate.wire.frames.from_node import Assignment
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
 
 Key = tuple[int, int]
 

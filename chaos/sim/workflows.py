@@ -1,10 +1,8 @@
 """Simulated clients that use workflows, dependent jobs and locks, and the checker for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
@@ -29,12 +27,10 @@ from cluster.machine.workflows.commands import (
 )
 from cluster.machine.workflows.step_readiness import StepVerdict, judge_with_nesting
 from cluster.machine.workflows.which_failures_are_handled import NOT_NEEDED, unhandled_failures
-
-if TYPE_CHECKING:
-    from chaos.sim.snapshot_storage import SimNode
-    from chaos.sim.world import World
-    from cluster.machine.workflows.dag_index import Graph
-    from cluster.machine.workflows.table import Workflow
+lazy from chaos.sim.snapshot_storage import SimNode
+lazy from chaos.sim.world import World
+lazy from cluster.machine.workflows.dag_index import Graph
+lazy from cluster.machine.workflows.table import Workflow
 
 FLOW = "flow"  # The tag of all jobs that this module creates.
 ENDS: tuple[Any, ...] = ("success", "success", "failure", "ended")

@@ -4,8 +4,6 @@ All randomness comes from one seeded generator and all time from the loop, so th
 the run. `trace` hashes every event into a digest, which must be equal for two runs of a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -285,7 +283,7 @@ class World(Simulation):
         """Await an operator's request, and do not retry if it fails."""
         try:
             await work
-        except (NotLeader, OutcomeUnknown, Overloaded):
+        except NotLeader, OutcomeUnknown, Overloaded:
             self.trace("an operator's request failed")
 
     # -- workers and clients ---------------------------------------------------------------------

@@ -4,8 +4,6 @@ python -m chaos.year
 python -m chaos.year --jobs-per-day 3000 --days 365 --retention-days 30 --seed 7
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Checks with 10,000 queues that `/metrics` stays small and the right idle queues are kept."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ The node never leads, so none of its actors runs. Its history is a real file wit
 and is written after every entry, as it would be at an ordinary pace.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

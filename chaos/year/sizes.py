@@ -5,8 +5,6 @@ samples from after that are split in two halves. No size may be larger in the se
 the first, apart from random variation.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A year's workload: jobs with every kind of outcome, and a steady stream of new names."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import islice

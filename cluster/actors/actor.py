@@ -4,8 +4,6 @@
 actor's data from the replicated state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

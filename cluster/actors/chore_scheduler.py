@@ -8,8 +8,6 @@ of the loop. After a few empty turns, the next chore gets a slice. Busy turns ea
 credit, with which they keep a minimum share of a saturated loop. Chores take turns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -4,8 +4,6 @@ A process waits for the threads of `asyncio.to_thread`. With those, a node whose
 down would take minutes to stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Remembers the API keys that callers still use although they are about to expire."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 keys in the replicated state get an entry here, so wrong keys take no memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

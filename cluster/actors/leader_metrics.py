@@ -7,13 +7,12 @@ Prometheus cannot see the increase with which a series begins. So every node exp
 tasks that have jobs or workers, before their first job ends there.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from heapq import nsmallest
 from itertools import chain, islice, product
-from typing import TYPE_CHECKING
+
+lazy from prometheus_client.core import Metric
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import views
@@ -22,9 +21,6 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.views import stopped_schedules
 from cluster.machine.state import State
 from cluster.projections.lazy_prometheus_client import counter, gauge
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
 
 TASKS_MAX = 1_000  # Distinct (queue, task) pairs. Further pairs are counted with empty labels.
 LABELS_MAX = 1_000  # Queues and schedules exported. Those that have waited longest come first.

@@ -1,7 +1,5 @@
 """The parts of a node, through which `cluster.services` and `cluster.api` reach it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from dataclasses import dataclass, field

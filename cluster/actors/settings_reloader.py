@@ -1,7 +1,5 @@
 """Reads a running node's configuration again, and applies the settings that need no restart."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

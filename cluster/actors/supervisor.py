@@ -4,8 +4,6 @@ A supervisor starts and stops a list of actors as one group, such as the leader'
 actor crashes more than `RESTARTS_MAX` times in `WINDOW_S`, the supervisor calls `on_give_up`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,16 +1,12 @@
 """Splits long computations into time slices, so that the event loop stays responsive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from cluster.actors.chore_scheduler import next_slice
 from cluster.clock import Clock
-
-if TYPE_CHECKING:
-    from cluster.state_memory.bounded_copying import ForkBrake
+lazy from cluster.state_memory.bounded_copying import ForkBrake
 
 T = TypeVar("T")
 

@@ -5,8 +5,6 @@ last few seconds. Span ids are derived from the job, so a resent span has the sa
 best effort: a full buffer drops its oldest jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -5,8 +5,6 @@ cross-origin check, decryption, authentication, the response cache, forwarding t
 the route's handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

@@ -1,7 +1,5 @@
 """/v1/dlq: the routes that list, group, replay and purge dead letters."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import BULK_TIMEOUT_S, ApiRequest, Routes
 from cluster.services.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
 from cluster.services.base.job_ids import parse_job_id

@@ -1,7 +1,5 @@
 """/v1/forecast: predicts when queues drain and whether schedules and workflows finish in time."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services import forecast as service
 from cluster.services.access.role_permissions import READ_QUEUE

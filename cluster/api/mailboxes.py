@@ -1,7 +1,5 @@
 """The mailbox of a job: send messages to it, and read replies and published state."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The OpenAPI 3.1 document, derived from the route table; nothing in it is written by hand."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from itertools import chain

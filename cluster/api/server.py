@@ -1,8 +1,6 @@
 """Starts and stops the node's API port: the connection acceptor and the aiohttp server behind
 it."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Collection

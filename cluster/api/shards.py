@@ -1,7 +1,5 @@
 """/v1/shards: the shard map, from which clients and outbox relays find a job's cell."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services import shards as service

@@ -1,8 +1,6 @@
 """/v1/store: tells workers and clients which files in the external store for large payloads and
 outputs can be deleted. Nodes never access that store and need no credentials for it."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.peer_statuses import peer_statuses

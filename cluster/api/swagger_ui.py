@@ -4,8 +4,6 @@ Swagger UI comes from npm (see hatch_build.py) and is stored compressed. The pag
 other hosts and has no inline scripts, and its Content-Security-Policy enforces both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import hashlib

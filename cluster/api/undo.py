@@ -1,7 +1,5 @@
 """The header with which a request for one job asks for an undo record, and learns its id."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta

@@ -5,8 +5,6 @@ Every submission becomes an ordinary job or schedule of the task `simulate`. Wit
 name.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -187,7 +185,7 @@ def _lab_fields(payload: bytes, task: str) -> LabPayload:
     and its whole payload."""
     try:
         parts = _decode_payload(payload)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         parts = LabPayload()
     if not parts.job_type:
         return LabPayload(task, parts.execution_time_ms, parts.fail_rate, Raw(payload), task)

@@ -1,7 +1,5 @@
 """GET /v1/jobs/{job_id}/why: explains why a job has not started, or why it ran when it did."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import READ_QUEUE
 from cluster.services.base.job_ids import parse_job_id

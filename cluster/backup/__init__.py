@@ -12,8 +12,6 @@ Invariants:
 * A restored cluster has a new id, so it never mixes with the nodes or backups of the old one.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from .errors import BackupError

@@ -5,8 +5,6 @@ A log whose newest files are lost looks like a log that simply ended. A newer fu
 same folder reveals the loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

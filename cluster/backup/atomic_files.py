@@ -1,7 +1,5 @@
 """Writes files atomically and durably. Only the owner can read them, as they contain payloads."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

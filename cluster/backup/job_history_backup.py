@@ -6,8 +6,6 @@ part can hold single jobs instead, newest first. The steps of finished durable f
 separate part.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import struct

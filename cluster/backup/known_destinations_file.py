@@ -5,8 +5,6 @@ start. If a previously used one is not writable, that is an outage, such as a la
 node starts anyway because the cluster may need it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from contextlib import closing
@@ -39,7 +37,7 @@ def read_destinations(data: Path) -> Destinations | None:
     """Return the recorded destinations, or None if the file is missing or unreadable."""
     try:
         return msgspec.json.decode((data / FILE).read_bytes(), type=Destinations)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None
 
 

@@ -7,8 +7,6 @@
 A restored cluster has a new id, so it never writes among the files of the original cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

@@ -4,8 +4,6 @@ A backup that the cluster wrote is identified by its file name. For a renamed or
 the manifest at its start is read.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ Each entry is stored with the state's digest after it. A replay compares the dig
 a gap, or a release that applies an entry differently, instead of restoring a wrong state.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os

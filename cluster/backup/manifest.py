@@ -1,7 +1,5 @@
 """The manifest: a JSON description of a backup, stored as its first file."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

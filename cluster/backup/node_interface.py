@@ -1,7 +1,5 @@
 """Defines `BackupSource`, the parts of a node that are needed to take a backup."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cluster.consensus import Consensus

@@ -10,8 +10,6 @@ written under a temporary name and then renamed. If an object is truncated anywa
 from the local file's and it is uploaded again; readers detect it by its checksums.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import secrets
@@ -165,7 +163,7 @@ class ObjectStoreFolder:
     def _find_bucket(self) -> None:
         try:
             self._filesystem.info(self._bucket)
-        except (FileNotFoundError, PermissionError):  # The key may be limited to one prefix.
+        except FileNotFoundError, PermissionError:  # The key may be limited to one prefix.
             prefix = self._root.partition("/")[2].rstrip("/")
             if not (prefix and hasattr(self._filesystem, "call_s3")):
                 raise

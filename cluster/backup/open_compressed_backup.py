@@ -4,8 +4,6 @@ Other well-known file types get a specific error message, so that users do not s
 corruption.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

@@ -3,8 +3,6 @@
 All files are opened first, so a file that the node deletes during the export is still sent.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -3,8 +3,6 @@
 The contents are checked against the manifest before they are used.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import tarfile

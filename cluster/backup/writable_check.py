@@ -1,7 +1,5 @@
 """Checks that a backup folder is writable, and suggests a fix if it is not."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

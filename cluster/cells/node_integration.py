@@ -9,8 +9,6 @@ During that second wait, it forwards the requests that belong to other cells.
 A cell that another cluster has *replaced* does not serve either (see `cluster_registry`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -4,8 +4,6 @@ A restored cell may lack a deploy, and so not know which tasks are sharded. Each
 reports all that may matter, and what is sharded in either cell is compared.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Collection, Iterator
 from contextlib import suppress

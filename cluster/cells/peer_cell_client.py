@@ -1,7 +1,5 @@
 """Chooses a node of another cell, and sends this node's own requests to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

@@ -5,8 +5,6 @@ directory that the request belongs to it. A node with an outdated directory can 
 request, but cannot make the wrong cell apply it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter
@@ -624,5 +622,5 @@ def _decode(raw: bytes, content_type: str | None) -> Any:
         if kind in MSGPACK_TYPES:
             return _msgpack.decode(raw)
         return _json.decode_lines(raw) if kind in NDJSON_TYPES else _json.decode(raw)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+    except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
         return None  # The handler reports the error, and admits no job for another cell's queue.

@@ -6,8 +6,6 @@ then surveys the cells, stores the map or gives up, and deletes the record. A ce
 before it deletes its own record, so at no time do two cells admit the same key.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Fetches the cells' surveys, and describes how the cells of a shard map differ from `home`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ The handlers make the same decision for the requests that reach them. Deciding h
 request go straight to its shard, also while `home` is down.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 from msgspec import Struct, to_builtins
 

@@ -1,7 +1,5 @@
 """Finds what one cell stores that a new shard map would affect: work, definitions and limits."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterator

@@ -6,8 +6,6 @@ was deleted after the backup, and the jobs that a restored cell accepted before 
 tenant lives. It is kept and reported, also after further restores, because no other cell has it.
 """
 
-from __future__ import annotations
-
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views

@@ -3,8 +3,6 @@
 Every table that a split moves is either in FINDERS or in UNLISTED, which a test enforces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 

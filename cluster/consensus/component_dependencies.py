@@ -1,7 +1,5 @@
 """The dependencies that most components of a Raft node need, bundled as one object."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .counters import RaftCounters

@@ -3,8 +3,6 @@
 `Consensus.status()` reads them, and the metrics layer exports them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

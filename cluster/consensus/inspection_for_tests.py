@@ -3,8 +3,6 @@
 It uses Raft's terms and hides pysyncobj, so that invariant checks do not depend on the engine.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .log.journal import Journal

@@ -5,8 +5,6 @@ random numbers are replaced in `pysyncobj_patches.py`, because pysyncobj reads t
 globals.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -8,8 +8,6 @@ Each step that gives up a part of the log first waits for those who still need t
 holds nothing while it waits, so ordinary snapshots go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 This module depends on neither jobs nor pysyncobj.
 """
 
-from __future__ import annotations
-
 import enum
 import logging
 import os

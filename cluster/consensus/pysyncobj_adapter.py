@@ -6,8 +6,6 @@ methods can be overridden because `self.__x()` inside `SyncObj` means `self._Syn
 `EngineHooks`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol, Self
 
 from pysyncobj.config import SyncObjConf

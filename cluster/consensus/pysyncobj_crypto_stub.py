@@ -3,8 +3,6 @@
 The real module imports `cryptography`, which costs each node 2 MiB and 60 ms.
 """
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 

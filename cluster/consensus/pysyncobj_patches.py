@@ -6,8 +6,6 @@ replaces what the library has no argument for: its journal factory, poller, cloc
 numbers.
 """
 
-from __future__ import annotations
-
 import _socket
 import hashlib
 import os

@@ -8,8 +8,6 @@ The comments in `GUARDS` number the defects and say what each causes without its
 marked "Closed" needs no guard, because the faulty code is not used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol
 

@@ -4,14 +4,11 @@ The order of start-up matters. Every check that can fail (port, folder, journal,
 before anything on disk is changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
 
 from cluster.utils.scratch_files import ScratchError, ScratchFiles
 
@@ -75,9 +72,7 @@ from .snapshots.receive_and_install import (
 )
 from .snapshots.snapshotter import Snapshotter
 from .snapshots.store import SnapshotStore
-
-if TYPE_CHECKING:
-    from .regions.failover import FailoverResult
+lazy from .regions.failover import FailoverResult
 
 # The longest idle sleep. A longer one could look like a stall (see `RaftCore._note_stall`), and one
 # shorter than the heartbeat interval would wake an idle node needlessly.

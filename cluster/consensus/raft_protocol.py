@@ -6,8 +6,6 @@ proposals, sends entries, starts the disk write, commits, applies and then calls
 never propagate from a run; they go to `on_fatal`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ control.
 They are separate from the `Consensus` interface because no protocol decision may depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, SupportsBytes

@@ -13,8 +13,6 @@ critical log message and `flushed` raises, so that the log keeps the entries tha
 missing. A restart replays those entries, or `fetch_dropped` has the peers supply their rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -4,8 +4,6 @@ All connections are closed first, because SQLite uses the file's name when it cl
 file is renamed and replaced. The log entries whose rows were lost become a gap that peers fill.
 """
 
-from __future__ import annotations
-
 import logging
 import sqlite3
 from collections.abc import Callable, Sequence

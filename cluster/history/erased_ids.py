@@ -4,8 +4,6 @@ The file has a copy of each erasure that it has completed. Without that copy, a 
 the jobs again while it replays the log entries before their erasure.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from array import array
 from bisect import bisect_left

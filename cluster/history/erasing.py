@@ -4,8 +4,6 @@ Reads hide those rows from the moment that the node learns of an erasure. The de
 small steps, which take turns with the maintenance thread.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from itertools import groupby

@@ -5,8 +5,6 @@ finishing or writing a job. The file records which chunks are counted in the sam
 crash never counts a chunk twice.
 """
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from bisect import bisect_left

@@ -5,8 +5,6 @@ writer thread can therefore read these rows without copying. It makes one pass p
 creating one object per job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, repeat

@@ -4,8 +4,6 @@ Three days are kept, enough to learn at which hours workers usually start and st
 node did not see or could not write are missing.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ pruning pauses only for the writer. The budget does not depend on this thread's 
 that adds jobs calls `make_room` first, which runs the pruning steps itself until the write fits.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sqlite3
@@ -229,7 +227,7 @@ class HistoryMaintenance:
             if not self._must_reopen:
                 try:
                     return self._prune()
-                except (HistoryError, sqlite3.Error, OSError):
+                except HistoryError, sqlite3.Error, OSError:
                     pruner = self.pruner
                     is_short = lacks_working_space(self._path, pruner.retention.budgets)
                     if not (is_short and pruner.is_over_budget()):

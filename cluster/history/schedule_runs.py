@@ -4,8 +4,6 @@ The `run` table is an index into the chunks, so finding one occurrence needs no 
 schedule cost nothing here. Events are keyed by log position, so a replay adds none twice.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Sequence
 

@@ -4,8 +4,6 @@ Errors distinguish a corrupt file, which the node can replace and refill from pe
 that is unusable for another reason and needs the operator.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator

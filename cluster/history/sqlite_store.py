@@ -15,8 +15,6 @@ checkpoint at once. Callers must hold a store's `lock`. Buffering and retention 
 elsewhere.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import heapq

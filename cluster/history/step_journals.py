@@ -7,8 +7,6 @@ A large journal travels between nodes in one message. Each node keeps it in a te
 mapped into memory, because the kernel can reclaim such pages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import mmap
@@ -22,7 +20,7 @@ from functools import partial
 from io import BufferedReader, BytesIO
 from pathlib import Path
 from shutil import copyfileobj
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 import msgspec
 from msgspec.structs import astuple, replace
@@ -32,10 +30,8 @@ from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable.step_journal import LARGE_VALUE_BYTES, Function, Record
 from cluster.machine.tables import Job
 from cluster.utils.fast_zlib import DecompressingReader, compress, compressobj
-
-if TYPE_CHECKING:
-    from cluster.history.background_writer import HistoryReaders
-    from cluster.vitals.budgets import Budgets
+lazy from cluster.history.background_writer import HistoryReaders
+lazy from cluster.vitals.budgets import Budgets
 
 RETENTION_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer

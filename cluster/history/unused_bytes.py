@@ -10,8 +10,6 @@ SQLite may move a page between two steps, so every page that it has written is c
 The log names those pages. If another program has emptied the log, the pass starts again.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import struct

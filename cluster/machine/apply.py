@@ -8,8 +8,6 @@ A batch may touch thousands of jobs, so it can be applied as a generator that yi
 loop. At a yield the state matches no log index, but each job in it is consistent.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from importlib import import_module

@@ -9,8 +9,6 @@ Every name starts with its tenant and a dot. The name that has nothing after the
 whose records were evicted, until the last of them would have expired.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import takewhile

@@ -3,8 +3,6 @@
 This module has their row, commands, table and views. `cluster.policy` interprets the dates.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -6,8 +6,6 @@ the split can only go forward. `cluster.cells.split_coordinator` proposes the co
 `cluster.machine.splitting` applies them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

@@ -9,8 +9,6 @@ row with the higher version wins. A cell that has handed a tenant over therefore
 from an outdated directory, and a restored `home` learns from the other cells what it has lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

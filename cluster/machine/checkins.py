@@ -5,8 +5,6 @@ signal received. Senders retry for a while. If the cluster was down for longer, 
 does not make the check-in late.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from msgspec import Meta, Struct

@@ -3,8 +3,6 @@
 The iterators look each row up when they reach it, so the state may change between their steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, repeat
 

@@ -3,8 +3,6 @@
 The API maps each `Rejected` to an HTTP status.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from msgspec import Struct

@@ -10,8 +10,6 @@ The decoder checks what needs no state: the bounds of numbers, and that columns 
 Reducers may rely on both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import reduce
 from operator import or_
@@ -136,7 +134,7 @@ def decode_batch(data: bytes) -> Batch:
     commands."""
     try:
         return _decoder.decode(data)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return _decode_one_by_one(data)
 
 

@@ -5,8 +5,6 @@ actors react to effects, and every node updates its projections from them. Effec
 listener that misses one can rebuild its data from the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial

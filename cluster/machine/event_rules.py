@@ -1,7 +1,5 @@
 """Event rules, which start a job when a matching event is published."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -72,7 +70,7 @@ def job_for_audit(job: bytes) -> str:
         return "(encrypted)"
     try:
         fields = {} if is_too_deep(job) else msgspec.json.decode(job, type=dict[str, Raw])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         fields = {}
     for name in fields.keys() & {"on_success", "on_failure"}:
         fields[name] = Raw(b"true")

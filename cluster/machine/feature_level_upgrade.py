@@ -1,7 +1,5 @@
 """Raises the cluster's feature level and migrates the state to it. The level never decreases."""
 
-from __future__ import annotations
-
 from cluster.machine.access.tenant_records import create_records_of_existing_tenants
 from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.reducer_registry import reduces

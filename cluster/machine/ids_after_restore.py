@@ -16,8 +16,6 @@ numbers instead. They are then larger than the old cluster's, but perhaps not th
 restore's.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result

@@ -1,7 +1,5 @@
 """Incoming webhooks: URLs at which a delivery from another service starts a job."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct

@@ -1,8 +1,6 @@
 """Checks the invariants that must hold after every batch. The checks scan the whole state, so only
 tests and the simulation run them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import chain
 

@@ -9,8 +9,6 @@ former owner. Owners cannot renew while the cluster is unavailable, so each gets
 live again after a change of leader or an outage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -4,8 +4,6 @@ Waiting steps are notified in the event's own log entry. The last event of each 
 it expires, for steps that start waiting later. The reducers are in `workflows/event_delivery.py`.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated

@@ -4,8 +4,6 @@ This module has their row, command and table. Only a queue or task with a settin
 row stays when its jobs are gone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The registry of replicated resource types. Each listed module declares one as `RESOURCE_TYPE`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from cluster.machine.base.resource_type import ResourceType

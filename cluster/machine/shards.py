@@ -4,8 +4,6 @@ It is one row of the directory of cells, so `home` changes it and every other ce
 belongs to no release of an application. Invariant: its version never decreases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -5,8 +5,6 @@ appended with defaults and never reordered, because old logs must replay. To com
 a size of these values, encode them with `jobs/stable_encoding.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated
 

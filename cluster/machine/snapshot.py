@@ -4,8 +4,6 @@
 rebuilt from the rows, so a restored replica behaves like one that replayed the log.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The root object of the replicated state, with the job transitions that many reducers share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Reducers and views reach rows through `Tables`. No row is tracked by the cyclic 
 see `jobs.storage.rows`.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sized

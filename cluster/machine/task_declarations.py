@@ -5,8 +5,6 @@ options: see `cluster.services.jobs.declared_task_defaults`. The state machine r
 of limit keys (`jobs/keys/argument_keys.py`) and the limits (`limits/limit_sources.py`).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct

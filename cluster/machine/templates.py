@@ -5,8 +5,6 @@ same version. The latest activation determines the active version. A rollback is
 and deletes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated
 

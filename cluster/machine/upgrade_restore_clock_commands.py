@@ -1,8 +1,6 @@
 """Commands for the cluster as a whole: raise the feature level, start after a restore, set time
 back."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct

@@ -4,8 +4,6 @@ Times are epoch milliseconds, and 0 means none. These views cover live jobs and 
 API builds the views of other finished jobs from the node's history.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Finds the calendar periods of budgets, which the state machine only stores."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 from quorate.wire.parsing.budgets import Period

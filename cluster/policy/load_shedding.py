@@ -5,8 +5,6 @@ log. The stage changes one step at a time, and only after the wait has stayed lo
 while. This hysteresis ignores bursts and prevents oscillation.
 """
 
-from __future__ import annotations
-
 from cluster.utils.node_warning import NodeWarning
 from quorate.wire.load_shedding import STAGE_MAX
 

@@ -1,7 +1,5 @@
 """Computes when the next check-in of an externally run job is expected."""
 
-from __future__ import annotations
-
 from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.policy.timing import Calendars, next_occurrence
 

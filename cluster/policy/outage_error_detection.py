@@ -4,8 +4,6 @@ Workers in any language report the error's type name, so that name decides. The 
 usual HTTP, database and broker clients, and users' errors with similar names.
 """
 
-from __future__ import annotations
-
 import re
 
 _WORDS = (

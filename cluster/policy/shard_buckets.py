@@ -1,7 +1,5 @@
 """Spreads the buckets of a shard key evenly over cells, and moves as few as possible."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

@@ -1,8 +1,6 @@
 """Converts a job's view into the facts that the dispatch gates use to decide whether it may
 start."""
 
-from __future__ import annotations
-
 from cluster.machine.views import JobView
 from cluster.policy.dispatch import GateInputs
 

@@ -3,15 +3,11 @@
 The library imports an HTTP server and takes 2 MiB, so it is loaded on the first scrape.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+lazy from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 LIBRARY = "prometheus_client"
 

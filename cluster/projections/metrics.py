@@ -4,15 +4,14 @@ Counters come from the replicated totals, so every node shows the same and a fai
 nothing; histograms are this node's own projection of effects since it started.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
 from itertools import groupby
-from typing import TYPE_CHECKING
+
+lazy from prometheus_client.core import Metric
 
 from cluster.machine import views
 from cluster.machine.effects import Effects, EndedJobs
@@ -26,10 +25,6 @@ from cluster.projections.lazy_prometheus_client import (
     load,
     render_metrics,
 )
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
-
 
 LAG_BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000, 600_000)
 LONG_BUCKETS_S = (15, 20, 30, 45, 90, 120, 180, 300, 450, 900, 1_200, 1_800, 2_700)

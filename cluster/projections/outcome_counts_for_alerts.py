@@ -3,8 +3,6 @@
 Every node counts, so a new leader already has the data.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from operator import add

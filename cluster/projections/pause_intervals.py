@@ -3,8 +3,6 @@
 Each node derives these intervals from the log, because the state holds only current pauses.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple, Protocol

@@ -4,8 +4,6 @@ Each node derives them from the log, so any node can serve them after a failover
 differences of replicated totals, so the cost does not depend on the number of jobs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from heapq import nlargest

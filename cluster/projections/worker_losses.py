@@ -4,8 +4,6 @@ Every node derives this from the log, so a new leader knows it too. A node that 
 knows only the losses after that snapshot.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Prints the report as JSON. Exit codes: 0 on success, 1 if the folders cannot be used.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -3,8 +3,6 @@
 Add a new command's name to exactly one of these sets. A test checks that.
 """
 
-from __future__ import annotations
-
 # The command creates or changes jobs, workflows, messages or events, and the import brings that
 # back. If it has changed a job or workflow that the new primary has too, it is reported.
 RECOVERED = frozenset({

@@ -1,7 +1,5 @@
 """Decides which exported requests may be submitted in place of an import, and what they lack."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

@@ -4,8 +4,6 @@ A request has no progress, such as steps. Its names keep their tenant's prefix, 
 key without a tenant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast

@@ -3,8 +3,6 @@
 The folders may also be those of a region that failed over, and was fenced by a rival failover.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

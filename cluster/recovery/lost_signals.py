@@ -4,8 +4,6 @@ They are imported before the lost jobs. A lost function or workflow already has 
 received, and would get an imported event a second time. Such an event is left to the operator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 An entry has a `reason` if it cannot be recovered in full.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.machine.base.feature_levels import LEVEL_13

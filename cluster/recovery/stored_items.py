@@ -1,7 +1,5 @@
 """Copies lost work from the replayed state, and packs it into the requests that import it."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from copy import copy

@@ -1,7 +1,5 @@
 """Replays the log entries that a failover discarded (the tail), and notes what they created."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Any

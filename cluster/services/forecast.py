@@ -4,8 +4,6 @@ The forecast covers all tenants' jobs, because they share the workers. The respo
 the caller may see.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Annotated

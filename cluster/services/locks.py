@@ -1,7 +1,5 @@
 """Distributed locks with leases. A lock with several places is a semaphore."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The mailbox of a job: sends messages to it, and reads replies and published state."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain

@@ -4,8 +4,6 @@ A queue exists from its first job on, and keeps its settings when it is empty. R
 when their queue is paused.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Shows the shard map, and where the jobs of a task live."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

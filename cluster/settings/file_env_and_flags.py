@@ -4,8 +4,6 @@ The caller passes in the struct that defines the settings. The name of each flag
 key is derived from a field of that struct.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import re

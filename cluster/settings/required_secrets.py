@@ -1,15 +1,9 @@
 """The secrets that a node on a network needs. Each message names all that are missing, so that one
 correction is enough."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from .addresses import SettingsError, is_loopback
 from .file_env_and_flags import env_var_of
-
-if TYPE_CHECKING:
-    from . import Settings
+lazy from . import Settings
 
 SECRET_CHARACTERS_MIN = 16
 KEYGEN = "`quorate cluster keygen FOLDER` writes the missing files"

@@ -1,7 +1,5 @@
 """Parses the setting `history_retention_rules`, whose items look like `emails:completed=2h`."""
 
-from __future__ import annotations
-
 import re
 from fnmatch import fnmatchcase
 from typing import NamedTuple

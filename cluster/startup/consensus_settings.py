@@ -1,8 +1,6 @@
 """Builds the Raft configuration from a node's settings, and describes members for the status
 API."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache

@@ -4,8 +4,6 @@ The log and snapshots also contain the level, and a release stops when it meets 
 not support. This file lets the release refuse to start before it reads or changes any data.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """SIGHUP in a node's own process: a request to reload, unless it comes from a closed terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

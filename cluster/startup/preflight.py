@@ -1,8 +1,6 @@
 """Checks before a node starts: its ports are free, it can get API keys, and its data folder, TLS
 files and backup store are usable."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from pathlib import Path

@@ -10,8 +10,6 @@ The kernel also copies each page that the node changes meanwhile. No reserve cou
 backlogs, and holds back large requests, which take their memory even if their writes wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import logging

@@ -1,7 +1,5 @@
 """The handles that stand for texts, attempts and dead letters in scratch files."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, pairwise

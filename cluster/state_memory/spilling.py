@@ -12,8 +12,6 @@ and its surviving values are written when the next one ends. Jobs that finish be
 reach a scratch file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ The server of uvloop accepts one connection per turn, so the callers of a busy n
 seconds. The server of asyncio accepts its whole backlog, which can stall the loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -5,8 +5,6 @@ they pass. On a dict of a million rows, that blocks the event loop, and after a 
 page that holds a row. `PyDict_Next` of the stable C API takes a position instead.
 """
 
-from __future__ import annotations
-
 import ctypes
 from array import array
 from bisect import bisect_left, insort

@@ -1,7 +1,5 @@
 """What the parts of a node report to its operators."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

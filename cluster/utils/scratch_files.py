@@ -10,8 +10,6 @@ any forked child can read it without a lock. Disk space returns when the last `S
 file is gone.
 """
 
-from __future__ import annotations
-
 import _thread
 import ctypes
 import os

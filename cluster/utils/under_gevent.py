@@ -5,8 +5,6 @@ in that same thread. A blocking call in any of them stops the loop. Without geve
 here is the plain call.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ with the room that they need to grow. The history may use the rest of the volume
 share that stays free for other programs. The kept log may use what the history leaves.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -7,8 +7,6 @@ A saturated loop is reported, but sheds no load by itself: a node that works off
 speed is saturated too, and refusing jobs would not help it. See `policy.load_shedding`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from pathlib import Path

@@ -8,8 +8,6 @@ That thread logs and measures the disk, so it can block together with the loop. 
 which does neither, therefore decides that the loop is stuck for good.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import logging

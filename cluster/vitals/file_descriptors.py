@@ -1,7 +1,5 @@
 """Reads and raises the process's file descriptor limit, and counts open descriptors."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -71,5 +69,5 @@ def count() -> int:
     """Count the open descriptors, in linear time. Return 0 if they cannot be read."""
     try:
         return int(psutil.Process().num_fds())
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return 0

@@ -6,8 +6,6 @@ to 200 MiB more than others. The threads mostly hold the GIL or wait for the dis
 arena causes no contention.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 

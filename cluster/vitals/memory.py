@@ -4,8 +4,6 @@ In a container, the kernel kills a process when the whole container, including f
 writers, reaches its limit. The cgroup's usage is therefore used there.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator
@@ -101,7 +99,7 @@ def rss_bytes(pid: int | None = None) -> int:
     """Return the resident memory of a process, by default this one, or 0 if it cannot be read."""
     try:
         return int(psutil.Process(pid).memory_info().rss)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return 0
 
 
@@ -139,5 +137,5 @@ def _read_int(path: Path) -> int:
 def _read_text(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""

@@ -4,8 +4,6 @@ Whenever the loop releases the GIL for a socket call, a computing thread can kee
 A thread that sleeps after each millisecond of work avoids that delay.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar

@@ -2,8 +2,6 @@
 `ResourceUsage` tracks one limited resource, and `RecentLogHandler` keeps the latest log lines for
 diagnostics."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import time

@@ -3,8 +3,6 @@
 After you change a limit, run `python docs/tools/limits_page.py`.
 """
 
-from __future__ import annotations
-
 import pkgutil
 import re
 import sys

@@ -6,8 +6,6 @@ Each page keeps its text above `MARKER`. Signatures are read from the source ins
 objects, so they are the same on every version of Python.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pkgutil

@@ -4,8 +4,6 @@ A page asks for a part with a line such as `<!-- reference: settings -->`. The g
 checked in, so it cannot become outdated.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import inspect

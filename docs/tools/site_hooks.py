@@ -4,8 +4,6 @@ The pages are written to be read in the repository. These hooks add what only th
 generated reference, pages for the source files that the manual links to, and `llms.txt`.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import sys

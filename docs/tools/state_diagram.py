@@ -1,8 +1,6 @@
 """Draws the Mermaid diagram of a job's states as SVG. Mermaid would load a script from another
 host."""
 
-from __future__ import annotations
-
 import cmath
 import math
 import re

@@ -1,7 +1,5 @@
 """`Batch`, the option with which one call of a task's function processes many jobs."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable
 from typing import Any, Literal

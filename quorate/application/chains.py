@@ -1,10 +1,8 @@
 """Celery-style chains and groups, built as workflows: `app.chain(...)` and `app.group(...)`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec import UNSET
@@ -19,9 +17,7 @@ from .lost_result_types import check_payload
 from .option_validation import require_no_outbox
 from .tasks import Task
 from .typed_references import result_type, typed_reference
-
-if TYPE_CHECKING:
-    from .app import Scheduler
+lazy from .app import Scheduler
 
 Wire = dict[str, Any]
 # A step that completes at once. It stands in for an empty list of steps.

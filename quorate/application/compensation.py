@@ -1,11 +1,9 @@
 """Undo (saga compensation): the task that reverses the effect of a workflow step or a called
 task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Unpack, overload
+from typing import Any, Unpack, overload
 
 from msgspec import UNSET
 
@@ -13,10 +11,8 @@ from ..clients.job_request_builder import JobRequest, job_request
 from ..errors import TaskDefinitionError
 from ..wire.parsing.app_release_label import ANY
 from .computed_limit_keys import options_for_later
-
-if TYPE_CHECKING:
-    from .static_task_types import TaskOptions
-    from .tasks import Task
+lazy from .static_task_types import TaskOptions
+lazy from .tasks import Task
 
 
 class Undoable:

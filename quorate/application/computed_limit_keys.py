@@ -1,16 +1,12 @@
 """Computes the `keys` and `costs` of a job from its arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from .arguments.argument_keys import Argument
-
-if TYPE_CHECKING:
-    from .tasks import Task
+lazy from .tasks import Task
 
 COMPUTED = ("keys", "costs")
 Values = Mapping[str, Any]

@@ -1,7 +1,5 @@
 """Tells what a function's code names, such as `current`, with which it gets its context."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from types import CodeType

@@ -1,8 +1,6 @@
 """Validates the limits that an application's code declares for its tasks and limit keys."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -11,10 +9,8 @@ from ..wire import decoders
 from ..wire.fork_safety import late_import
 from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
 from ..wire.parsing.cron.errors import TimingError
-
-if TYPE_CHECKING:
-    from .app import Scheduler
-    from .tasks import Task
+lazy from .app import Scheduler
+lazy from .tasks import Task
 
 LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_seconds")
 # "custmer" is a typo for "customer". With difflib's default, "free_customer" would be one too.

@@ -3,8 +3,6 @@
 The rules are part of the application's manifest, so they follow its current version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 

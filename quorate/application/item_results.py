@@ -1,11 +1,9 @@
 """`Results`, the parameter type with which a step streams the results of a fan-out."""
 
-from __future__ import annotations
-
 import typing
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -16,10 +14,8 @@ from ..clients.large_outputs import MARK
 from ..errors import NonRetryable
 from ..wire import decoders
 from .arguments.payload_binding import ArgumentDecoder, union_members
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from .app import Scheduler
+lazy from ..clients.client import Client
+lazy from .app import Scheduler
 
 T = TypeVar("T")
 

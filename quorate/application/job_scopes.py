@@ -5,16 +5,12 @@ runs again, so its rows would be lost. A step inside a scope therefore stops the
 unless the scope is declared with `steps_commit`. A checkpoint is refused for the same reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .context import WAIT_FOR_RESULT, Context
-
-if TYPE_CHECKING:
-    from .attempts.checkpoints import Step
+lazy from .attempts.checkpoints import Step
 
 Call = Callable[[], Any]
 

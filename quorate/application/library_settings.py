@@ -4,8 +4,6 @@ A job inherits these from the code that has started its worker, as a direct call
 variables may hold a database session, which jobs must not share.
 """
 
-from __future__ import annotations
-
 import copy
 import decimal
 import sys

@@ -4,8 +4,6 @@ A mistake is thus reported at import time instead of at every submission. The li
 on the nodes. Only the nodes check what depends on the cluster, such as calendars.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re
@@ -13,7 +11,7 @@ import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -33,10 +31,7 @@ from .arguments.argument_keys import Argument
 from .arguments.extra_keywords import mapping_type
 from .arguments.function_signatures import BATCH_RULE, is_context, parameters_of
 from .computed_limit_keys import COMPUTED, require_mapping
-
-if TYPE_CHECKING:
-    from ..clients.resources.schedules import ScheduleSpec
-
+lazy from ..clients.resources.schedules import ScheduleSpec
 
 logger = logging.getLogger("quorate")
 

@@ -1,8 +1,6 @@
 """What `Scheduler(shard_by=...)` means for the application's tasks and its client."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..clients.sharded import ShardedClient
 from ..errors import TaskDefinitionError
@@ -11,10 +9,8 @@ from ..wire.parsing.name_validation import is_label
 from ..wire.shard_rules import IN_HOME, SHARDED
 from ..wire.shards import TaskPlacementView
 from .arguments.argument_keys import Argument, payload_paths
-
-if TYPE_CHECKING:
-    from .app import Scheduler
-    from .tasks import Task
+lazy from .app import Scheduler
+lazy from .tasks import Task
 
 
 def check_shard_by(shard_by: object) -> None:

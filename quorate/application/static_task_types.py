@@ -7,8 +7,6 @@ arguments plus job options. Callers never have to pass the context.
 # The overloads of `TaskDecorator` overlap on purpose: the first one that matches applies.
 # mypy: disable-error-code="overload-overlap"
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

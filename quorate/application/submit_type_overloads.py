@@ -7,8 +7,6 @@ not list all overloads in its error. The overloads with `| ArgumentOf` accept no
 resemble a wrong call enough that mypy picks them, and names the wrong argument.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

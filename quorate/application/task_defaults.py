@@ -1,8 +1,6 @@
 """Selects the options of a task that the cluster can apply to its jobs as defaults."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..clients import payloads
 from ..clients.job_request_builder import option_fields
@@ -10,9 +8,7 @@ from ..wire import decoders
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.job_fields import TaskOptions
 from .arguments.argument_keys import Argument, payload_paths
-
-if TYPE_CHECKING:
-    from .tasks import Task
+lazy from .tasks import Task
 
 
 def declarable_options(task: Task[Any], *, with_key_limits: bool = True) -> TaskOptions:

@@ -1,7 +1,5 @@
 """The `kind` of a task, which decides where its function runs."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal

@@ -3,13 +3,12 @@
 `quorate.integrations` registers them. Without watchers there is no overhead.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
+lazy from logging import LogRecord
 
 from ..clients.submission_telemetry_hooks import WATCHERS as WATCHERS  # noqa: PLC0414
 from ..clients.submission_telemetry_hooks import (
@@ -19,13 +18,8 @@ from ..clients.submission_telemetry_hooks import (
 )
 from ..errors import NonRetryable, RetryLater
 from .context import Context, current
-
-if TYPE_CHECKING:
-    from logging import LogRecord
-
-    from ..wire.jobs import JobView
-    from .tasks import Task
-
+lazy from ..wire.jobs import JobView
+lazy from .tasks import Task
 
 # The outcome of an attempt. "stopped" means that it was told to stop, or another worker has the
 # job.

@@ -1,7 +1,5 @@
 """Worker settings that are passed between an application and `quorate worker`."""
 
-from __future__ import annotations
-
 import msgspec
 
 

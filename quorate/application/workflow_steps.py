@@ -1,21 +1,17 @@
 """The steps of a `Flow`, and the edges and conditions that connect them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 
 from ..clients.resources.workflows import Condition
 from ..utils.coroutine_marks import MaybeAsync
 from .compensation import Undoable
-
-if TYPE_CHECKING:
-    from .tasks import Task
-    from .workflow_functions import Flow
+lazy from .tasks import Task
+lazy from .workflow_functions import Flow
 
 On = Literal["success", "failure", "ended"]
 Plain = str | int | float | bool | None

@@ -9,14 +9,10 @@ Exit codes: 0 success, 1 failure, 2 wrong usage (`UsageError`), 130 interrupted.
 is printed as one line on stderr, without a traceback.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+lazy from collections.abc import Sequence
 
 __all__ = ["main"]
 

@@ -1,10 +1,8 @@
 """`quorate alerts` and `quorate channels`: manage alerts and their notification channels."""
 
-from __future__ import annotations
-
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, get_args
+from typing import get_args
 
 from ..wire.alerts import QUIET_SECONDS, WATCHED, AlertView, seconds_of_day
 from ..wire.channels import ChannelView, Kind
@@ -21,9 +19,7 @@ from .options import (
     with_client,
 )
 from .output import complain, print_done
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 DEFAULT_WINDOW_SECONDS = 600  # A node shows this value for an alert that has set none.
 COLUMNS = ("name", "watch", "limit", "queue", "task", "schedule", "checkin", "notify", "open")

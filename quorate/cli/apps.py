@@ -1,19 +1,14 @@
 """`quorate apps`: shows named applications and their versions, and retires releases."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from . import apps_deploy, apps_promote
 from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
 from .options import Subparsers, seconds
 from .output import format_count, print_json, print_rows, wants_json
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..wire.applications import AppView
+lazy from ..clients.client import Client
+lazy from ..wire.applications import AppView
 
 APP_COLUMNS = ("name", "current", "release", "pinned", "workers", "unfinished_jobs", "problems")
 VERSION_COLUMNS = (

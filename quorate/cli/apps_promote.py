@@ -1,21 +1,16 @@
 """`quorate apps promote`, which makes current what a release's own workers have announced."""
 
-from __future__ import annotations
-
 import time
 from argparse import BooleanOptionalAction, Namespace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from .cell_scopes import covered_cells, in_cell, lacks_application, run_in_cells
 from .command_helpers import to_dicts
 from .options import Subparsers, add_subcommand, seconds, with_client
 from .output import complain, print_done, print_remark
 from .plan_output import change_lines
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..wire.applications import FindingView, PromotionView
+lazy from ..clients.client import Client
+lazy from ..wire.applications import FindingView, PromotionView
 
 UNFIT_EXIT_CODE = 3
 UNFIT_ADVICE = (

@@ -1,17 +1,13 @@
 """`quorate backup`: taking, checking and restoring backups."""
 
-from __future__ import annotations
-
 import argparse
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .command_helpers import Printer, add_client_command, text_printer
 from .options import Subparsers, add_subcommand, option
 from .output import format_count, print_table
 from .server_code_subprocess import run_and_print
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 BACKUP = "cluster.backup"
 

@@ -1,14 +1,12 @@
 """`quorate bisect` and `quorate incident`: investigate past problems by replaying the log."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..clients.texts.bisect_report import (
     bisect_lines,
@@ -21,9 +19,7 @@ from .options import Subparsers, UsageError, add_subcommand, command, option, wi
 from .output import print_json, wants_json
 from .progress import doing
 from .server_code_subprocess import run_and_capture, run_and_print
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 REPLAY_MODULE = "cluster.insight.replay"
 HOURS = (1, 24)

@@ -1,22 +1,18 @@
 """`quorate calendars`: manage named sets of dates, such as holidays, for use in schedules."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from datetime import date
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .command_helpers import Printer, add_client_command, text_printer, to_dicts
 from .generated_crud_commands import add_list
 from .options import Subparsers, UsageError, add_subcommand, option, with_client
 from .output import format_count, print_item, print_rows, print_table, wants_json
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..clients.resources.calendars import CalendarView, Days
-    from .calendar_files import ImportedDates
+lazy from ..clients.client import Client
+lazy from ..clients.resources.calendars import CalendarView, Days
+lazy from .calendar_files import ImportedDates
 
 COLUMNS = ("name", "day_count", "first", "last", "used_by", "description")
 DAY = ("date", "label")

@@ -4,8 +4,6 @@ No command covers only some cells in silence. The nodes know which cells a reque
 the others in their answer. A command passes that on, and `--cell all` repeats it in every cell.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys
@@ -14,14 +12,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import cache, partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from .options import UsageError, client_from, use_cell, with_client
 from .output import complain, wants_json
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from .command_helpers import Printer
+lazy from ..clients.client import Client
+lazy from .command_helpers import Printer
 
 Run = Callable[[Namespace], int | None]
 

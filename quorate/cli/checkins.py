@@ -1,17 +1,12 @@
 """`quorate checkins`: monitor work that runs outside Quorate and reports each run by HTTP."""
 
-from __future__ import annotations
-
 from argparse import Namespace
-from typing import TYPE_CHECKING
 
 from ..wire.checkins import CheckinRequest
 from .command_helpers import Printer, add_client_command, text_printer
 from .generated_crud_commands import add_delete, add_list, add_set, add_show
 from .options import Subparsers, UsageError
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 # Retries for ten minutes if no node responds.
 AGAIN = "--retry 60 --retry-delay 10 --retry-connrefused"

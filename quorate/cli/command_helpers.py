@@ -7,20 +7,15 @@ Such a command is one async function, which returns a `Printer`: a callable that
         return done(f"lock {args.name} has size {view.size}", view)
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .options import Subparsers, UsageError, add_subcommand, with_blocking_client, with_client
 from .output import complain, print_done, print_item, print_rows, wants_json
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-
+lazy from ..clients.client import Client
 
 Printer = Callable[[argparse.Namespace], None]
 ClientHandler = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Printer]]

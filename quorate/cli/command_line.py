@@ -1,7 +1,5 @@
 """Parses the command line, runs the command, and reports an expected error as one line."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A `set` command replaces a whole resource. It therefore reads the resource first
 `--replace`.
 """
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar

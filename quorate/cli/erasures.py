@@ -1,10 +1,7 @@
 """`quorate jobs erase`, `quorate workflows erase` and `quorate jobs erasures`."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from .command_helpers import (
     Printer,
@@ -17,10 +14,8 @@ from .command_helpers import (
 from .jobs.job_options import add_metadata_option
 from .options import Subparsers, UsageError, add_subcommand, parse_pairs, with_client
 from .output import complain, print_done, wants_json
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..wire.erasures import EraseAnswer
+lazy from ..clients.client import Client
+lazy from ..wire.erasures import EraseAnswer
 
 EXIT_INCOMPLETE = 1
 EXIT_ABORTED = 130

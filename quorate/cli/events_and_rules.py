@@ -1,9 +1,7 @@
 """`quorate events`: send events, and manage the rules that start jobs on events."""
 
-from __future__ import annotations
-
 import argparse
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import NotFound
 from ..wire import decoders
@@ -11,9 +9,7 @@ from .command_helpers import Printer, add_client_command, table_printer, text_pr
 from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
 from .output import format_count, print_done
 from .triggered_job_options import add_triggered_job_flags, triggered_job_from_args
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 COLUMNS = ("name", "event", "job", "when")
 

@@ -4,24 +4,20 @@
 options of `set` are derived from the fields of its request.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from msgspec import Struct
+lazy from msgspec.inspect import Field, Type
 
 from ..wire import decoders
 from .command_helpers import Printer, add_client_command, item_printer, table_printer, text_printer
 from .dropped_options import add_replace_flag, refuse_dropped_options
 from .options import Subparsers, UsageError, parse_json_arg, seconds
-
-if TYPE_CHECKING:
-    from msgspec import Struct
-    from msgspec.inspect import Field, Type
-
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 DURATION = "_seconds"  # The flag of such a field omits the suffix, and takes 30, 30s or 5min.
 

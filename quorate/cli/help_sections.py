@@ -1,7 +1,5 @@
 """Groups the commands in `quorate --help` by purpose, with the everyday commands first."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable
 

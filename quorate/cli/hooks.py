@@ -1,9 +1,6 @@
 """`quorate hooks`: manage incoming webhooks that start jobs."""
 
-from __future__ import annotations
-
 from argparse import Namespace
-from typing import TYPE_CHECKING
 
 from ..wire.hooks import SENDERS, HookView
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
@@ -12,9 +9,7 @@ from .generated_crud_commands import add_delete, add_list, add_show
 from .options import Subparsers, add_subcommand, option, value_or_input_line, with_client
 from .repairs import add_repair_options, repair
 from .triggered_job_options import add_triggered_job_flags, triggered_job_from_args
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 DELIVERIES = 20
 DELIVERY_COLUMNS = ("id", "status", "created_at", "payload")

@@ -1,7 +1,5 @@
 """Shows an operator's limits of a task or key beside those that the code declares."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..wire.limits import UNLIMITED

@@ -1,9 +1,6 @@
 """`quorate limits`: concurrency limits, rate limits, budgets and circuit breakers per key."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
-from typing import TYPE_CHECKING
 
 from .command_helpers import Printer, add_client_command, table_printer, text_printer, to_dicts
 from .dropped_options import add_replace_flag, refuse_dropped_options
@@ -20,10 +17,8 @@ from .queues_and_tasks import (
     limits_from_args,
     limits_text,
 )
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..clients.resources.limits import LimitView
+lazy from ..clients.client import Client
+lazy from ..clients.resources.limits import LimitView
 
 DEFAULT_PROBE_SECONDS = 30  # A node shows this value for a breaker that has set none.
 COLUMNS = (

@@ -1,16 +1,11 @@
 """`quorate locks`: list, release and resize locks."""
 
-from __future__ import annotations
-
 from argparse import Namespace
-from typing import TYPE_CHECKING
 
 from .command_helpers import Printer, add_client_command, text_printer
 from .generated_crud_commands import add_list
 from .options import Subparsers, option
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 COLUMNS = ("name", "size", "free", "owner", "fence", "since", "expires_at", "waiting")
 

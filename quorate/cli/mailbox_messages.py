@@ -1,17 +1,13 @@
 """`quorate messages`: send messages to the mailboxes of jobs, and inspect those mailboxes."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import NotFound
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..clients.resources.mailbox_messages import Address, Recipient
+lazy from ..clients.client import Client
+lazy from ..clients.resources.mailbox_messages import Address, Recipient
 
 COLUMNS = ("id", "job_id", "topic", "status", "payload", "output", "sent_at")
 STATE_COLUMNS = ("name", "payload", "published_at")

@@ -1,22 +1,18 @@
 """Helpers for declaring commands and flags, including their environment variables."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys
 from collections.abc import Callable, Container, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ..wire.parsing.booleans import parse_boolean
 from ..wire.parsing.durations import parse_duration
 from ..wire.parsing.env_value_cleanup import strip_quotes
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..clients.transport import Consistency
+lazy from ..clients.client import Client
+lazy from ..clients.transport import Consistency
 
 T = TypeVar("T")
 LEVELS: tuple[Consistency, ...] = ("stale", "leader", "linearizable")

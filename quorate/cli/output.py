@@ -3,20 +3,16 @@
 There are deliberately no colours or boxes, so that the output pastes cleanly anywhere.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from .options import read_bool_env
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 CELL_CHARS_MAX = 48
 WHOLE = ("why", "activity")  # Columns that are never truncated, because their end matters most.

@@ -3,8 +3,6 @@
 The references are given apart from `--payload`, so JSON that a script passes on cannot forge them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

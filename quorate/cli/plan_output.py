@@ -1,16 +1,12 @@
 """Formats the plan of a deploy for the command line."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .command_helpers import to_dicts
 from .output import format_count
-
-if TYPE_CHECKING:
-    from ..wire.applications import DeployPlanView, FindingView, PlannedChangeView
+lazy from ..wire.applications import DeployPlanView, FindingView, PlannedChangeView
 
 SIGNS = {"add": "+", "restore": "+", "change": "~", "adopt": "=", "stop": "-", "remove": "-"}
 VERBS = {"restore": "resumes", "adopt": "is adopted with its history", "stop": "stops"}

@@ -1,16 +1,12 @@
 """`quorate questions`: list and answer the questions that durable functions ask people."""
 
-from __future__ import annotations
-
 from argparse import Namespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_show
 from .options import Subparsers, option
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 COLUMNS = ("id", "text", "to", "job_id", "asked_at", "due_at")
 

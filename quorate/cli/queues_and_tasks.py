@@ -1,10 +1,8 @@
 """`quorate queues` and `quorate tasks`: inspect, pause and limit queues and tasks."""
 
-from __future__ import annotations
-
 import argparse
 from argparse import Namespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..wire.limits import UNLIMITED
 from .command_helpers import (
@@ -24,9 +22,7 @@ from .options import Subparsers, UsageError, add_subcommand, option, seconds, wi
 from .output import format_count, print_done, wants_json
 from .progress import progress
 from .undo import bulk_undo_hint
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
+lazy from ..clients.client import Client
 
 COLUMNS = (
     "name", "ready", "scheduled", "retrying", "running", "oldest_ready_seconds", "paused",

@@ -5,8 +5,6 @@ one node, preferably a follower, with failover to the others. This adds no membe
 needs no quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,20 +1,16 @@
 """Shows the preview of a repair, and gets the confirmation that a risky repair needs."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from .output import ignore_broken_stdout, json_choice, print_remark, wants_json
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..wire.repairs import RepairedWork, RepairPreview
+lazy from ..clients.client import Client
+lazy from ..wire.repairs import RepairedWork, RepairPreview
 
 T = TypeVar("T")
 

@@ -1,7 +1,5 @@
 """Runs commands that need the server's code but no running node, each in a subprocess."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -3,8 +3,6 @@
 A duplicate key in an object is an error, because one of its values would be lost.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,15 +1,11 @@
 """The options that describe the jobs started by event rules and webhooks."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..wire import decoders
 from .options import UsageError, option, parse_json_arg, parse_pairs
-
-if TYPE_CHECKING:
-    from ..wire.triggered_jobs import StartedRequest
+lazy from ..wire.triggered_jobs import StartedRequest
 
 
 def add_triggered_job_flags(parser: ArgumentParser, scope: str) -> None:

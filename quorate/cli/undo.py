@@ -1,22 +1,18 @@
 """`quorate undo`: reverts a bulk operation, such as a cancellation or a purge."""
 
-from __future__ import annotations
-
 import argparse
 from argparse import Namespace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .command_helpers import to_dicts
 from .options import UsageError, command, with_client
 from .output import complain, print_done, print_rows, wants_json
 from .progress import progress
 from .repairs import add_repair_options, repair
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..wire.bulk_operations import ItemResult
-    from ..wire.undo import TakeBackAnswer
+lazy from ..clients.client import Client
+lazy from ..wire.bulk_operations import ItemResult
+lazy from ..wire.undo import TakeBackAnswer
 
 COLUMNS = ("id", "at", "action", "by", "jobs", "undone", "left", "lost")
 NAMED_MAX = 20  # Jobs listed by name, so that the summary stays on the screen.

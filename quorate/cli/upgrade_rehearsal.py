@@ -1,7 +1,5 @@
 """`quorate rehearse`: replays a cluster's log with the installed release and compares digests."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -1,21 +1,17 @@
 """`quorate workflows`: inspect and control workflows (DAGs of jobs)."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .command_helpers import Printer, add_client_command, fetch_first, table_printer, text_printer
 from .erasures import add_erase
 from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
 from .output import print_json, wants_json
 from .repairs import add_repair_options, preview_field, repair
-
-if TYPE_CHECKING:
-    from ..clients.client import Client
-    from ..clients.resources.workflows import RerunAnswer, StepView, WorkflowView
+lazy from ..clients.client import Client
+lazy from ..clients.resources.workflows import RerunAnswer, StepView, WorkflowView
 
 COLUMNS = ("id", "name", "status", "created_at", "finished_at", "steps", "reason")
 MARKS = {

@@ -1,8 +1,6 @@
 """Reads YAML by the rules of version 1.2, although PyYAML implements 1.1. As in JSON, `no`, `on`,
 `12:30` and dates stay strings."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import Any, ClassVar

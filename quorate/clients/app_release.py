@@ -4,8 +4,6 @@ The release comes from the environment, never from a checkout: after `git pull`,
 differs from the loaded code.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -5,8 +5,6 @@ them too. Only completed jobs are read ahead, because a failed or cancelled job 
 Every other job, and every error, comes from the job's own request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import cached_property

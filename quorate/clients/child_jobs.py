@@ -5,12 +5,10 @@ has no key and is being awaited by the parent. When the parent is retried, its f
 again instead of returning their old failure. A durable function that only resumes keeps them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -22,9 +20,7 @@ from .job_tenant import outside_tenant
 from .replayed_submissions import follows_failure, is_replaying
 from .submission_batching import is_new, submit_all
 from .transport import Transport
-
-if TYPE_CHECKING:
-    from .resources.jobs import Jobs
+lazy from .resources.jobs import Jobs
 
 KEYLESS_MAX = 100_000  # A job that submits more than this is unlikely to wait for them.
 UNSUCCESSFUL = ("failed", "cancelled", "skipped")

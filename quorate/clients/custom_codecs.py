@@ -4,8 +4,6 @@ types, lazy translations, URLs, IP addresses and forms.
 pydantic and Django are optional, and are used only if the program has imported them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import logging

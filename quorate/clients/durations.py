@@ -4,8 +4,6 @@ A duration is seconds, a timedelta or a string such as "1h30m". Naive datetimes 
 because guessing a time zone would run a job at the wrong hour.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime, timedelta
 
 from ..wire.parsing.durations import parse_duration

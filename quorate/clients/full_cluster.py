@@ -4,8 +4,6 @@ Only finished jobs make room, so such a job must not fail. Its requests have FRO
 lets them use the leader's reserve. If that is used up too, the job frees its slot and waits.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import re

@@ -3,8 +3,6 @@
 Every method asks the cluster. The handles of one batch share requests for their results.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress

@@ -11,8 +11,6 @@ The original runs in the caller's task or thread. Each copy has a task or thread
 shares only its `outcome`, which the caller polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 This module checks only that values can be encoded. The server validates ranges and names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -382,7 +380,7 @@ def _dependency_ids(value: Any) -> list[str]:
     dependencies = [value] if isinstance(value, str) or hasattr(value, "id") else value
     try:
         return [each if isinstance(each, str) else str(each.id) for each in dependencies]
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         raise TypeError(
             f"depends_on takes handles of jobs or their ids as strings, not {value!r}"
         ) from None

@@ -14,8 +14,6 @@ only under the configured URL. Files are immutable. `worker.large_file_garbage_c
 file once the cluster has forgotten its jobs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets
@@ -496,7 +494,7 @@ def _may_have_reference(output: Any) -> bool:
         return False
     try:
         return MARK in msgspec.json.encode(output)
-    except (ValueError, OverflowError):  # A lone surrogate, or a huge integer.
+    except ValueError, OverflowError:  # A lone surrogate, or a huge integer.
         return True
 
 

@@ -4,8 +4,6 @@ If the payload is an object, only its large fields are moved. The small fields s
 cluster can still add fields.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

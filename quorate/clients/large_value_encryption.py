@@ -4,16 +4,12 @@ Each file has its own random AES-256-GCM key, so the nonce can be constant. The 
 file's reference, which the cluster encrypts like any payload.
 """
 
-from __future__ import annotations
-
 import secrets
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ..errors import NonRetryable
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 32
 NONCE = bytes(12)

@@ -1,7 +1,5 @@
 """Logs each warning once per process."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable
 

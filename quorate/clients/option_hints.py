@@ -1,8 +1,6 @@
 """Suggests the right spelling of an unknown option, such as one from Celery, RQ, Huey, Dramatiq or
 arq."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from difflib import get_close_matches
 

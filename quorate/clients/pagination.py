@@ -1,7 +1,5 @@
 """Iterators over the API's cursor-paginated lists."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 

@@ -5,19 +5,14 @@ at each resumption, and must not create that work again. So its requests have RE
 which the node returns the last holder of a key, however that holder has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
 
 from ..errors import AccessDenied, NotFound
 from .current_job import CURRENT
-
-if TYPE_CHECKING:
-    from .job_request_builder import JobRequest
-    from .transport import Transport
+lazy from .job_request_builder import JobRequest
+lazy from .transport import Transport
 
 SENDS_REPLAY = ContextVar("quorate_sends_replay", default=False)
 
@@ -52,7 +47,7 @@ async def follows_failure(transport: Transport) -> bool:
     job = CURRENT.get()()
     try:
         timeline = await transport.json("GET", f"/v1/jobs/{job.job_id}/timeline")
-    except (AccessDenied, NotFound):  # This client cannot see the job.
+    except AccessDenied, NotFound:  # This client cannot see the job.
         return job.failures > 0
     previous = (each for each in timeline["events"] if each.get("attempt") == job.attempt - 1)
     return any(each["event"] == "failed" for each in previous)

@@ -5,8 +5,6 @@ queues of a tenant. Later nodes ignore the headers. Delete this module when the 
 nodes of release 0.7.0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

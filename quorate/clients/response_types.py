@@ -4,8 +4,6 @@ Unknown fields are ignored, so an older client can read a newer server. Every fi
 has a default, so a newer client can read an older server.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TypeVar
 
@@ -62,7 +60,7 @@ def read(raw: bytes, kind: type[T], method: str = "GET") -> T:
         # One job's number beyond a double (1e999) must not hide a whole page.
         try:
             return decoders.convert(json.loads(raw), kind, strict=False)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise _unreadable(validation_error, method) from validation_error
     except (msgspec.MsgspecError, RecursionError) as error:
         raise _unreadable(error, method) from error

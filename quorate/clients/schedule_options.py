@@ -3,8 +3,6 @@
 This module checks only that values can be encoded. The server validates their meaning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, time, tzinfo

@@ -1,7 +1,5 @@
 """`quorate.Secret`: an explicit reference to a secret that the cluster stores."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Self

@@ -3,8 +3,6 @@
 Nodes enforce the map, so an outdated copy costs a hop and never misplaces a job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Requests that concern no single job go to `home`, whichever cell the process's worker serves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence

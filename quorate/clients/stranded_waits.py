@@ -7,8 +7,6 @@ is asked once the worker wants its jobs to leave.
 A wait for a lock needs no check, because a job holds locks only while it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

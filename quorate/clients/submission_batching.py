@@ -4,8 +4,6 @@ client at a few thousand jobs per second.
 A single submission is sent at once. Submissions that arrive during a request share the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

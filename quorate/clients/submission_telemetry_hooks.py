@@ -3,18 +3,14 @@
 `application/telemetry_observers.py` adds the calls that are made when a job runs.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..wire.parsing.encoded_attributes import TRACEPARENT_PATTERN
-
-if TYPE_CHECKING:
-    from .job_request_builder import JobRequest
+lazy from .job_request_builder import JobRequest
 
 logger = logging.getLogger("quorate.worker")
 

@@ -1,8 +1,6 @@
 """Moves a cluster to its standby region: the code behind `Client.switch_over` and
 `Client.fail_over`. A failover asks each node separately, because the cluster has no leader then."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ that must go on in the background, such as renewing a lock or reading a stream, 
 an event loop. Inside a running event loop, use the async client instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import concurrent.futures

@@ -3,13 +3,13 @@
 URLs may contain signatures or passwords, so error messages leave those out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
+
+lazy import aiohttp
 
 from ..errors import QuorateError, Unavailable
 from ..utils.atomic_files import AtomicFile
@@ -21,9 +21,6 @@ from ..wire.file_stores.timed_file_system import (
     file_system_class,
 )
 from ..wire.parsing.url_credential_masking import USERINFO_PATTERN
-
-if TYPE_CHECKING:
-    import aiohttp
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
 ADDRESS = re.compile(rf"(?<=://)(?:{USERINFO_PATTERN})?([^\s?#'\"]*)[^\s'\"]*")

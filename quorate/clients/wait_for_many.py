@@ -5,8 +5,6 @@ requests. When a long poll ends, the newest waiting job takes it over, because o
 for newer ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A job that waits for a job, a workflow or a lock reports the wait to the cluster
 The cluster rejects a wait that can never end because its target depends on the waiting job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from asyncio.tasks import sleep  # A test may have replaced `asyncio.sleep` with a mock.
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ The `glob` functions of Python and fsspec skip folders that they cannot read, an
 hidden names and links. This matcher lists only the folders in which a wildcard has to match.
 """
 
-from __future__ import annotations
-
 import errno
 import glob
 import os
@@ -353,7 +351,7 @@ class _Search:
         """Ends the block if the path is missing, and names the folder in any other error."""
         try:
             yield
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
         except Exception as error:  # Each storage library has its own exceptions.
             if isinstance(error, OSError) and error.errno == errno.ELOOP:

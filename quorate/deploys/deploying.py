@@ -1,9 +1,6 @@
 """Deploys the local code in one cell: runs the plan, and records the decision if it passes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -11,10 +8,8 @@ from ..application.manifest import manifest_of
 from ..errors import Conflict
 from ..wire.applications import SKIPPED, AppView, DeployPlanView, DeployRequest, FindingView
 from .plan import plan_deploy
-
-if TYPE_CHECKING:
-    from ..application.app import Scheduler
-    from ..clients.client import Client
+lazy from ..application.app import Scheduler
+lazy from ..clients.client import Client
 
 
 async def deploy(

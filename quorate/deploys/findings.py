@@ -1,7 +1,5 @@
 """Collects the stored work that a plan has found, and turns it into findings."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Names are imported lazily, because Django imports this package before its applications are ready.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from quorate.contrib import django as _implementation

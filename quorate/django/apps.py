@@ -1,7 +1,5 @@
 """The application config that Django finds for `"quorate.django"` in `INSTALLED_APPS`."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 

@@ -7,8 +7,6 @@ the built-in tasks, which need no application. An executor only returns or raise
 retries are the worker's business.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Container, Iterable

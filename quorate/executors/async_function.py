@@ -1,7 +1,5 @@
 """Runs an `async def` task on the worker's event loop. A stop cancels it at its current `await`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from inspect import iscoroutinefunction

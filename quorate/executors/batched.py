@@ -4,8 +4,6 @@ Each job remains its own attempt, which is assigned, reported and retried like a
 takes no slot while it waits for its batch. The call takes one slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence

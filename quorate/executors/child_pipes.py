@@ -4,8 +4,6 @@ A helper, such as GitPython's `git cat-file`, runs for as long as the code that 
 its pipes. It is no unfinished work. CPython's reference counts tell whether any code keeps them.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

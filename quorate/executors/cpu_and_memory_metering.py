@@ -4,8 +4,6 @@ Memory is measured only for jobs that have their own process. `UsageMeter` measu
 worker.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -13,12 +11,11 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+
+lazy import psutil
 
 from ..application.context import CURRENT
-
-if TYPE_CHECKING:
-    import psutil
 
 KIB = 1024
 # Less CPU time is not reported, because the report would cost more than the job.

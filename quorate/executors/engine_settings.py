@@ -1,7 +1,5 @@
 """A worker's settings for external engines. The engines extension acts on them."""
 
-from __future__ import annotations
-
 import msgspec
 
 

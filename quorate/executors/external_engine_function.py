@@ -1,8 +1,6 @@
 """Runs a task's function on an external engine, such as a container, a pod or Ray. It uses the
 engine's built-in task to start a Python program that imports and calls the function."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Any

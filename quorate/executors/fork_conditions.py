@@ -1,7 +1,5 @@
 """Decides whether a fork of the fork server is as good as a new interpreter."""
 
-from __future__ import annotations
-
 import os
 import resource
 import site

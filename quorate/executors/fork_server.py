@@ -9,8 +9,6 @@ reaps a process only after the worker has shut down its end of that socket. Unti
 may signal the process, so its id must not be reused.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import selectors

@@ -1,8 +1,6 @@
 """The worker's handles on the fork server (see `fork_server.py`) and on the processes that it
 forks."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

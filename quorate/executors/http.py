@@ -4,8 +4,6 @@ Headers carry the job id, the attempt and an idempotency key, so that the receiv
 duplicates.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -5,15 +5,11 @@ belongs to its creator only once that job closes it. A stopped job may be waitin
 must be woken to get that far. The pools have no public names for their workers and open results.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Executor, Future
 from threading import Condition
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
-
-if TYPE_CHECKING:
-    from multiprocessing.popen_fork import Popen as Forked
+lazy from multiprocessing.popen_fork import Popen as Forked
 
 
 class JobPool:

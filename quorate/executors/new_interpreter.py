@@ -1,7 +1,5 @@
 """Starts a pool process without the fork server. `fork_conditions.py` says when that is needed."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -4,8 +4,6 @@ job.
 A stop first sets `ctx.cancelled`. If the function continues, its process is killed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

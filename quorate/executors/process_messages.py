@@ -4,8 +4,6 @@ Each message is a length-prefixed MessagePack array. Payloads and results stay J
 nothing is pickled.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress

@@ -4,22 +4,18 @@ Each process runs one job at a time, so a job can harm only its own process. A p
 exited, run too many jobs or grown too large is replaced ahead of the next job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from . import process_messages as wire
 from .fork_server_handle import ForkServer
 from .pool_process_handle import PoolProcess, ProcessGone
-
-if TYPE_CHECKING:
-    from .base import Tools
+lazy from .base import Tools
 
 logger = logging.getLogger("quorate.worker")
 

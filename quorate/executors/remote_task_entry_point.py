@@ -6,8 +6,6 @@ The application and Quorate have to be installed there. The function is run by t
 worker's child processes use. Messages for the worker are sent through `quorate.attached`.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -9,8 +9,6 @@ For a command, this file runs as a script that confines itself and then executes
 may import only the standard library.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import json

@@ -4,8 +4,6 @@
 each command and each pool process, whose policy `sandbox.py` applies in that process.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil
@@ -15,15 +13,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from . import sandbox
 from .sandbox import is_within
-
-if TYPE_CHECKING:
-    from .base import Sandbox
-    from .sandbox import Policy
+lazy from .base import Sandbox
+lazy from .sandbox import Policy
 
 logger = logging.getLogger("quorate.worker")
 

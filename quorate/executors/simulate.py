@@ -1,7 +1,5 @@
 """The built-in task `simulate`, which sleeps and fails at random, for trials and load tests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Annotated, Any

@@ -4,8 +4,6 @@ A stop first sets `ctx.cancelled`. If the function continues, an exception is ra
 (see `interruptible_thread_call.py`). The job ends only when the function has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

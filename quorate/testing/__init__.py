@@ -5,8 +5,6 @@
 time. The server is imported only when a test needs a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os
@@ -37,12 +35,10 @@ from .simulation import (
     bypass_aiohttp_mocks,  # noqa: F401  (it sees aiohttp before a test mocks it)
 )
 from .stub_context import ContextStub, NotDurable
-
-if TYPE_CHECKING:
-    from ..application.app import Scheduler
-    from ..clients.durations import Duration
-    from ..clients.resources.calendars import Days
-    from .simulation.time_and_fault_control import World
+lazy from ..application.app import Scheduler
+lazy from ..clients.durations import Duration
+lazy from ..clients.resources.calendars import Days
+lazy from .simulation.time_and_fault_control import World
 
 # These names are exported in addition to the functions below.
 __all__ = [

@@ -5,12 +5,10 @@ copy is what the next attempt would find if the worker died at that point, so an
 from each copy. Steps return their recorded results in those attempts, so no step runs twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 from ..application.arguments.fixed_arguments import Past, encode_fixed
 from ..application.attempts.exception_reports import exception_message, type_name
@@ -30,9 +28,7 @@ from .run_single_attempt import run_attempt
 from .shard_checks import check_shards
 from .stub_context import ContextStub, HasLeft, NotDurable
 from .user_code_locations import NondeterminismDetector, track_coroutine_origins
-
-if TYPE_CHECKING:
-    from ..application.tasks import Task
+lazy from ..application.tasks import Task
 
 # The budget of steps over all replays. A long function is interrupted only at some steps.
 STEPS_MAX = 5_000
@@ -132,7 +128,7 @@ class InterruptionCheck:
     async def _run(self, stub: ContextStub) -> Outcome:
         try:
             value = await run_attempt(self._task, self._payload, stub)
-        except (NotDurable, HasLeft):
+        except NotDurable, HasLeft:
             raise
         except Diverged:
             return Outcome("takes a different path")

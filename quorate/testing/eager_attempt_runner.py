@@ -1,8 +1,6 @@
 """Runs the attempts of a job for `eager`, through the worker's `Runner` and executors. The
 in-memory node decides whether a failed attempt is retried."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math
@@ -12,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context as Variables
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Self
+from typing import Any, NamedTuple, NoReturn, Self
 
 import msgspec
 from msgspec import Raw
@@ -35,15 +33,13 @@ from .eager_event_loop import CallerThread, EagerLoop
 from .memory_step_store import MemoryStepStore
 from .run_single_attempt import END_SECONDS
 from .stub_context import ContextStub
-
-if TYPE_CHECKING:
-    from ..application.durable.child_calls import PreparedCall
-    from ..application.tasks import Task
-    from ..clients.job_request_builder import JobRequest
-    from ..wire.frames.from_node import Assignment
-    from ..wire.questions import Asked
-    from .eager_mailbox import NodeMailbox
-    from .eager_streams import RecordedStream
+lazy from ..application.durable.child_calls import PreparedCall
+lazy from ..application.tasks import Task
+lazy from ..clients.job_request_builder import JobRequest
+lazy from ..wire.frames.from_node import Assignment
+lazy from ..wire.questions import Asked
+lazy from .eager_mailbox import NodeMailbox
+lazy from .eager_streams import RecordedStream
 
 POSTPONED_MAX = 100  # After this many postponements, the job is assumed to wait forever.
 PARKED_MS = 86_400_000  # The delay of a job that has reached POSTPONED_MAX.

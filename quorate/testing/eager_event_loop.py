@@ -4,8 +4,6 @@ The loop has no thread. A blocking caller runs it until the caller's work is don
 call each plain function. A job therefore runs in its submitter's thread and database transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -5,11 +5,9 @@ stored in its `EagerStepStore`. This module changes the node's state directly, w
 there is no log and no replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Raw
 
@@ -22,9 +20,7 @@ from cluster.services.durable.worker_mailbox_operations import mailbox_operation
 from ..application.durable.step_store_interface import DurableRequest
 from ..wire.durable import Move, MoveAnswer
 from .memory_mailbox import ReceivedMessage
-
-if TYPE_CHECKING:
-    from .memory_node import MemoryNode
+lazy from .memory_node import MemoryNode
 
 
 class NodeMailbox:

@@ -1,7 +1,5 @@
 """Serves `job.stream()` in the in-memory cluster, as the server-sent events that a node sends."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from types import SimpleNamespace

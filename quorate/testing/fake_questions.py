@@ -1,9 +1,7 @@
 """Serves the questions of durable functions (`ctx.ask`) in the in-memory cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -12,9 +10,7 @@ from ..errors import ValidationError
 from ..wire import decoders
 from ..wire.question_answer_validation import find_schema_violation
 from ..wire.questions import AnswerRequest, QuestionView
-
-if TYPE_CHECKING:
-    from .eager_attempt_runner import Run
+lazy from .eager_attempt_runner import Run
 
 
 def views(runs: Iterable[Run]) -> Iterator[QuestionView]:

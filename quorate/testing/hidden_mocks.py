@@ -4,8 +4,6 @@ A test patches such a function for its own code, but the node runs in the same p
 replaces the package's attribute, so the module that defines the function still has the real one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sqlite3

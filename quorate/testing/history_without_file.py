@@ -1,7 +1,5 @@
 """The job history of the in-memory node. Creating a history file would slow down every test."""
 
-from __future__ import annotations
-
 import sqlite3
 import tempfile
 from contextlib import closing

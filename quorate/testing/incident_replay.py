@@ -1,7 +1,5 @@
 """Runs a file from `quorate incident export` as a regression test."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -8,8 +8,6 @@ Delays are skipped by making one job or one workflow due, not by moving the cloc
 skipped delay would expire the locks, keys and `run_at` times of everything else in the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping

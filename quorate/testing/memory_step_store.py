@@ -1,7 +1,5 @@
 """An in-memory step store for one job. Its clock jumps, so that no wait takes real time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from datetime import UTC, datetime, timedelta

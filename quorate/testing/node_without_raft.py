@@ -1,7 +1,5 @@
 """The base class for real nodes that run alone, without Raft, network ports or periodic tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Warns of clients that the test kit does not redirect."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,11 +1,8 @@
 """Implements the pytest fixtures, which apply the test kit to all applications of a program at
 once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TYPE_CHECKING
 
 from ..application.app import MADE, ON_MADE, Scheduler
 from ..application.find_scheduler_in_app import FrameworkScheduler
@@ -13,9 +10,7 @@ from ..worker import Worker
 from . import faked
 from .eager_cluster import FakeCluster, SubmittedJobs
 from .other_clients import warning_of_other_clients
-
-if TYPE_CHECKING:
-    from ..clients.sync import LoopThread
+lazy from ..clients.sync import LoopThread
 
 
 @contextmanager

@@ -1,12 +1,10 @@
 """Runs one attempt of a task in the test's process, as a worker would."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Coroutine
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..application.attempts.seen_stop import end_task_call
 from ..application.context import CURRENT
@@ -18,10 +16,8 @@ from ..errors import PayloadInvalid, RetryLater
 from ..executors import Executor, Tools, executor_of
 from ..executors.async_function import AsyncFunction
 from ..executors.thread_function import ThreadFunction
-
-if TYPE_CHECKING:
-    from ..application.tasks import Task
-    from .stub_context import ContextStub
+lazy from ..application.tasks import Task
+lazy from .stub_context import ContextStub
 
 END_SECONDS = 5.0  # How long to wait for the asyncio tasks of a suspended function to end.
 

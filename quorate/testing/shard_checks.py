@@ -1,8 +1,6 @@
 """Refuses the waits and calls that would cross a shard, for a task that runs without any node."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Raw
 
@@ -12,11 +10,9 @@ from ..application.shard_key import placement_of
 from ..wire import shard_rules as rules
 from ..wire.jobs import JobRequest
 from ..wire.shard_rules import SHARDED, Shard
-
-if TYPE_CHECKING:
-    from ..application.durable.step_store_interface import DurableRequest
-    from ..application.tasks import Task
-    from .stub_context import ContextStub
+lazy from ..application.durable.step_store_interface import DurableRequest
+lazy from ..application.tasks import Task
+lazy from .stub_context import ContextStub
 
 
 def check_shards(task: Task[Any], payload: bytes, stub: ContextStub) -> None:

@@ -1,29 +1,24 @@
 """`ContextStub`, a task's context in tests, which records the job's reports and saved steps."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
+lazy from collections.abc import Awaitable
 
 import msgspec
 
 from ..application.context import Context, StopReason
 from ..application.durable.stream_chunks import DONE
 from ..wire.schedule_logical_time import LogicalTime
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Iterable
-
-    from ..application.durable.function_attempt import Function
-    from ..application.durable.task_scope import Branch
-    from .eager_streams import RecordedStream
-    from .memory_mailbox import MemoryMailbox
-    from .memory_step_store import MemoryStepStore
-    from .mocked_steps import StepScript
+lazy from ..application.durable.function_attempt import Function
+lazy from ..application.durable.task_scope import Branch
+lazy from .eager_streams import RecordedStream
+lazy from .memory_mailbox import MemoryMailbox
+lazy from .memory_step_store import MemoryStepStore
+lazy from .mocked_steps import StepScript
 
 Task = asyncio.Task[Any]
 

@@ -1,7 +1,5 @@
 """Finds the lines of user code that the test kit names in its failure messages."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

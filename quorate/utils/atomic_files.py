@@ -3,8 +3,6 @@
 A new file survives a power failure only if both the file and its directory were synced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

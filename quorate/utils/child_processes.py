@@ -3,8 +3,6 @@
 Signals go only to the process ids that were started here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from asyncio.subprocess import DEVNULL

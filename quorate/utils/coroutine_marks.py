@@ -5,8 +5,6 @@ FastAPI, `unittest.mock` and others ask it whether they must await a call. The m
 blocking wrapper.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import wraps

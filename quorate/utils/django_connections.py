@@ -4,8 +4,6 @@ Otherwise a thread whose connection broke in a database restart would fail every
 CONN_MAX_AGE (0 by default) would have no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

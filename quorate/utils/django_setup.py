@@ -1,7 +1,5 @@
 """Sets up the Django project that the environment names, as `manage.py` does for its commands."""
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 from importlib.util import find_spec

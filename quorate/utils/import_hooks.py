@@ -1,7 +1,5 @@
 """Patches a module when something imports it, so that the patch itself costs no import."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib import import_module

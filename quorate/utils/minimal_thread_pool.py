@@ -5,8 +5,6 @@ ThreadPoolExecutor starts a spare thread if a finished thread is not idle yet. A
 it also refuses calls before the worker has stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

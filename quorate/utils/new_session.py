@@ -4,8 +4,6 @@ A child belongs to its parent's group until it calls `setsid`. A signal to that 
 child before it has executed the program, and `subprocess.Popen` reports that as a successful start.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator, Sequence

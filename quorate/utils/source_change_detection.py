@@ -1,7 +1,5 @@
 """Detects changes to Python files, for `quorate dev --reload`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -7,8 +7,6 @@ Tasks and their libraries can replace signal handlers. A worker that cannot be s
 would lose its jobs, so the handlers are reinstalled every second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Request and response types for alert rules and their incidents."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Request and response types for access control and API keys."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Literal, get_args
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Request and response types for applications, their versions and the plan of a deploy."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field

@@ -4,8 +4,6 @@ Nodes write this format next to backups and stream it to log followers, so a rec
 saved as a file unchanged.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The base classes of all request and response types."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any, Generic, TypeVar, dataclass_transform
 

@@ -1,7 +1,5 @@
 """The requests and responses of /v1/broker, which serves Celery's transport and result backend."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Raw, Struct, field

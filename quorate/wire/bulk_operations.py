@@ -1,7 +1,5 @@
 """Request and response types for batch submissions, bulk operations and job counts."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar
 
 from msgspec import UNSET, Meta, UnsetType, field

@@ -1,7 +1,5 @@
 """Request and response types for calendars: named sets of days that schedules refer to."""
 
-from __future__ import annotations
-
 from datetime import date
 from typing import Annotated, Any
 

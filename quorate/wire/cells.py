@@ -1,7 +1,5 @@
 """Requests and responses about cells, and about the placement of tenants in them."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Request and response types for notification channels."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta

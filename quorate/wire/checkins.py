@@ -1,7 +1,5 @@
 """Request and response types for check-ins: heartbeat monitors for external work."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

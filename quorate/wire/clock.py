@@ -1,7 +1,5 @@
 """Request and response types for the cluster's time and the nodes' clocks."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 from .base import Answer, Request, Time, choice

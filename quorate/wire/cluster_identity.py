@@ -1,8 +1,6 @@
 """How a cluster tells clients and other nodes who it is. An address does not tell that, because
 a node can be restarted there with an empty or a restored data folder."""
 
-from __future__ import annotations
-
 from .base import Answer
 
 # In a request from another node: the cluster for which the request is meant.

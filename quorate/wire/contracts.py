@@ -4,8 +4,6 @@ The manifest has the JSON Schemas. A job carries all that is needed to read its 
 the cluster may never have seen its caller's version, or may have forgotten it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Annotated, NamedTuple

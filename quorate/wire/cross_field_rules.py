@@ -5,8 +5,6 @@ OpenAPI document. Checks that depend on the clock, on stored state or on the cal
 here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Container, Mapping
 from functools import cache

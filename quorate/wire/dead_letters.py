@@ -1,7 +1,5 @@
 """Request and response types for dead letters: jobs that failed and have no retries left."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field

@@ -9,8 +9,6 @@ Code that may run beside other threads uses this module instead of `msgspec.json
 `msgspec.json.decode(type=T)` and `msgspec.convert`. Types without such classes need no care.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, TypeVar, overload

@@ -4,8 +4,6 @@ On macOS, `fsync` only hands the data to the drive's cache, and `os.fdatasync` d
 `F_FULLFSYNC` also flushes that cache.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """Types for erasing ended jobs and workflows, for example those of one person."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Request and response types for rules that start jobs when events arrive."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Request and response types for the events that workflow steps and durable functions wait for."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 from msgspec import UNSET, Meta

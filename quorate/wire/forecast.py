@@ -1,7 +1,5 @@
 """Response types for the forecast of queue lengths and of scheduled runs."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from .base import Answer, Time, choice

@@ -4,8 +4,6 @@ A child has only the thread that forked. A lock that another thread held at that
 for ever, and that includes Python's lock for a module that the thread was importing.
 """
 
-from __future__ import annotations
-
 import _thread
 import importlib
 import logging  # noqa: F401

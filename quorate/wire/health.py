@@ -1,7 +1,5 @@
 """Response types for a node's health checks and diagnostics."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from .base import Answer, Time

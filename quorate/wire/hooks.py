@@ -1,7 +1,5 @@
 """Request and response types for incoming webhooks, which start jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta

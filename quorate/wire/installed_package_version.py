@@ -1,7 +1,5 @@
 """Looks up the version of an installed package cheaply."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

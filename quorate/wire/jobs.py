@@ -1,7 +1,5 @@
 """Request and response types for single jobs."""
 
-from __future__ import annotations
-
 from typing import (
     TYPE_CHECKING,
     Annotated,

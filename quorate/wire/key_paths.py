@@ -3,8 +3,6 @@
 The state machine calls `key_in` too, so another result for any payload needs a feature level.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 
@@ -26,7 +24,7 @@ def key_in(payload: bytes, paths: Iterable[Sequence[str]]) -> str | None:
             for name in path:
                 text = _decode_fields(text)[name]
             value = _decode_scalar(text)
-        except (KeyError, ValueError, RecursionError):
+        except KeyError, ValueError, RecursionError:
             continue
         return as_label(value)
     return None

@@ -1,8 +1,6 @@
 """Types for the external store of large payloads and outputs. The cluster never accesses the store,
 but says how to name files and which ones are still referenced."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType

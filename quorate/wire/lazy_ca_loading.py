@@ -7,8 +7,6 @@ Only a node's own program imports this module. It changes the context that all u
 share, so a process that runs an application's code must not import it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import threading

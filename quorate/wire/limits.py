@@ -1,7 +1,5 @@
 """Request and response types for concurrency limits, rate limits, budgets and circuit breakers."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType

@@ -1,7 +1,5 @@
 """Request and response types for locks and semaphores."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """The request with which `quorate cluster lost --resubmit` imports lost work, and its response."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Raw, Struct

@@ -1,7 +1,5 @@
 """Request and response types for a job's mailbox: messages, replies and published state."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Raw, UnsetType

@@ -1,7 +1,5 @@
 """Types for single sign-on: OpenID Connect issuers whose tokens can be exchanged for API keys."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

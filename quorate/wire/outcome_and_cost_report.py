@@ -1,7 +1,5 @@
 """Response types for the report of finished jobs and their cost, per day, week or month."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from .base import Answer, Time

@@ -5,8 +5,6 @@ that several jobs share, each run of items has an id and a count: `9f2c41d07be3a
 A node ignores a malformed value, and the jobs of another cluster.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from itertools import groupby

@@ -6,8 +6,6 @@ the node's ports, connections and locks after the node has stopped, and no other
 Hold `fork_lock` while you open and register a descriptor, so that no thread forks in between.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Protocol
 from weakref import WeakSet

@@ -1,7 +1,5 @@
 """The response type of the list of problems."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from .base import Answer, Page, Time, choice

@@ -8,8 +8,6 @@ free bits are the number, masked with a keyed hash of the tag, as in the cipher 
 that name the job's cell are masked with the tag itself, so that every cell can route a request.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from functools import lru_cache

@@ -5,8 +5,6 @@ schemas or run untrusted patterns. A schema with other keywords is rejected when
 asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal

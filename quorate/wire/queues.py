@@ -1,7 +1,5 @@
 """Request and response types for queues: their job counts, pauses and limits."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 from msgspec import UNSET, Meta, UnsetType

@@ -1,7 +1,5 @@
 """The preview of a repair: which recorded work it keeps or repeats, and with which keys."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta

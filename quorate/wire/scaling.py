@@ -1,7 +1,5 @@
 """Request and response types for autoscaling: the workers that pools need, and scaling in."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar
 
 from msgspec import Meta

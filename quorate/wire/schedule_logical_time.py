@@ -5,8 +5,6 @@ The run's jobs carry it, and pass it on to the jobs that they start. A task read
 such as `{{ quorate.run_date }}` in their payload.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, date, datetime, timedelta, timezone

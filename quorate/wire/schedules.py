@@ -3,8 +3,6 @@
 A returned definition has the form of a request, so it can be edited and sent back.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field

@@ -1,7 +1,5 @@
 """The status of scrubs, which remove the bytes of erased data from the nodes' disks."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from .base import Answer, Time, choice

@@ -1,7 +1,5 @@
 """Request and response types for secrets, which jobs refer to by name."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType, field

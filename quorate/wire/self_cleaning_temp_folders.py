@@ -4,8 +4,6 @@ Each folder is locked by its process. Creating a folder deletes the unlocked one
 which may be large and contain payloads.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -4,8 +4,6 @@ The rules compare values and never cells, so one cell refuses the same work as m
 them. The SDK applies them too, to warn of such work, and where no node sees it in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -274,5 +272,5 @@ def decoded_definition(text: Any) -> Any:
     """Returns None for text that is not JSON, such as a definition whose key was deleted."""
     try:
         return json.decode(text, strict=False)
-    except (DecodeError, RecursionError):
+    except DecodeError, RecursionError:
         return None

@@ -3,8 +3,6 @@
 Nodes, clients and outbox relays must agree on `bucket_of`, so its result can never change.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Annotated
 

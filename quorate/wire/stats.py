@@ -1,7 +1,5 @@
 """Response types for cluster-wide job and worker counts."""
 
-from __future__ import annotations
-
 from .base import Answer
 
 

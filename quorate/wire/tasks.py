@@ -1,8 +1,6 @@
 """Request and response types for tasks: the options that workers declare, and the pauses and limits
 that operators set."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar
 
 from msgspec import UNSET, Meta, UnsetType

@@ -1,8 +1,6 @@
 """The canonical form and digest of a template's content. Clients and nodes compute the same digest,
 so one small request can compare hundreds of templates."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import cache
 from typing import Any

@@ -4,8 +4,6 @@ A placeholder such as `{"$param": "day"}` is always a whole JSON value, never pa
 which rules out injection. `{"$value": X}` stands for the literal X.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from datetime import date, datetime

@@ -1,8 +1,6 @@
 """Request and response types for templates: versioned, parameterised jobs, schedules and
 workflows."""
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import Annotated, Any, ClassVar
 

@@ -1,7 +1,5 @@
 """The definition of a job that an event or an incoming webhook starts."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta

@@ -1,7 +1,5 @@
 """Request and response types for reverting a bulk operation within an hour."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

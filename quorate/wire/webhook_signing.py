@@ -1,7 +1,5 @@
 """Signs the requests of alerts and `http` jobs according to Standard Webhooks."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac

@@ -1,7 +1,5 @@
 """Request and response types for workers: their views, HTTP polling and reports about attempts."""
 
-from __future__ import annotations
-
 from typing import Annotated, ClassVar, Literal
 
 from msgspec import UNSET, Meta, Raw, UnsetType, field

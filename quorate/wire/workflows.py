@@ -1,7 +1,5 @@
 """Request and response types for workflows, which are DAGs of jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, ClassVar, Literal, get_args
 
 from msgspec import UNSET, Meta, Raw, UnsetType, json

@@ -5,8 +5,6 @@ Reports go over the worker's stream, where they share frames. A polling worker s
 So does any worker after a refusal or the loss of its stream, which is safe because a report is a
 total."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Container, Iterator

@@ -4,8 +4,6 @@ A job with another contract is checked before its function starts. Any other job
 after its payload has failed to decode, so a job that fits costs nothing.
 """
 
-from __future__ import annotations
-
 from ..application.arguments.argument_fit import fit_of
 from ..application.attempts.exception_reports import is_retry_later, type_name
 from ..errors import PayloadInvalid, RetryLater

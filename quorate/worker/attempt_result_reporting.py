@@ -4,8 +4,6 @@ Error trackers and log searches rely on the ERROR records. Each has the exceptio
 and attempt as fields.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

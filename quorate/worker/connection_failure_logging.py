@@ -3,8 +3,6 @@
 The reason stays near the end of the log, but a long outage does not fill the disk.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -4,8 +4,6 @@ Steps that end in the same loop iteration share a frame. Other moves, and those 
 by a lost link, go by HTTP requests (see step_store.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from asyncio import get_running_loop

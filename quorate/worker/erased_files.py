@@ -4,8 +4,6 @@ As in a sweep, a file stays while the cluster keeps a job that has written or us
 state refers to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Decodes the frames that a worker receives, and lists the protocol features that it supports."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Wakes the durable functions on this worker whose waits may have ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from .frame_decoding import AttemptKey

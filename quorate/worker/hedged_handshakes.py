@@ -1,7 +1,5 @@
 """Repeats a handshake that meets silence, because one address may lead to many nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar

@@ -6,8 +6,6 @@ costs more than such a job, so these jobs share a task, one after the other. The
 soon as a job awaits after all, or leaves state behind that the next job could see.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -2,8 +2,6 @@
 `Context` to the worker. Any thread may report these. It also gives durable functions their step
 store, suspension and restart (continue-as-new)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -50,7 +48,7 @@ async def _leave_to_undos(context: Context, refusal: str) -> bool:
         await function.undos.fail_in_next_attempt(
             NonRetryable(f"BeginAgain was refused: {refusal}")
         )
-    except (QuorateError, asyncio.CancelledError):
+    except QuorateError, asyncio.CancelledError:
         return False
     return True
 

@@ -5,8 +5,6 @@ results like any worker. It replaces the runner: jobs go to a callback, and cred
 framework's prefetch limit instead of slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

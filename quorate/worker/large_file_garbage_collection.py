@@ -6,8 +6,6 @@ sweeps, and it keeps the lock until the next sweep is due. After an error, files
 sweep.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

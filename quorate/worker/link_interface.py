@@ -1,7 +1,5 @@
 """The interface of a link, the worker's connection to the cluster by either protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol

@@ -4,8 +4,6 @@ Any node can answer, so it does not need to find the leader. Each result is one 
 repeated until a node answers. This is slower than the stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -4,8 +4,6 @@ A dead worker reports nothing, so the other workers of its tasks read the dead l
 the cluster marks a failure as reported. It is written afterwards, because this worker may die too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A proxy that reloads, limits requests or shows a maintenance page can send any s
 response says nothing about a job or a worker, so it counts as an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ A result is removed only when the cluster has committed or refused it. After a r
 are resent, and their attempt numbers fence out stale ones. Use it only on the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterable, Iterator, Mapping
 from operator import itemgetter

@@ -4,8 +4,6 @@ One periodic sweep enforces all timeouts, instead of a timer per job. The runner
 I/O.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 Most jobs never use their Context, so it is created lazily.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """Fetches the secrets that a payload refers to, and registers them for masking in reports."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ..clients.connection.credentials import Credentials

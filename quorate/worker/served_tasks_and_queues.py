@@ -4,15 +4,12 @@ The cluster assigns a worker any task that it offers from any of its queues. So 
 its own queues is offered by a companion worker, which starts and stops with the main one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 from .. import extension_registry
 from ..clients.connection.credentials import Credentials
@@ -20,10 +17,8 @@ from ..clients.transport import Transport
 from ..executors import BUILT_IN, Executor, added_tasks
 from ..executors.engine_settings import ContainerRules, Engines, configured_engines
 from ..wire.workers import OPT_IN_TASKS
-
-if TYPE_CHECKING:
-    from ..application.app import Scheduler
-    from . import Worker
+lazy from ..application.app import Scheduler
+lazy from . import Worker
 
 logger = logging.getLogger("quorate.worker")
 LOGGED_NAMES_MAX = 20  # task names in the start-up log line

@@ -4,8 +4,6 @@ Chunks are batched into frames. The latest chunks of each job are kept until a m
 so that they can be resent to a new leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

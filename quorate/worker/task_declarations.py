@@ -1,23 +1,19 @@
 """Declares the options of a worker's tasks to the cluster, which applies them as defaults to all
 jobs of those tasks, however they are submitted."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from ..application.task_defaults import declarable_options
 from ..errors import OutcomeUnknown, QuorateError, Unavailable, WorkerRefused
 from ..wire.parsing.job_fields import TaskOptions
-
-if TYPE_CHECKING:
-    from ..application.tasks import Task
-    from ..clients.client import Client
-    from ..wire.tasks import NotDeclared
+lazy from ..application.tasks import Task
+lazy from ..clients.client import Client
+lazy from ..wire.tasks import NotDeclared
 
 logger = logging.getLogger("quorate.worker")
 
@@ -69,7 +65,7 @@ class TaskDeclarer:
         while limited:
             try:
                 refused = await self._send(limited, replace=True)
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(UNAVAILABLE_PAUSE_SECONDS)
                 continue
             except QuorateError as error:

@@ -6,8 +6,6 @@ all the same. The receiver's function has not been called, so it saves no record
 decodes the payload again.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from ..application.arguments.argument_fit import fit_of

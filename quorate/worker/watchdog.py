@@ -1,7 +1,5 @@
 """Starts and informs the watchdog, a separate process that tasks cannot block or crash."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

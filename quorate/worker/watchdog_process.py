@@ -11,8 +11,6 @@ It reads lines from stdin. Each is empty or JSON (see `_apply`), and shows that 
 responsive, except for a list of `waiting` attempts and the id of a `fork`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -206,7 +204,7 @@ class WatchedWorker:
             try:
                 os.kill(process, signal_number)
                 has_signalled = True
-            except (ProcessLookupError, PermissionError):
+            except ProcessLookupError, PermissionError:
                 pass
         return has_signalled
 
@@ -288,7 +286,7 @@ def _send(
             return connection.getresponse().status in (200, 204)
         finally:
             connection.close()
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return False
 
 

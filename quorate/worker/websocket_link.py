@@ -3,8 +3,6 @@
 The link finds and follows the leader by itself. Running jobs continue while it is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
@@ -186,7 +184,7 @@ class WebSocketLink:
                 f"{url} refused the worker's WebSocket with HTTP status {error.status}: it is "
                 "not the leader, or not a Quorate node, or a proxy does not forward WebSockets"
             ) from error
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             self._finder.missed(route.leader)
             raise
 
@@ -557,7 +555,7 @@ class LeaderFinder:
             seconds = CONNECT_SECONDS if node == relay else SECOND_OPINION_SECONDS
             try:
                 leader = await self._ask_for_leader(node, seconds)
-            except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+            except aiohttp.ClientError, TimeoutError, OSError, ValueError:
                 continue
             if leader is not None:
                 return LeaderRoute(node, leader)
@@ -591,7 +589,7 @@ class LeaderFinder:
             return False
         try:
             await self._fetch_cluster_view(leader, SECOND_OPINION_SECONDS)
-        except (KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError):
+        except KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError:
             self.missed(leader)
             return False
         self._relay = None
@@ -605,7 +603,7 @@ class LeaderFinder:
         seconds = CONNECT_SECONDS if self._relay else SECOND_OPINION_SECONDS
         try:
             leader = await self._ask_for_leader(self._relay or others[0], seconds)
-        except (KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError):
+        except KeyRefused, aiohttp.ClientError, TimeoutError, OSError, ValueError:
             return False
         if leader is None or leader == url:
             return False
@@ -625,7 +623,7 @@ class LeaderFinder:
         fetch = partial(self._fetch_cluster_view, node, seconds)
         try:
             view = await first_answer(fetch, RELAY_TRIES if is_only_way else 1)
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
+        except aiohttp.ClientError, TimeoutError, OSError, ValueError:
             self.addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
         self.addresses.answered(node)

@@ -1,7 +1,5 @@
 """Test rig that wires the leader's actors to a replica on a `ScriptedLog`, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

@@ -1,7 +1,5 @@
 """A state and a history for forecast tests: two workers with ten slots each, one-minute jobs."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests how chores and the foreground share an event loop whose time only work advances."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the forecast's simulation model against results that can be calculated directly."""
 
-from __future__ import annotations
-
 import math
 from heapq import heapify, heapreplace
 from random import Random

@@ -1,7 +1,5 @@
 """Tests forecasts made from a state: each reason why jobs wait, and when queues and runs end."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests forecasts of scheduled runs that submit child jobs and wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that forecasts expect the number of workers to follow its daily pattern."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

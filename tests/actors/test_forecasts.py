@@ -1,7 +1,5 @@
 """Tests the forked forecast process: concurrent requests, cancellation, limits and caching."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests that a full node does not mistake growth that it has not measured yet for room."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.actors.errors import NoRoom

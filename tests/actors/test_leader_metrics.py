@@ -1,7 +1,5 @@
 """Tests the metrics that only the leader counts and exports."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

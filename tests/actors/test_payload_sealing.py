@@ -1,7 +1,5 @@
 """Tests that the sealer encrypts the job data of every command, and that envelopes decrypt."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, get_args
 

@@ -1,7 +1,5 @@
 """Compares the verdict on two schemas with what decoding does to values of the old type."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, make_dataclass
 from datetime import date
 from itertools import product

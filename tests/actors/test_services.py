@@ -1,7 +1,5 @@
 """Tests the dead letter pruner, job waiters, live job output and followers' ready queues."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests `TimeSlicer`, which splits a long computation so that the event loop stays responsive."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cluster.actors.time_slicing import SLICE_MS, TimeSlicer

@@ -1,7 +1,5 @@
 """Tests actors and their supervisor: mailbox limits, restarts, giving up and stopping."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

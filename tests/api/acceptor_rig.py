@@ -1,7 +1,5 @@
 """Test rig: a node behind its fast connection acceptor, and raw TCP clients for it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

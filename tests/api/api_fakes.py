@@ -1,7 +1,5 @@
 """A client and a passive worker for the tests of the API, which run against a `ScriptedNode`."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The OpenAPI document, built once. It is the same on every node, and takes a second to build."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """A body for each route that takes one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 NEVER = {"name": "t", "every_seconds": 86_400 * 365, "payload": "a"}

@@ -1,7 +1,5 @@
 """A test fixture for calling the API as different tenants."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from api_fakes import Api

@@ -1,7 +1,5 @@
 """Tests that clients generated from /openapi.json by third-party tools work against a node."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

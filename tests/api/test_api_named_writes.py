@@ -1,7 +1,5 @@
 """Tests that creating never overwrites, and that an edit changes only its own fields."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

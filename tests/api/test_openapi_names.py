@@ -1,7 +1,5 @@
 """Tests the names, patterns and sizes of the schemas in the OpenAPI document."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

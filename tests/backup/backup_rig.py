@@ -1,7 +1,5 @@
 """Builds backups and archived log of a small state for tests."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from pathlib import Path
 

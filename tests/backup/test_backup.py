@@ -1,7 +1,5 @@
 """Tests the backup file format, and restoring a node from a backup."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests that backups never create a bucket, which `s3fs` and others do when asked for a folder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar

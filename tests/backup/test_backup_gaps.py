@@ -1,7 +1,5 @@
 """Tests that a restore never skips a gap in the archived log, whatever its target is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a renamed, compressed or repacked backup is still read, or gets a clear error."""
 
-from __future__ import annotations
-
 import bz2
 import errno
 import gzip

@@ -1,7 +1,5 @@
 """Tests that verify and restore report how far the archived log reaches, and notice a lost end."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests point-in-time replay for a cluster whose time ran ahead and was then set back."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The steps of finished durable functions are part of a backup with history."""
 
-from __future__ import annotations
-
 import tracemalloc
 from contextlib import closing
 from io import BytesIO

@@ -1,7 +1,5 @@
 """Tests uploading backups and archived log to an object store, pruning them and fetching them."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

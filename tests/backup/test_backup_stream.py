@@ -1,7 +1,5 @@
 """Tests a backup's tar stream, above all for parts that end on a block boundary (1 in 512)."""
 
-from __future__ import annotations
-
 from io import BytesIO
 from pathlib import Path
 

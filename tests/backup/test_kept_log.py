@@ -1,7 +1,5 @@
 """Tests replaying and pruning the archived log, and that a replay never skips gaps or damage."""
 
-from __future__ import annotations
-
 import os
 import resource
 from pathlib import Path

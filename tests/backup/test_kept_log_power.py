@@ -1,7 +1,5 @@
 """Tests the archived log after a power loss in the middle of an append."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

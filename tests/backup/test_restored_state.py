@@ -1,7 +1,5 @@
 """Tests the rules by which a restore detaches a state from its old cluster."""
 
-from __future__ import annotations
-
 import pytest
 from backup_rig import replayed
 

@@ -1,7 +1,5 @@
 """Tests the table and the backlog of bench.beside."""
 
-from __future__ import annotations
-
 import json
 
 from bench.beside import Row

@@ -1,7 +1,5 @@
 """Tests the totals of a week's bill at full size. `python -m bench.bill` measures its speed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the rows, the checks and the tables of bench.breadth, without a cluster."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

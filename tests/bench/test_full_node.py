@@ -1,7 +1,5 @@
 """Fills a node in a real memory cgroup with each kind of state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

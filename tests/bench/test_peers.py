@@ -1,7 +1,5 @@
 """Tests the comparison with other queues (ledger, ratios, protocol) without running any peer."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

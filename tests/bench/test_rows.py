@@ -4,8 +4,6 @@ The figures of such a run mean nothing. A row must end with the right outcome, g
 results, and have the figures that its target and the manual's page read.
 """
 
-from __future__ import annotations
-
 import importlib
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs `python -m bench.shards` at a small scale, and checks what it counts."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the storage benchmark at a small size, on real nodes that are short of memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

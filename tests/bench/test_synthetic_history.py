@@ -1,7 +1,5 @@
 """Tests that a node's store can read the job history that the benchmarks generate."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Real nodes and real Celery processes, for tests that use Celery's blocking API."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

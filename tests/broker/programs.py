@@ -7,8 +7,6 @@ of each task, how often it ran, and which tasks were announced as revoked. Every
 fault. Redis may then lose or repeat work itself, so Quorate may also match Redis without the fault.
 """
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

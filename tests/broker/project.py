@@ -1,7 +1,5 @@
 """A Celery application. BROKER and BACKEND hold its URLs, and FOLDER its files."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """A TCP relay that can stall, as a network does: connections stay open, and no byte passes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Celery's scheduler against a real node. The tests set the time, so they count runs exactly."""
 
-from __future__ import annotations
-
 import runpy
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Where Quorate's own scheduling would differ from what Celery programs expect."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator

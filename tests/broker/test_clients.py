@@ -1,7 +1,5 @@
 """URLs, errors, tenants and the result backend."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

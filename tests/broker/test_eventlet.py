@@ -1,7 +1,5 @@
 """What a Celery worker needs from the blocking client after eventlet has patched its process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

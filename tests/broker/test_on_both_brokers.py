@@ -1,7 +1,5 @@
 """The same assertions on Quorate and, in the nightly run, on Redis."""
 
-from __future__ import annotations
-
 import gc
 import signal
 from collections.abc import Iterator

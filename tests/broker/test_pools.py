@@ -1,7 +1,5 @@
 """Celery's features on each kind of pool, and the jobs that they leave."""
 
-from __future__ import annotations
-
 import math
 import os
 import uuid

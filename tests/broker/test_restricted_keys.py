@@ -1,7 +1,5 @@
 """Workers and beat with API keys that were made with `--queues`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Generated Celery programs give the same ledger on Redis and on Quorate."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

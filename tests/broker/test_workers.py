@@ -1,7 +1,5 @@
 """What becomes of tasks when workers, beat processes and leaders stop or are killed."""
 
-from __future__ import annotations
-
 import signal
 from itertools import pairwise
 from pathlib import Path

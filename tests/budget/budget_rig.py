@@ -5,8 +5,6 @@ moves the clock by a few milliseconds, however long it really takes. A timer can
 one round but not into all of them, and a test takes the cheapest of several rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

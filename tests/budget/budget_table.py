@@ -6,8 +6,6 @@ workload is one batch of 1,000 no-op jobs of 100 bytes, on three nodes with one 
 process (`budget_rig`), with Python 3.11. `test_python_calls` limits the work of a single job.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

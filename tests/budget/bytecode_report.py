@@ -4,8 +4,6 @@ Run `python -m tests.budget.bytecode_report` before and after a change, with the
 counts have no limits, because fewer instructions are not always faster: C code is not counted.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from pathlib import Path

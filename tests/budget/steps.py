@@ -5,8 +5,6 @@ Unlike time, the count is the same on a busy machine, as long as the counted cod
 loop's own code is not counted, because the number of its iterations depends on timing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import sys

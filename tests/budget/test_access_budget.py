@@ -1,7 +1,5 @@
 """Tests how much API keys, idempotency keys and declared options add to a submission's cost."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Tests that idle nodes and workers import no optional modules, which cost memory and time."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

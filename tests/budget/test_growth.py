@@ -1,7 +1,5 @@
 """Tests that an operation takes about the same instructions with ten times as many objects."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

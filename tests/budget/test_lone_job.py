@@ -1,7 +1,5 @@
 """Tests the budgets of a single job: Raft runs, fsyncs and frames."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares the Python calls of one job in each role with the counts that are recorded."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

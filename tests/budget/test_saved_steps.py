@@ -1,7 +1,5 @@
 """Tests that concurrent durable functions share frames and log entries when they save steps."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests a worker's cost for ordinary jobs, which come four at a time with arguments and results."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

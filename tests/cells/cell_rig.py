@@ -1,7 +1,5 @@
 """Cells for tests: real nodes in this process, with TLS, API keys and encryption keys."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable

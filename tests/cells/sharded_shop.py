@@ -1,7 +1,5 @@
 """An application that is sharded by customer, and a rig that runs it on several cells."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence

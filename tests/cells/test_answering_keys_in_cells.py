@@ -1,7 +1,5 @@
 """A key that may answer questions reaches every cell, and is refused while one cannot store it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -9,8 +9,6 @@ While tenants are placed, get keys, lose keys and submit jobs, the simulation ch
 * all copies are equal soon after the faults end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Cells of real nodes: routing, keys, isolation, outages and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """The dashboard lists all cells, and shows the cell that the user chooses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

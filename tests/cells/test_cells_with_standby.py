@@ -1,7 +1,5 @@
 """A cell that has a standby region: splits, switchovers and failovers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

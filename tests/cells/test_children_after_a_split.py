@@ -1,7 +1,5 @@
 """A split moves an encrypted tenant, but not the children that its jobs have in common queues."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands and clients whose work concerns more than one cell."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import io

@@ -1,7 +1,5 @@
 """The recipe of a deploy, for an application whose work is spread over several cells."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import sys

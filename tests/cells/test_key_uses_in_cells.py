@@ -1,7 +1,5 @@
 """Each cell stores the uses of API keys and knows the revoked ones, and `home` lists all uses."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

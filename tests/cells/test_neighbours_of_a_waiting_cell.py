@@ -1,7 +1,5 @@
 """A cell that waits after a restore does not hold up the workers and clients of other cells."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

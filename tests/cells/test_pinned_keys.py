@@ -1,7 +1,5 @@
 """An API key that ends with `@cell` takes the fast path, and gets the plain path's answers."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any

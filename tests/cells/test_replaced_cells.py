@@ -1,7 +1,5 @@
 """An address is no identity: cells that are emptied, restored elsewhere or failed over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

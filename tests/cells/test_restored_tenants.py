@@ -1,7 +1,5 @@
 """What becomes of a tenant's settings and work when a cell goes back to a backup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

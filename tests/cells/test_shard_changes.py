@@ -1,7 +1,5 @@
 """Adopting shards, adding cells, deploying and restoring name the stored work that they affect."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

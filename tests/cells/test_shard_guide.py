@@ -1,7 +1,5 @@
 """Follows both paths of docs/run/shards.md, with the page's code and commands."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A declared limit on the shard key holds in every cell, and one on a sharded task is refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

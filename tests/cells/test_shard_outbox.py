@@ -1,7 +1,5 @@
 """A relay submits each row of the outbox once, in the cell in which its job lives."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Iterator

@@ -6,8 +6,6 @@ back. Its callers repeat the requests that find a cell unavailable, and its effe
 A second program changes the shard map while jobs with unique keys arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
@@ -142,7 +140,7 @@ async def repeated(call: Callable[[], Awaitable[Any]]) -> Any:
         while True:
             try:
                 return await call()
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(1)
             except BatchRefused as error:
                 if all(isinstance(each, Conflict) for each in error.errors.values()):

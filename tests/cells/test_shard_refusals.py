@@ -1,7 +1,5 @@
 """Whatever would cross a shard is refused with its remedy, with any number of cells."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

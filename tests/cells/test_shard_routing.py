@@ -1,7 +1,5 @@
 """Every way to create a job of a sharded application reaches the cell in which the job lives."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 `chaos.live.splits` has the scenarios under load, and `tests/conformance` covers every resource.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A restored cell waits until its pauses and secrets agree, and a silent cell is a problem."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable

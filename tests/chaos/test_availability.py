@@ -1,7 +1,5 @@
 """Tests the availability measurement: outages, job outcomes, the table, the plot and the load."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

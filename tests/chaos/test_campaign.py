@@ -1,7 +1,5 @@
 """Tests `--scenario all`: the order of slices, resuming from the log, and the overall verdict."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

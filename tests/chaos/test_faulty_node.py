@@ -1,7 +1,5 @@
 """Tests the disk and clock faults of faulty_node.py, and the injection of bit flips."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests that the full-disk fault fills the disk although other processes write to it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

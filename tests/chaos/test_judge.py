@@ -1,7 +1,5 @@
 """Tests that each rule of the judge finds its planted violation, and none in a valid history."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a table load that is killed and restarted copies every row exactly once."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests the linearizability checker against brute force, and its reports of violations."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from itertools import permutations
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that the register model of the live fault tests detects lost writes and stale reads."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests that the scenarios of chaos.live.flows count correctly when no process is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The scenarios of a standby region with real processes. Each takes about a minute."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests that the scenario files are valid, and use only faults that their clusters support."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The scenarios of splits with real processes. Each takes one to four minutes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests that each mutant of the live scenarios breaks the guarantee that it claims to break."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

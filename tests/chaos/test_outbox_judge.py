@@ -1,7 +1,5 @@
 """Tests that the outbox judge finds each kind of violation in altered evidence."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the option `--first-port` of the scenarios with real processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.live import processes

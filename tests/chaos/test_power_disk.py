@@ -1,7 +1,5 @@
 """Tests the power-loss model and the recorder: which disk contents can survive, and which not."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that the fork server leaves no process behind."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that the power-loss judge uses the responses up to the loss's position in the log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

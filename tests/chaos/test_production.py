@@ -1,7 +1,5 @@
 """Runs the scenarios of the production rig, and tests its checks."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

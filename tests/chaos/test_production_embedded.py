@@ -1,7 +1,5 @@
 """Runs the production rig with nodes that are embedded in gunicorn."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Tests the proxies between nodes, with echo servers in place of nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that each rule for restores finds its planted violation, and none in a valid restore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

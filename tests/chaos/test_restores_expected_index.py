@@ -1,7 +1,5 @@
 """Tests the judge's expected restore points against the real restore command, on small logs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

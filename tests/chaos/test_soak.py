@@ -1,7 +1,5 @@
 """Tests that a soak's verdict finds planted leaks, and ignores noise and restarts."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests the model of versioned registers, and the shapes of network partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a simulated year leaks and loses nothing, and that growth would be detected."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests how the clock guard follows, refuses and accepts jumps of the wall clock."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -5,8 +5,6 @@ node took from a majority is off by at most one bound. The small steps that the 
 itself add at most one more, whatever the other clocks do.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

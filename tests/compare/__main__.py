@@ -1,7 +1,5 @@
 """Runs the same programs on the last release and on the checkout, and prints each difference."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the two sides of a comparison at the same time, and collects their facts."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

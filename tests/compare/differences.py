@@ -1,7 +1,5 @@
 """Finds the differences between two sides, and the reasons in `intended_differences.toml`."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

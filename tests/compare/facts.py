@@ -1,16 +1,12 @@
 """Turns the ledger and the jobs of a case into facts that do not depend on chance."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import groupby
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from quorate import JobView
+lazy from quorate import JobView
 
 # A text must be equal on both sides. A number comes from `Stage.measure`.
 Facts = dict[str, str | float]

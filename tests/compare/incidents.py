@@ -4,8 +4,6 @@ The task calls `provider` or `blocking_provider` where it would use another serv
 reads the settings `version`, which a deploy raises to 2, and `token`, which a restart changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -4,8 +4,6 @@ The caller and each worker run their own copy of the program's module, with thei
 They share only the working directory, which holds the ledger of side effects.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator

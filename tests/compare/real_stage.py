@@ -3,8 +3,6 @@
 The machine's load must not change a fact. So a scenario waits for an effect, never for a duration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

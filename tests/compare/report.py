@@ -1,7 +1,5 @@
 """Prints the result of a comparison, and decides whether it has passed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 

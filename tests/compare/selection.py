@@ -3,8 +3,6 @@
 A pattern may have wildcards in each of these parts, and may leave out the last parts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path

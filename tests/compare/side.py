@@ -4,8 +4,6 @@ The arguments are the folder for the results, and patterns of cases. Each case r
 process, and leaves `facts.json` and `log` in a folder with its name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

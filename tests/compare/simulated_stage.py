@@ -4,8 +4,6 @@
 which must exist in the last release too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

@@ -1,7 +1,5 @@
 """`Stage`, through which a scenario starts workers, runs commands and waits."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

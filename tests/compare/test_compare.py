@@ -1,7 +1,5 @@
 """Tests the comparison itself, and runs a sample of its cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from uuid import uuid4
 

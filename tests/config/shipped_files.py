@@ -3,8 +3,6 @@
 Each function takes the texts that `quorate cluster keygen` has written, by the names of the files.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

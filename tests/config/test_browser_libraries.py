@@ -1,7 +1,5 @@
 """The lock file pins the content of the browser libraries, and works with any npm mirror."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The name `quorate` on PyPI belongs to another project, so no file may fetch it."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the bundled Grafana dashboard queries only metrics that a node exports."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

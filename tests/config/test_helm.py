@@ -3,8 +3,6 @@
 Most checks that need an installed release are in `chaos.live.kubernetes.helm`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The shipped files follow the manual. The expected values are read from the manual itself."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks a node's metrics and the bundled alert rules with Prometheus's `promtool`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The release workflow publishes only what the owner has enabled, under the right version."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

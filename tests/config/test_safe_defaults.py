@@ -4,8 +4,6 @@ Strangers get nothing, workers run no built-in task that nobody has named and ha
 a cluster is founded only when all its nodes have answered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that the systemd, Compose and Kubernetes files are valid and allow enough time to stop."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

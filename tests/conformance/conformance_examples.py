@@ -4,8 +4,6 @@ A route without an entry in `EXAMPLES` gets its body from `route_bodies`, or els
 that its schema allows. The resource that its path names is created first: see `_subject_of`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The cluster under test: real nodes in this process, with tenants, and clients that hold keys."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable

@@ -5,8 +5,6 @@ the OpenAPI document. It returns the faults that it finds, so that one test can 
 another can plant one and require that it is found. An exemption is an entry with a written reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds marked plain text in the files of a node."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import zlib

@@ -4,8 +4,6 @@ The unit of time is one executed line of Python, which is the same on a busy mac
 not see time spent inside one call of C code, such as a regular expression that backtracks.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import tracemalloc

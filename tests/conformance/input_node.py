@@ -5,8 +5,6 @@ submissions is included. The node cannot open a connection or resolve a name, wh
 request gives it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Mapping

@@ -1,7 +1,5 @@
 """Sends every variant of every site (place in a request) of a route, and reports the faults."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

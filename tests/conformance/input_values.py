@@ -4,8 +4,6 @@ A *site* is one place in a request: a field, an item, a path part, a query param
 *variant* is one value for a site. Each request of the sweep is valid except at one site.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

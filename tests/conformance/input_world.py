@@ -6,8 +6,6 @@ A new route needs nothing here if its smallest request is accepted. Otherwise th
 asks for an example in EXAMPLES, a thing in PATH_PARTS, or an exemption with a reason.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import urlsafe_b64encode
 from typing import Any

@@ -1,7 +1,5 @@
 """Every resource type declares a kind for its bytes, and the node's account finds those bytes."""
 
-from __future__ import annotations
-
 import pytest
 from conformance_examples import dead_job, use_everything
 from conformance_site import ENCRYPTED, Site

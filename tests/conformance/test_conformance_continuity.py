@@ -5,8 +5,6 @@ Each kind of work begins, waits while the cluster is disturbed, and then has to 
 that leads afterwards. Together the kinds must have rows in every replicated table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -11,8 +11,6 @@ schema. After each accepted write, the reads and lists of the resource must stil
     input_node.py    the node and its client
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """The tenant of a resource decides the namespace of its keys, whoever sends the request."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The runs of a scheduled workflow stay in their tenant, however they were started or repaired."""
 
-from __future__ import annotations
-
 import pytest
 from conformance_examples import routes, taken
 from conformance_site import ENCRYPTED, WAYS, Caller, Site

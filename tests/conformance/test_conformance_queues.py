@@ -1,7 +1,5 @@
 """A key that is limited to some queues cannot cause work in others, directly or indirectly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

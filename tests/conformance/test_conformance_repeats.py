@@ -1,7 +1,5 @@
 """A POST that is repeated with its idempotency key has its effect once."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -4,8 +4,6 @@ A distinct marker is put into every field of every request that takes text. A fi
 found has to be named in `PLAIN`, as it is in docs/reference/access.md.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

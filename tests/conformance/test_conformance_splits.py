@@ -3,8 +3,6 @@
 `test_conformance_continuity` checks that work in progress finishes after a split.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

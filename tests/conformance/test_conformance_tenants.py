@@ -1,7 +1,5 @@
 """A tenant that fills a table takes nothing from another, and a deleted tenant leaves nothing."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs real Raft nodes in one process over loopback, with a simple state machine to compare."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

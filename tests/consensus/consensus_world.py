@@ -1,7 +1,5 @@
 """One real Raft `RaftCore` with a scripted network, disk and clock."""
 
-from __future__ import annotations
-
 from collections import deque
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ It runs the product's own steps in the product's order, without network, threads
 records what the node has reported as durable.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Helpers for network tests: meshes without a Raft core, and valid and invalid certificates."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

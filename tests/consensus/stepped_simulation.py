@@ -5,8 +5,6 @@ message waits in its pipe, a write waits at its disk, and a node stands still un
 it. A node has a letter, and a pair such as "ab" is the direction from a to b.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Iterable

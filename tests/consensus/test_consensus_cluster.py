@@ -1,7 +1,5 @@
 """Tests commits, failovers, restarts, crashes and refusals on real Raft nodes over loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

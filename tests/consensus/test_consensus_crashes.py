@@ -4,8 +4,6 @@ Whichever unsynced writes survive, the node must recover every vote and entry th
 acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from random import Random

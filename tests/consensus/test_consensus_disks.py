@@ -4,8 +4,6 @@ The in-memory disk loses all unsynced data. Each defect has its own scenario her
 `test_consensus_crashes.py` tests a crash at every storage operation.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

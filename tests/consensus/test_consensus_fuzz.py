@@ -1,7 +1,5 @@
 """Fuzzes the frame decoder and the handshake with bytes, and a Raft core with messages."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 import sys

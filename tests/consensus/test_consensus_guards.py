@@ -5,8 +5,6 @@ sequence runs again with the guard switched off and must go wrong. That shows th
 notice the loss of the guard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -5,8 +5,6 @@ that it triggers the defect. Codes such as A1 refer to
 cluster/consensus/pysyncobj_safety_guards.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ These tests measure no time. They check that no step waits for a timer, repeats 
 follower, or grows without a bound.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

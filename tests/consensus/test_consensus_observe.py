@@ -1,7 +1,5 @@
 """Tests what a Raft node reports about its disk, incoming snapshots, timer and members."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that followers and restarts work when old log entries are spilled to scratch files."""
 
-from __future__ import annotations
-
 import random
 import threading
 from pathlib import Path

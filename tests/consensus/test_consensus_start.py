@@ -1,7 +1,5 @@
 """Tests that a node that cannot start gives a one-line reason and leaves its disk unchanged."""
 
-from __future__ import annotations
-
 import os
 import socket
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Together with the interleavings of whole clusters, this covers all GUARDS, as test_tidy checks.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that a Raft node's timer fires rarely while the node is idle, and never too late."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast

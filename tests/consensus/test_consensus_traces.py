@@ -4,8 +4,6 @@ Each runs on real cores, over links that deliver in the order that the scenario 
 the paper is entry i + 1 here, because the first real entry has index 2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

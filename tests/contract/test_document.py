@@ -1,7 +1,5 @@
 """Tests a node with valid and invalid requests that Schemathesis generates from /openapi.json."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The OpenAPI document describes the values that workers of durable functions exchange."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import json
 

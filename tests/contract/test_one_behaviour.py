@@ -4,8 +4,6 @@ Each scenario prepares its case over HTTP, and then acts through one interface. 
 request whose wrong result would be easy to miss.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable

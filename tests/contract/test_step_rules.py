@@ -1,7 +1,5 @@
 """The OpenAPI document and the node agree on which handlers and teardowns are valid."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

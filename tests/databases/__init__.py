@@ -7,15 +7,12 @@ All tests of a process share a server. A test that kills or restarts one starts 
 `with PostgreSQL() as server:` of `chaos.live.databases`, after `skip_without(PostgreSQL)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from chaos.live.databases import Database, DatabaseServer
+lazy from chaos.live.databases import Database, DatabaseServer
 
 
 def skip_without(kind: type[DatabaseServer]) -> None:

@@ -1,7 +1,5 @@
 """Tests that the database servers of other tests start empty and keep commits after kill -9."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.live.databases import SERVERS, Database

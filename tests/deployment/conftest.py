@@ -1,7 +1,5 @@
 """The folder of a test that runs containers."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

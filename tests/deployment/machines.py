@@ -1,7 +1,5 @@
 """Network namespaces without a way out, a private Podman, and the shell of an operator."""
 
-from __future__ import annotations
-
 import os
 import resource
 import secrets

@@ -1,7 +1,5 @@
 """Reads the code blocks of the manual, so that a test types what a reader would type."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from textwrap import dedent

@@ -3,8 +3,6 @@
 They share this machine's kernel, its read-only /usr, and one folder for backups.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ No registry is within reach, so stand-ins have the names of two images: Debian w
 for `python:3.15-slim`, and the same with Debian's Prometheus. Grafana is not started.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

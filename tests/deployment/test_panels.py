@@ -1,7 +1,5 @@
 """Runs every query of the Grafana dashboard on a real Prometheus, against a known workload."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

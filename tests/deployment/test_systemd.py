@@ -1,7 +1,5 @@
 """Types the manual's commands on three hosts with a real systemd. A ledger checks the jobs."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Finds the anchors of a Markdown page."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from pathlib import Path

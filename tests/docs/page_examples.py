@@ -16,8 +16,6 @@ To keep an example from running, write `<!-- not run: the reason -->` on the lin
     python tests/docs/page_examples.py docs/use/tasks.md     # prints what is wrong with that page
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import builtins
@@ -139,7 +137,7 @@ def resolve(node: ast.expr, names: dict[str, Any]) -> Any:
 def unknown_keywords(call: ast.Call, function: Any) -> list[str]:
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     if any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
         return []

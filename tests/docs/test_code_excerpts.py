@@ -7,8 +7,6 @@ its lines must occur in that function, in the same order. Indentation does not c
 the page does not quote may change freely.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

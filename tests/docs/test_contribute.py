@@ -1,7 +1,5 @@
 """Tests that the files and lines in the recipe of `contribute.md` add a working resource type."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

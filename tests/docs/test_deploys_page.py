@@ -1,7 +1,5 @@
 """Follows docs/use/deploys.md: the plan prints what the page says, and the rollback works."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

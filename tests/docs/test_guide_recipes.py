@@ -4,8 +4,6 @@
 framework. These tests run them, in virtual time or on the test kit.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import inspect

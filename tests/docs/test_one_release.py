@@ -1,7 +1,5 @@
 """Tests that the manual describes only this release: no mode, no old level, no earlier version."""
 
-from __future__ import annotations
-
 import re
 import runpy
 

@@ -1,7 +1,5 @@
 """The outbox guide's recipe waits for a job that the relay has not submitted yet."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

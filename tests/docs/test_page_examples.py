@@ -1,7 +1,5 @@
 """The Python examples of the manual are correct. `page_examples.py` describes the checks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

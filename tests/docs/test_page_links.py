@@ -1,7 +1,5 @@
 """Tests that every relative link in the manual points to an existing file and heading."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

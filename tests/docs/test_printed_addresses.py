@@ -1,7 +1,5 @@
 """The pages and sections that messages and alert rules name exist, also for the last release."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the checked-in Python reference is current and complete."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

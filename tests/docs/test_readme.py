@@ -1,7 +1,5 @@
 """Runs the README's four ways to use Quorate, as they are written there."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -5,8 +5,6 @@ no source of Quorate, and its interpreter can import only the wheel. No upgrade 
 `tests/releases/expected_failures.toml` lists the programs that need one.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

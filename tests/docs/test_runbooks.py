@@ -1,7 +1,5 @@
 """Tests that the manual's commands, settings, log lines, problem codes and metrics exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Tests that the site builds without a broken link or anchor, and has a complete reference."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

@@ -1,7 +1,5 @@
 """The examples in docs/move/temporal.md run against a real node and do what the page says."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

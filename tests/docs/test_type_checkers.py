@@ -1,7 +1,5 @@
 """Tests that pyright and mypy accept the code that the manual teaches, and flag mistakes in it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ A `text` block lists lines that the commands before it must print. A comment `<!
 stands for something that a reader does by hand, such as pressing Ctrl-C or waiting for a moment.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

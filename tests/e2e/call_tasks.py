@@ -1,7 +1,5 @@
 """Durable functions that call other tasks, for the end-to-end tests."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorate import Context, EndedJob, NonRetryable, Scheduler

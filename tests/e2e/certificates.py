@@ -1,7 +1,5 @@
 """Creates a certificate authority and its certificates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from quorate.cli import main

@@ -1,7 +1,5 @@
 """Runs commands and nodes as programs, and returns their output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

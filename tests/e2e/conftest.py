@@ -4,8 +4,6 @@ A test must pass if any process stalls for two seconds at any point. The section
 processes" of docs/understand/contribute.md lists the rules.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from asyncio.subprocess import PIPE

@@ -1,7 +1,5 @@
 """Runs `quorate drill` in the test's process, so that its nodes and workers can be forks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """Workflows for tests of real processes; a worker runs them with `tests.e2e.flows:app`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

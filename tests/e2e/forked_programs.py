@@ -12,8 +12,6 @@ a program imports, or a variable that it reads during its imports.
 Forks of `node.py` skip the long wait for their first election; `quick_elections.py` explains how.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """An application whose task writes a file. With REPORT=/dev/full, the disk is full."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

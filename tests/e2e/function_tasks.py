@@ -1,7 +1,5 @@
 """Durable functions for the end-to-end tests. Each execution of a step is recorded in a file."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorate import Context, Scheduler, current

@@ -1,7 +1,5 @@
 """Checks that the job history of a real node is complete."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

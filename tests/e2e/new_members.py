@@ -1,7 +1,5 @@
 """Prepares a node that joins a running cluster."""
 
-from __future__ import annotations
-
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from tests.e2e.conftest import FLAGS
 

@@ -1,7 +1,5 @@
 """An application whose tasks call an HTTP service."""
 
-from __future__ import annotations
-
 import aiohttp
 
 from quorate import Context, Scheduler

@@ -1,7 +1,5 @@
 """A nightly pipeline whose jobs report the time that they were given."""
 
-from __future__ import annotations
-
 from datetime import date
 
 from quorate import Context, Scheduler, SyncContext

@@ -4,8 +4,6 @@ Its standard input is a socket. A request carries a command line and the open fi
 process, and the response is the id of that process.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

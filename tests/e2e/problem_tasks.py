@@ -1,7 +1,5 @@
 """An application whose tasks can freeze and crash their worker. With SLIM=1, it lacks billing."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

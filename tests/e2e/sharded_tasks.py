@@ -1,7 +1,5 @@
 """A shop that is sharded by customer. Each effect is a line in the file that LEDGER names."""
 
-from __future__ import annotations
-
 import os
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Django site of the examples on PostgreSQL, with connections that stay open between jobs."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tasks of the end-to-end tests; executions are written to a file, one line each."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for tests that put a TCP proxy in front of a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

@@ -1,7 +1,5 @@
 """Tests that a revoked API key is refused by every node of a real cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

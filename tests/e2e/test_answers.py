@@ -1,7 +1,5 @@
 """Tests that a question survives the death of the leader and of the worker that waits for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.live.processes import LocalCluster

@@ -3,8 +3,6 @@
 The judges are outside the cluster: the page, the provider's ledger and the service's database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Tests backups of a running cluster, and their restore into a new cluster of real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

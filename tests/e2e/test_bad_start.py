@@ -1,7 +1,5 @@
 """Tests that a node that cannot start says why, without a traceback, and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests a worker that can reach the cluster only through a proxy to one node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """A node whose log nobody reads must not hang for good."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

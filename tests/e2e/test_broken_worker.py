@@ -1,7 +1,5 @@
 """One worker of four has a full disk, on real processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

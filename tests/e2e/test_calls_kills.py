@@ -1,7 +1,5 @@
 """Tests that each `ctx.call` creates one job and is undone once, while workers and leaders die."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 

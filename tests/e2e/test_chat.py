@@ -1,7 +1,5 @@
 """Tests that a job's live output reaches every reader once, although the leader is killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

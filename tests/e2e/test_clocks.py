@@ -1,7 +1,5 @@
 """Tests that wrong clocks on a real cluster make nothing fire early and do not stop the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping

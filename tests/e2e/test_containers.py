@@ -1,8 +1,6 @@
 """Tests jobs in real containers. They need Docker or Podman at DOCKER_HOST, and an image with
 Python there: QUORATE_TEST_IMAGE, or else python:3.15-slim."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

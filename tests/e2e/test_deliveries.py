@@ -1,7 +1,5 @@
 """Tests that each incoming webhook and event starts its jobs once, while leaders are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json
@@ -64,7 +62,7 @@ async def test_each_webhook_and_event_starts_its_jobs_once(cluster: LocalCluster
                     ) as answer:
                         assert answer.status == 200 or answer.status >= 500, await answer.text()
                         oks += answer.status == 200
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     await asyncio.sleep(0.02)
 
         async def sender() -> None:

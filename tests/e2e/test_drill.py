@@ -1,7 +1,5 @@
 """Tests `quorate drill` against a node, with real workers that the drill kills."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -5,8 +5,6 @@ backup with the archived log that follows it, and the node's API responses about
 `tests/stored_data` checks the data of every release in virtual time.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

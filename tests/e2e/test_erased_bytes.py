@@ -1,8 +1,6 @@
 """Marks every kind of value for two people, erases one while a node is down, and searches the bytes
 of three nodes and a standby."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -4,8 +4,6 @@ It combines TLS, API keys, tenants, encryption, limits, workflows, large outputs
 balancer that hides the nodes, a leader that dies and a node that joins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tests that the demo and the sidecar example run as the README shows."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

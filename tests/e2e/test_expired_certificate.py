@@ -1,7 +1,5 @@
 """The https certificate of the leader expires, while Raft keeps working."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address

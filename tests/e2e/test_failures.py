@@ -1,7 +1,5 @@
 """Tests that kill -9 and SIGSTOP lose no acknowledged job and complete no job twice."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import Counter

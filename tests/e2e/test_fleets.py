@@ -1,7 +1,5 @@
 """Tests that workers and clients keep working after all nodes are replaced and the leader dies."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

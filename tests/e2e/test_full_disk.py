@@ -1,7 +1,5 @@
 """Tests a cluster of real processes on a file system that fills up and then has space again."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

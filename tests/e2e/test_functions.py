@@ -1,7 +1,5 @@
 """Tests that durable functions resume after crashes, and repeat only the interrupted steps."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter, defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """SIGHUP reloads a node's settings, except under `nohup` and from a closed terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,8 +1,6 @@
 """Tests that finished jobs and their results survive the death of all nodes, and that a new or
 damaged node fetches them from its peers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

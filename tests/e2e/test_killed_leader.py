@@ -1,7 +1,5 @@
 """The scenario of `make test`: three nodes and a worker run jobs through a killed leader."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

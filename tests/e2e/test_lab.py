@@ -1,7 +1,5 @@
 """Tests the scheduler lab's exercises on one node with two workers, through the plain routes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests the lab's requests as its students type them into a shell, with curl and jq."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

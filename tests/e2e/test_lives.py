@@ -1,7 +1,5 @@
 """Tests that incarnations restored from one backup on the same machines fence each other off."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

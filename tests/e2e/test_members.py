@@ -1,7 +1,5 @@
 """Tests adding, removing and replacing members of a real cluster under load."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, free_ports

@@ -1,7 +1,5 @@
 """Tests that submissions through followers are neither lost nor repeated when nodes are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import AsyncExitStack

@@ -3,8 +3,6 @@
 A majority has then forgotten writes that it acknowledged, and only one node still has them.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

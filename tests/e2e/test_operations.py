@@ -1,7 +1,5 @@
 """Tests the graceful shutdown of nodes, under load and all at once, and the debug bundle."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests that outbox jobs commit with their orders while applications and relays are killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

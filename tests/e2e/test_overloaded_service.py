@@ -1,7 +1,5 @@
 """Real workers call a real service that answers 429, under an adaptive limit or a breaker."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.error import HTTPError
 

@@ -1,7 +1,5 @@
 """Tests the backfill of a declared pipeline on a real cluster whose leader is killed."""
 
-from __future__ import annotations
-
 from datetime import date
 
 import pytest

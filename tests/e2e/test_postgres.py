@@ -1,7 +1,5 @@
 """Tests that a PostgreSQL restart fails no task that uses Django's ORM, and leaks no connection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests a few simulated power losses. For long runs, use `python -m chaos.live.power`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that finished jobs and a backup survive a power loss right after the backup."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

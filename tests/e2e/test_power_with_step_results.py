@@ -1,7 +1,5 @@
 """Large step results outlive a loss of power, although their scratch files are never synced."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each problem, caused on real processes, is listed within a minute and ends with its cause."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

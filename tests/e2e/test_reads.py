@@ -1,7 +1,5 @@
 """Tests read consistency on followers, on a paused or cut-off leader, and without a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

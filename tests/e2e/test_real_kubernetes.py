@@ -7,8 +7,6 @@
 The cluster needs an image with Python: QUORATE_TEST_IMAGE, or else python:3.15-slim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """All nodes of a cluster are replaced, one right after the other: no finished job gets lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

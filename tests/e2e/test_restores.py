@@ -1,7 +1,5 @@
 """Runs a short round of `python -m chaos.live.restores`. Long runs belong to the nightly tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs a few seconds of `python -m chaos.live`. Long scenarios belong to the nightly tests."""
 
-from __future__ import annotations
-
 from math import inf
 from pathlib import Path
 

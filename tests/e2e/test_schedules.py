@@ -1,7 +1,5 @@
 """Schedules on a real cluster, through HTTP, Python and the command line, with a leader killed."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

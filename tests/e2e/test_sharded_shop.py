@@ -1,7 +1,5 @@
 """A sharded shop on cells of three nodes, with TLS, API keys, an outbox and mailboxes."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections import Counter, defaultdict

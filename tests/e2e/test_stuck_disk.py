@@ -1,7 +1,5 @@
 """Tests a leader whose disk hangs in the write of a single job, for which the event loop waits."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

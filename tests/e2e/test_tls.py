@@ -1,7 +1,5 @@
 """Tests real nodes that authenticate each other only with certificates from `quorate tls`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that repeated leadership transfers under load leave no submission lost or in doubt."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """examples/typescript compiles against generated types, and runs through a killed leader."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from asyncio.subprocess import PIPE

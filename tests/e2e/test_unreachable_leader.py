@@ -1,7 +1,5 @@
 """Tests that no job repeats when the proxy in front of the leader's API fails."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests upgrades from the real earlier releases: node by node, and with all nodes stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Workflows on real processes, while leaders and workers are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -3,8 +3,6 @@
 As a program, it submits orders until the file `stop` exists, and records each acknowledged one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

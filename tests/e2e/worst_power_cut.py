@@ -1,7 +1,5 @@
 """Chooses the worst outcome of a simulated power cut."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """A Flask service with an embedded node, for `gunicorn -k gevent`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from typing import Any

@@ -1,7 +1,5 @@
 """A primary region and its standby, made of embedded nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

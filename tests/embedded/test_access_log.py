@@ -1,7 +1,5 @@
 """Who did what, on real nodes. The oracle of the access log is a real nginx in front of them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Access control on real nodes whose applied state lacks keys that the cluster has."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The cluster secret changes node by node, and nothing that depends on it stops working."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import permutations

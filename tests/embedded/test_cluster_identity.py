@@ -1,7 +1,5 @@
 """Clients and workers whose addresses lead to two clusters, or to a node that was emptied."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Tests, on three nodes, that a replica never serves a state which the others do not have."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

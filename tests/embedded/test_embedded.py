@@ -1,7 +1,5 @@
 """Tests that `quorate.embedded` starts and stops a node, a client and a worker together."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests a node inside another program, which outlives the node and learns why the node stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

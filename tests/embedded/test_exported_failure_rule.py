@@ -1,7 +1,5 @@
 """The copy of a lost workflow keeps the failure rule with which the workflow was stored."""
 
-from __future__ import annotations
-
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.feature_level_support import OLDEST_SERVED_LEVEL
 from cluster.machine.imports.commands import Origin, StoredWorkflow

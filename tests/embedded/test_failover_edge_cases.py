@@ -1,7 +1,5 @@
 """Failovers of an idle cluster, and during a switchover."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import Mock, patch

@@ -1,7 +1,5 @@
 """Tests the feature level at which a new cluster starts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests `follow_members=False`, for programs that cannot reach the members' own addresses."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Tests that the forked children of a service keep nothing of its embedded node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """One embedded node gets two more, in the right way and in the wrong ways."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests a node that is embedded in FastAPI and Django services, as in the examples."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """The uses of API keys reach the leader from every node, with the address of the client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

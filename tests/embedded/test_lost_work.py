@@ -1,7 +1,5 @@
 """`quorate cluster lost` with real nodes and workers in one process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests when a leader blames its workers, with a proxy in front of each node's API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,8 +1,6 @@
 """Tests that a node that other machines can reach serves nobody without an API key. The nodes
 listen on loopback, and advertise a public name, as they do behind a proxy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

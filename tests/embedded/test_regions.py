@@ -3,8 +3,6 @@
 `chaos/live/regions` has the same with processes, TLS and delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """`quorate cluster reload` has every member read its configuration again."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator

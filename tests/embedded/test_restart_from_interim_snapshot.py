@@ -1,7 +1,5 @@
 """Tests that a node loses nothing when an interim snapshot shortens its replay."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

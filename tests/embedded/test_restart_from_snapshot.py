@@ -1,7 +1,5 @@
 """Tests what a node still knows after a restart that replays no log."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests, on three nodes, that a living but sick node is reported and does not lead."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

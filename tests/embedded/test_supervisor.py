@@ -1,7 +1,5 @@
 """Tests the supervisor of an embedded node: retries, health, https and fallback addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,8 +1,6 @@
 """Builds finished jobs for the history's tests: as rows that readers get, and as the records that
 the state machine hands to the history."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cluster.history import FinishedJob, History

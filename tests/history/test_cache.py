@@ -1,7 +1,5 @@
 """Tests that the limit of the chunk cache really limits its memory."""
 
-from __future__ import annotations
-
 import gc
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """Tests that the history's column encodings round-trip, stay compact and detect damage."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

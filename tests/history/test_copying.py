@@ -1,7 +1,5 @@
 """Tests that copying a history chunk by chunk copies every job once, even during merges."""
 
-from __future__ import annotations
-
 import gzip
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """Tests that erased jobs leave the history's file, and that nothing writes them again."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that erasing a deleted tenant removes its jobs from the history, and no other jobs."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that nodes fetch missing history from peers completely, once, and never in damaged form."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests the arithmetic on gaps, which are the ranges of the log that a history lacks."""
 
-from __future__ import annotations
-
 from cluster.history.sqlite_store import WriteProgress
 from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import (

@@ -1,7 +1,5 @@
 """The job index gives the same answers as a scan, and spares the chunks without a match."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import closing

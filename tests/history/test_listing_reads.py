@@ -1,7 +1,5 @@
 """Tests that a listing reads each chunk once, even if a band's chunks do not fit in the cache."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from history_rig import ended, job

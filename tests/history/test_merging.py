@@ -1,7 +1,5 @@
 """Tests that merging small chunks loses, duplicates or changes no row, even under faults."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests that the history keeps the step journals of finished functions for some days."""
 
-from __future__ import annotations
-
 import errno
 import tempfile
 import tracemalloc

@@ -1,7 +1,5 @@
 """Tests that the history replaces its file if the file is truncated while the node runs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Retention by queue and outcome, the disk budget, and pruning on a disk that is really full."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

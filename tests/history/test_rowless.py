@@ -1,7 +1,5 @@
 """Tests that jobs that finish in slices, without rows, are written exactly like jobs with rows."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

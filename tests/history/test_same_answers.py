@@ -1,7 +1,5 @@
 """Tests that queries give the same results however jobs are spread over the buffer and chunks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import product
 from pathlib import Path

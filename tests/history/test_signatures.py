@@ -1,7 +1,5 @@
 """Tests that a search reads the chunks with matching jobs, and few others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the costs of jobs add up to the same total by task, by queue and by tenant."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

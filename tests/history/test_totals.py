@@ -1,7 +1,5 @@
 """Tests that the hourly and daily totals match the finished jobs, whatever happens to chunks."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from unittest.mock import Mock

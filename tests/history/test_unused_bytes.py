@@ -1,7 +1,5 @@
 """The wiper leaves no byte of a deleted row, and changes no other row. SQLite is the judge."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs ESLint and `tsc --checkJs` on every JavaScript file that `unchecked.txt` does not list."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

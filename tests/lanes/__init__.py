@@ -15,8 +15,6 @@ real socket, and never waits for the real clock, so the machine's load cannot ch
 * `nightly_parts` lists and runs the parts of `make nightly`.
 """
 
-from __future__ import annotations
-
 import pytest
 
 

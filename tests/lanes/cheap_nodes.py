@@ -4,8 +4,6 @@ Thousands of tests build a node and send it a few requests. Without these patche
 connections to a new history file would take much of their time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sqlite3

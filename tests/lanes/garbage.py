@@ -3,8 +3,6 @@
 `pyproject.toml` loads this plugin, so that it also covers the imports of `tests/conftest.py`.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Generator, Iterator
 

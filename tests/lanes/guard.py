@@ -1,7 +1,5 @@
 """Fails a hermetic test that starts a process, uses a real socket or waits for the real clock."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing.process
 import os

@@ -9,8 +9,6 @@
 A part that takes longer than 30 minutes is stopped and fails. Give it more shards.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """The pytest hooks that apply the rules of its lane to each test."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import defaultdict
@@ -70,7 +68,7 @@ def _thin_matrices(items: list[pytest.Item]) -> None:
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
     """Starts the guard before any fixture, so that it also sees those of a module or a session."""
     if not is_real(item):
         item.stash[GUARD] = Guard()

@@ -4,8 +4,6 @@ FOLDER holds the files that `pytest --results` wrote. The exit code is 0 only if
 every failed test pass. The output then ends with those tests and their first failures.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A pytest plugin that writes the results of a run to a file, for `repeats` and `nightly_parts`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

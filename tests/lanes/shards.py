@@ -1,7 +1,5 @@
 """A pytest plugin that runs only a share of the selected tests: `--shard=2/4`."""
 
-from __future__ import annotations
-
 import pytest
 
 

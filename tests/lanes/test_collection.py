@@ -1,7 +1,5 @@
 """Tests which tests a selection leaves out, and which files are then not even imported."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

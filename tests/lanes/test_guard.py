@@ -1,7 +1,5 @@
 """Tests that the guard fails exactly the unmarked tests that are not hermetic."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests the list of nightly parts, and the table of their results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

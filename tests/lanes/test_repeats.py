@@ -1,7 +1,5 @@
 """Tests which failures CI repeats, and when it passes afterwards."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests what an async test gets by default."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

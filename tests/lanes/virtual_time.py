@@ -6,8 +6,6 @@ history without threads, and their snapshots without a child process. Neither no
 workers have a watchdog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import errno

@@ -1,7 +1,5 @@
 """A sample of each command, and its recorded encoding."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

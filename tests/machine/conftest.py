@@ -1,7 +1,5 @@
 """`pytest tests/machine --rewrite` rewrites the scenarios' expected output. Review the diff."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.machine.apply import Strictness

@@ -1,7 +1,5 @@
 """A state machine to which a test sends events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from machine_replicas import dump

@@ -1,7 +1,5 @@
 """Snippets (named texts): the example of a new resource type for `test_new_resource_type`."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_9

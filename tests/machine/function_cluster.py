@@ -1,7 +1,5 @@
 """A state machine with one durable function, which a test advances."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.machine import commands as c

@@ -1,7 +1,5 @@
 """Reads the golden log of each feature level."""
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Iterator

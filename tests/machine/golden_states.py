@@ -7,8 +7,6 @@ out empty tables and fields with their default, so appending either does not cha
 `NAME.states` has one line for each run of the log `NAME.bin`.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

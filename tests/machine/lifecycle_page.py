@@ -3,8 +3,6 @@
 PYTHONPATH=. python tests/machine/lifecycle_page.py
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cluster.machine.jobs.lifecycle import LIFECYCLE, REASON, STATUS

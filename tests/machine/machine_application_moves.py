@@ -1,7 +1,5 @@
 """Random commands about named applications; see `machine_moves`."""
 
-from __future__ import annotations
-
 from machine_schedule_moves import OVERLAPS, PLAIN
 from machine_values import Move, later, pick, spec_of
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Generates random commands in which durable functions call other jobs."""
 
-from __future__ import annotations
-
 from machine_values import Move, later, spec_of
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A failover between two copies of a state, each of which goes on with random commands."""
 
-from __future__ import annotations
-
 from random import Random
 
 from machine_moves import KINDS, batch_of

@@ -1,7 +1,5 @@
 """Generates random commands for durable functions, their questions and their mailboxes."""
 
-from __future__ import annotations
-
 from machine_values import Move, later, pick, spec_of
 from msgspec.structs import replace
 

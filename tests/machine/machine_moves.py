@@ -4,8 +4,6 @@ The integers are interpreted against the state: an id is picked among the existi
 attempt number is usually the current one. Some picks are invalid on purpose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Builds replicas that must agree: a live one, one from the log and one from snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Random commands about schedules, backfills and calendars; see `machine_moves`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from machine_values import NUMBER_MAX, QUEUES, Move, later, pick, spec_of

@@ -1,7 +1,5 @@
 """The verbs of scenarios about schedules, backfills and calendars."""
 
-from __future__ import annotations
-
 from machine_story import Args, Story, show_event, verb
 
 from cluster.machine import calendars as machine_calendars

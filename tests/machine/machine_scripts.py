@@ -1,7 +1,5 @@
 """Hypothesis strategies and settings for random scripts of commands."""
 
-from __future__ import annotations
-
 import os
 
 from hypothesis import HealthCheck, settings

@@ -5,8 +5,6 @@ small function marked `@verb`. Its output is compared, or written by `pytest --r
 or after every step, the invariants are checked and the state must survive a snapshot unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import groupby

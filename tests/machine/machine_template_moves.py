@@ -1,7 +1,5 @@
 """Generates random commands for templates, and for moving jobs to another template version."""
 
-from __future__ import annotations
-
 from machine_values import QUEUES, Move, pick
 
 from cluster.machine import commands as c

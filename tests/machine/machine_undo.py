@@ -1,7 +1,5 @@
 """Helpers for tests that apply bulk actions to the state machine and undo them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from machine_replicas import dump

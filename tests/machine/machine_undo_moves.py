@@ -1,7 +1,5 @@
 """Generates random bulk actions and their undos."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from machine_values import Move, pick

@@ -3,8 +3,6 @@
 An id is picked among the existing ids. Some picks are invalid on purpose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

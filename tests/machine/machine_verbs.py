@@ -1,7 +1,5 @@
 """The verbs of scenarios: one small function each."""
 
-from __future__ import annotations
-
 import msgspec
 from machine_story import Args, Story, verb
 

@@ -1,7 +1,5 @@
 """Generates random commands for workflows and events. See `machine_moves`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from machine_values import Move, pick, spec_of

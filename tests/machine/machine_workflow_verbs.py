@@ -1,7 +1,5 @@
 """The verbs of scenarios about workflows and locks."""
 
-from __future__ import annotations
-
 from machine_story import Args, Story, verb
 
 from cluster.machine.commands import CompleteJobs, RegisterWorker

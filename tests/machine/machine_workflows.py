@@ -1,7 +1,5 @@
 """Builds and runs workflows on a bare state machine."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

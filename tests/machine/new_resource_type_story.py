@@ -1,7 +1,5 @@
 """The checks that `test_new_resource_type` runs in a copy of the code with the added type."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Random workflow graphs, and random moves on them."""
 
-from __future__ import annotations
-
 import random
 
 from machine_workflows import random_plans, tell

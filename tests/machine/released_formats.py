@@ -9,8 +9,6 @@ A field has the level that `ResourceType.later` gives it, or else the lowest lev
 table that can contain it. Releases up to level 13 declared no levels for the fields of rows.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """The last run of a golden log. It has the commands that random moves rarely or never produce, such
 as repairs with the leader's decisions. A command may be refused only in `Run.refuse`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from machine_replicas import book

@@ -1,7 +1,5 @@
 """Reads and builds the records of a snapshot."""
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

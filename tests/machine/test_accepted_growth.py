@@ -1,7 +1,5 @@
 """Tests that large values which a full node cannot refuse leave its memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests API keys and tenants in the state machine, which always keeps a permanent admin key."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from machine_replicas import dump

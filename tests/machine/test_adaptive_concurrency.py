@@ -1,7 +1,5 @@
 """Tests the rules of adaptive concurrency limits on the bare state machine."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

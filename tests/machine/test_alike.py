@@ -1,7 +1,5 @@
 """Tests that the bulk fast paths for cancelling and restoring jobs match the plain path."""
 
-from __future__ import annotations
-
 from itertools import chain
 from random import Random
 from typing import Any

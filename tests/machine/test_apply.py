@@ -1,7 +1,5 @@
 """Tests that `apply` is total, and its edge cases: bugs, lack of memory, leaks and stale rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests large reports of attempts, a job's history of attempts, and reclaiming lost attempts."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

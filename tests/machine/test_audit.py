@@ -1,7 +1,5 @@
 """Tests the audit trail: a hash chain of who changed what, which is the same on every node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that a machine with blocks behaves exactly like one without them."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that an open circuit breaker allows one probe job at a time, and is never evicted."""
 
-from __future__ import annotations
-
 import os
 import random
 

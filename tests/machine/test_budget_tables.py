@@ -1,7 +1,5 @@
 """Tests budgets on the bare state machine, and the calendar periods that the leader gives it."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A check-in is excused only if the cluster was down at its due time, on every replica."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests postponed jobs, and the checkpoints that an attempt saves for the next one."""
 
-from __future__ import annotations
-
 import pytest
 from machine_replicas import dump
 

@@ -1,7 +1,5 @@
 """Tests which entries the decoder refuses, and that one bad command does not spoil its batch."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from machine_replicas import book

@@ -1,7 +1,5 @@
 """Tests that a backlog takes little more memory when it fails or expires than when it waits."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that completing jobs in bulk has the same results as completing them one by one."""
 
-from __future__ import annotations
-
 import pytest
 from machine_replicas import dump
 

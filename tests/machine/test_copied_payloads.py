@@ -1,7 +1,5 @@
 """Tests that a log entry which copies one value many times holds only a few copies in memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The cached lookup of a declared key limit equals the complete one, and is seldom repeated."""
 
-from __future__ import annotations
-
 import random
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """The counters of declared limits stay exact through random histories and snapshots."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

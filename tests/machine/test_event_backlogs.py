@@ -1,7 +1,5 @@
 """Tests that an event reaches every function that is entitled to it, or its sender is refused."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

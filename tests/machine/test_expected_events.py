@@ -1,7 +1,5 @@
 """How long an event outlasts its ttl for the workflows that were running when it was sent."""
 
-from __future__ import annotations
-
 import pytest
 from event_cluster import DAY_MS, Cluster
 

@@ -1,7 +1,5 @@
 """A replica without fast paths agrees with the others, so the setting may differ between nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from cProfile import Profile
 from pstats import Stats

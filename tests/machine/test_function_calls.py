@@ -1,7 +1,5 @@
 """Tests calls from durable functions: each creates one job, is journaled and can be undone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

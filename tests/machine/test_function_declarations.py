@@ -1,7 +1,5 @@
 """Tests which jobs are resumed for their cancellation, also beside workers of earlier releases."""
 
-from __future__ import annotations
-
 import pytest
 from function_cluster import Cluster
 

@@ -3,8 +3,6 @@
 For a longer search, run `FUNCTION_LIVES=2000 pytest ...`.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections import defaultdict

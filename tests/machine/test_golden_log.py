@@ -3,8 +3,6 @@
 Do not fix a failure here by regenerating the files. Add a command, or a field with a default.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

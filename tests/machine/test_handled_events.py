@@ -1,7 +1,5 @@
 """Tests that events which rules have handled make room, and that no other event does."""
 
-from __future__ import annotations
-
 import pytest
 from event_cluster import DAY_MS, Cluster
 

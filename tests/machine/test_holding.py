@@ -1,7 +1,5 @@
 """Tests that a cancelled job keeps its locks, limits and resources until its attempt ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.machine import commands as c

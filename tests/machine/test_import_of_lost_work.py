@@ -1,7 +1,5 @@
 """The import of whatever random commands have created in a log that a failover discarded."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """The import of the events and the answers to questions that a failover discarded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

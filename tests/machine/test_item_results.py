@@ -1,7 +1,5 @@
 """The results that a workflow keeps, through failures, repairs, snapshots and spilling."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 The test values are generated from the fields, so a new field is covered automatically.
 """
 
-from __future__ import annotations
-
 import typing
 from typing import Any, get_args, get_origin
 

@@ -1,7 +1,5 @@
 """Tests which code release a job requires, over the course of its attempts."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.machine import commands as c

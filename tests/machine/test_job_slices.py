@@ -1,8 +1,6 @@
 """Tests slices, which store jobs that started together as columns until one of them is accessed.
 The reference is a machine that gives every job a row at once."""
 
-from __future__ import annotations
-
 import os
 import random
 from copy import copy

@@ -1,7 +1,5 @@
 """Tests that limit keys lead to the same state whether they are sent as columns or as sets."""
 
-from __future__ import annotations
-
 import pytest
 from machine_replicas import book, dump
 

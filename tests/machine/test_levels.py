@@ -1,7 +1,5 @@
 """Tests that every command and field has a feature level, and is refused below that level."""
 
-from __future__ import annotations
-
 import types
 from typing import Any, Literal, get_args
 

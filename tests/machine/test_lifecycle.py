@@ -1,7 +1,5 @@
 """Tests the table of a job's state transitions, and that the manual shows the current table."""
 
-from __future__ import annotations
-
 import lifecycle_page
 
 from cluster.machine.jobs import lifecycle

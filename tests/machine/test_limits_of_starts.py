@@ -1,7 +1,5 @@
 """Tests that no limit is ever exceeded. For a longer search, set `LIMIT_SEEDS=5000`."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter, defaultdict

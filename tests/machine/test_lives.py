@@ -1,7 +1,5 @@
 """Tests that a restored cluster reuses no id, attempt, version or token of another incarnation."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a job that is blocked for another reason does not hold up a lock's wait queue."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

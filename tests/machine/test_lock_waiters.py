@@ -1,7 +1,5 @@
 """Tests who holds a lock, and for how long."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.machine import commands as c

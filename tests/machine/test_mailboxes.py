@@ -1,7 +1,5 @@
 """How long the state machine keeps a mailbox, and from which feature level on."""
 
-from __future__ import annotations
-
 import pytest
 from machine_undo import begun, tell
 

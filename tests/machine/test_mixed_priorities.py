@@ -1,7 +1,5 @@
 """Tests that a group with mixed priorities creates the same jobs as one group for each priority."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests in a copy of the code that a new resource type takes only one module and one line."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

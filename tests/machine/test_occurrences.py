@@ -1,8 +1,6 @@
 """Tests a schedule's `accounted_ms`. Every occurrence up to that time was launched or recorded,
 none of them is reported again, and none before the next occurrence is lost."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine import invariants

@@ -1,7 +1,5 @@
 """Tests paging through `PaginatedDict` by comparison with a fully sorted list."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that packed keys behave like plain ones, in a fraction of the memory."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from itertools import chain

@@ -1,8 +1,6 @@
 """Tests `PagedJobMap`, which splits job rows over small dicts so that no resize stalls the event
 loop."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

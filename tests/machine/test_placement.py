@@ -1,7 +1,5 @@
 """Tests that the jobs on a worker never use more of a resource than the worker offers."""
 
-from __future__ import annotations
-
 import os
 import random
 

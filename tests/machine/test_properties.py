@@ -1,7 +1,5 @@
 """Property tests of the state machine. For a longer search, set `MACHINE_EXAMPLES=20000`."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

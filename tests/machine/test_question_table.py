@@ -1,7 +1,5 @@
 """Tests the table of questions that functions ask people. A question lives as long as its wait."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from machine_replicas import dump

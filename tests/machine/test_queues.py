@@ -1,7 +1,5 @@
 """Tests that the state machine refuses to assign the jobs of a paused queue or task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from machine_replicas import book, dump

@@ -1,7 +1,5 @@
 """Tests how a schedule keeps its recent events."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from cluster.machine.schedules.recent_history import record_event

@@ -1,7 +1,5 @@
 """Tests which steps a durable function keeps when it is retried, and what is left when it ends."""
 
-from __future__ import annotations
-
 import pytest
 from function_cluster import Cluster
 from machine_replicas import dump

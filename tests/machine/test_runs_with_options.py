@@ -1,7 +1,5 @@
 """Runs of jobs with options give the results, state and history of the plain path."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs the state machine's scenarios in `scenarios/*.txt`."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 from typing import get_args

@@ -1,7 +1,5 @@
 """Tests that a schedule's callbacks are created once, in the log entry that ends the run."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from machine_replicas import dump

@@ -1,7 +1,5 @@
 """The leader's selection of steps has the same effects as a command without a decision."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

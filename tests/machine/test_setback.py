@@ -1,7 +1,5 @@
 """Tests how jobs, keys and schedules are corrected when time ran ahead and is set back."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

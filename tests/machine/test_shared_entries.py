@@ -1,7 +1,5 @@
 """Any sequence of commands gives the same reads whether the commands share a log entry or not."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that snapshots load from any chunking, reject damage and keep their records small."""
 
-from __future__ import annotations
-
 import functools
 import random
 

@@ -1,7 +1,5 @@
 """Tests that each attempt is charged once for its time on a priced worker, however it ends."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

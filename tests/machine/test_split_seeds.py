@@ -6,8 +6,6 @@ operator cancels. The reference is a twin of the state that is never split: toge
 must hold exactly its work, and must end the same jobs in the same way as time passes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Tests that a new job option changes nothing for the jobs that do not use it."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

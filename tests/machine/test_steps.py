@@ -1,7 +1,5 @@
 """Tests that long work on the state machine yields to the event loop and gives the same result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

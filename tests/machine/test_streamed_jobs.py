@@ -1,7 +1,5 @@
 """The bounded record of streaming attempts never calls a streaming attempt silent."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.machine import commands as c

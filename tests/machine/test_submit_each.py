@@ -1,7 +1,5 @@
 """A `SubmitEach` does what separate commands for its requests do."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A run may start between the leader's decision to give it another graph, and that command."""
 
-from __future__ import annotations
-
 import pytest
 from machine_workflows import tell
 

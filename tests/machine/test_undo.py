@@ -1,7 +1,5 @@
 """Tests that undoing a bulk action restores each job, or reports the job as not restored."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from itertools import chain

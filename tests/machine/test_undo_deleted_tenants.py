@@ -1,7 +1,5 @@
 """An undo brings back nothing of a deleted tenant, whoever owns the entry."""
 
-from __future__ import annotations
-
 import pytest
 from machine_replicas import dump
 from machine_undo import begun, opened, tell, undo_all

@@ -1,7 +1,5 @@
 """Tests that undo returns a job to its workflow or function, and withdraws its follow-up jobs."""
 
-from __future__ import annotations
-
 import pytest
 from machine_undo import begun, opened, tell, undo_all
 

@@ -1,7 +1,5 @@
 """Tests how far a job's priority propagates to the jobs that it depends on."""
 
-from __future__ import annotations
-
 import pytest
 from machine_replicas import book
 

@@ -1,7 +1,5 @@
 """Tests that views match a naive computation, and that they do not alias mutable state."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

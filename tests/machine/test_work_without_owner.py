@@ -4,8 +4,6 @@ Each test runs on both sides of the level, and with a raise after the work was s
 at level 17 are those of release 0.7.0, and its logs depend on them.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

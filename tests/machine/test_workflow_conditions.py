@@ -1,7 +1,5 @@
 """Tests of workflow edges with conditions on a step's output, and of workflow timeouts."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

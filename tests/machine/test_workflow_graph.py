@@ -1,8 +1,6 @@
 """Tests that evaluating only the successors of a finished step gives the same state as evaluating
 the whole workflow again."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a map step reads its items lazily, and creates the same jobs as at older levels."""
 
-from __future__ import annotations
-
 import gc
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """Tests that random DAGs with random failures end and compensate as the reference model says."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Clearing and marking steps at random moments keeps a workflow consistent and lets it finish."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

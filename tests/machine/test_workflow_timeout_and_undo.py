@@ -1,7 +1,5 @@
 """A workflow's timeout lets a begun step that has an undo finish, and then undoes it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests that workflows from before feature level 9 behave alike on all nodes after the upgrade,
 including nodes that were restored from a snapshot."""
 
-from __future__ import annotations
-
 from machine_replicas import book, dump
 from machine_workflows import tell
 

@@ -1,7 +1,5 @@
 """Tests of cancelling, retrying, compensating and pruning workflows."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the counts and indexes of workers as they register, change, drain and leave."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine import commands as c

@@ -4,8 +4,6 @@ Steps have the format of the API, so nested workflows appear as users write them
 state machine represents them.
 """
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A mail server that behaves as RFC 5321 has it, errors and delays included."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from base64 import b64decode
@@ -56,7 +54,7 @@ class MailServer:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             await self._converse(reader, writer)
-        except (ConnectionError, asyncio.IncompleteReadError, ssl.SSLError):
+        except ConnectionError, asyncio.IncompleteReadError, ssl.SSLError:
             pass
         finally:
             writer.close()

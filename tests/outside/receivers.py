@@ -1,7 +1,5 @@
 """Receivers of messages that behave as documented: PagerDuty, and any webhook."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Fixtures for the tests of log replay."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Reads the content of an exported incident."""
 
-from __future__ import annotations
-
 import re
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The log of a small cluster in which people do things, beside a backup of its beginning."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

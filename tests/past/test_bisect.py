@@ -1,7 +1,5 @@
 """Who began a trouble, found in a kept log or in the data folder of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Troubles in the words of operators."""
 
-from __future__ import annotations
-
 import pytest
 from past_rig import START_MS, submitted
 

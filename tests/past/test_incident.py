@@ -1,7 +1,5 @@
 """An incident as a file: it shows the trouble, and nothing that is nobody's business."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One word in every place where people can put text: an incident has it nowhere."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tarfile

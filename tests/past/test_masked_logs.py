@@ -1,7 +1,5 @@
 """A masked log does the same as the one that it comes from, whatever commands are in it."""
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """How far the log has been looked through."""
 
-from __future__ import annotations
-
 import io
 import sys
 

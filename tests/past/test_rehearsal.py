@@ -1,7 +1,5 @@
 """Whether this release goes on as a cluster did, by its log and the digests of its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

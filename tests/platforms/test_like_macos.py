@@ -1,7 +1,5 @@
 """Runs a node and a worker without the functions and files that only Linux has."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that overload stages rise and fall one at a time, and do not oscillate."""
 
-from __future__ import annotations
-
 import random
 
 from cluster.policy.load_shedding import STAGE_ENTER_S, STAGE_EXIT_S, LoadShedder

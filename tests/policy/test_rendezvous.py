@@ -1,7 +1,5 @@
 """Tests that rendezvous hashing spreads keys evenly and moves few keys when workers change."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

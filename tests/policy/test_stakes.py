@@ -1,7 +1,5 @@
 """Tests which jobs prefer preemptible workers, and how long a job lets others overtake it."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

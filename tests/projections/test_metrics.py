@@ -1,7 +1,5 @@
 """Tests of the histograms and gauges that a node derives from effects and from its state."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cluster.machine.effects import Finished, new_effects

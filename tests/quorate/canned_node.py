@@ -3,8 +3,6 @@
 Use it for responses that a real node gives only after a rare fault or in another release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping

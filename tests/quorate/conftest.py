@@ -1,7 +1,5 @@
 """Fixtures that provide nodes for clients and workers, and workers that stop with their test."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

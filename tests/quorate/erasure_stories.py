@@ -1,7 +1,5 @@
 """What the tests of erasures in a simulated cluster share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from observed_nodes import ObservedCluster

@@ -1,7 +1,5 @@
 """Reads everything that a node has written to a folder, for tests that search for leaked data."""
 
-from __future__ import annotations
-
 import io
 import sqlite3
 import tarfile

@@ -5,8 +5,6 @@ They are not .pyi files, because pyright ignores those in a package that has a s
 python tests/quorate/make_sync_types.py        # after changing the API of `Client` or `Context`
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 from collections.abc import Iterator, Mapping

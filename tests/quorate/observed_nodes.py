@@ -5,8 +5,6 @@ sockets. Use it unless the test needs signals or processes, or runs the command 
 serves those, on a real socket if the test is marked as real.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

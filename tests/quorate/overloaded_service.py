@@ -1,7 +1,5 @@
 """A stand-in for a service that answers 429 to calls beyond its capacity."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from email.message import Message

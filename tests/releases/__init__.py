@@ -3,8 +3,6 @@
 Today's code reads the data that any release stored. It runs the programs of the last release only.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Runs tests of the last release, and compares their failures with `expected_failures.toml`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory

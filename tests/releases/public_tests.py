@@ -12,8 +12,6 @@ The unit is a top-level statement of a module. A statement is internal if it
 Internal statements are blanked, so a module still imports after the internals have changed.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """No feature is clearly slower than in the last release. This test needs the machine to itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

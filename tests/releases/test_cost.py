@@ -1,7 +1,5 @@
 """A job costs no more than in the last release. These tests need the machine to themselves."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """The SDK and API tests of the last release pass against today's wheel, if they use only public
 names. `expected_failures.toml` explains the exceptions."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

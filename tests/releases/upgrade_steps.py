@@ -4,8 +4,6 @@ Their workers turn on the built-in tasks. Otherwise each test of those tasks wou
 and would wait for its timeout.
 """
 
-from __future__ import annotations
-
 import os
 
 from quorate import Worker

@@ -1,7 +1,5 @@
 """Runs one case on a library's real worker, with a Redis of its own."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

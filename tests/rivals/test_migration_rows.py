@@ -7,8 +7,6 @@ Quorate's side takes its options from the row's last cell. The other side is the
 worker, which runs an application from `apps`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 This program runs in the environment that has the libraries. Its argument is the folder of the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import inspect

@@ -4,8 +4,6 @@ A sample is a function whose first parameter is the path of an empty folder. Its
 the files that it leaves in that folder and in the working directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

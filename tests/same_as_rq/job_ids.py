@@ -3,8 +3,6 @@
 This program runs in the environment that has RQ. It writes what has run to report.json.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

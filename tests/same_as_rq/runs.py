@@ -1,7 +1,5 @@
 """Runs a module of samples in one of four ways, and collects the results and side effects."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -4,8 +4,6 @@ The HTTP and gRPC servers append each request to a file in the sample's folder, 
 count as side effects.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Reads the files that a sample has left."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

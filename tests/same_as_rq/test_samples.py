@@ -7,8 +7,6 @@ The libraries are installed only in build/rq, where the workers and callers run.
 reads the names of the samples from their source.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests the consensus configuration that is derived from a node's settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.machine.feature_level_support import LevelSupport

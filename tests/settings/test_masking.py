@@ -1,7 +1,5 @@
 """Tests that credentials in URLs are masked everywhere, while the rest of a URL stays readable."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

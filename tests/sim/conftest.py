@@ -1,7 +1,5 @@
 """Disables the integrations that other tests may have set up, for every simulation test."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

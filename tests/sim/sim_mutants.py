@@ -3,8 +3,6 @@
 They show that the simulation detects such bugs. They are monkeypatches, not product code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulates batched jobs while leaders and workers die. `--world batches` runs more seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.sim.world import run_seed

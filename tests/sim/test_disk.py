@@ -1,7 +1,5 @@
 """Tests the simulated disk: what a power loss may, must and must not preserve."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from random import Random

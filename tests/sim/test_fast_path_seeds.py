@@ -1,7 +1,5 @@
 """Runs seeds with fast paths on and off, as `python -m chaos.sim` does for every seed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

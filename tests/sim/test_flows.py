@@ -1,7 +1,5 @@
 """Simulates workflows, dependent jobs and locks under faults. `--world flows` runs more seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.sim.world import run_seed

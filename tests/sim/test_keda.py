@@ -1,7 +1,5 @@
 """Tests how fast `config/kubernetes/keda.yaml` scales pods up and down."""
 
-from __future__ import annotations
-
 import asyncio
 
 from chaos.sim.keda import SYNC_S, Keda

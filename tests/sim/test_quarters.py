@@ -1,7 +1,5 @@
 """Runs simulated quarters of three dependent pipelines, and checks that they find planted bugs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the simulation's view of a node's durable log, which trusts only synced bytes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from chaos.sim.disk import MemoryStorage

@@ -4,8 +4,6 @@ cluster/consensus/pysyncobj_safety_guards.py lists all guards. This file covers 
 with guards whose absence shows within a seed or two.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.sim.mutations import SHAPES, hunt

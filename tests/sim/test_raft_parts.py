@@ -1,7 +1,5 @@
 """Tests the Raft simulation's event loop, network and register model."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from random import Random

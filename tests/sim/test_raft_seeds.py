@@ -1,7 +1,5 @@
 """Simulates Raft under faults. `SEEDS=1000 pytest tests/sim` runs more seeds."""
 
-from __future__ import annotations
-
 import os
 from unittest.mock import create_autospec
 

@@ -1,7 +1,5 @@
 """Failovers of cells, with emptied disks and two recoveries: see `chaos/sim/splits/failover.py`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

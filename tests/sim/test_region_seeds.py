@@ -1,7 +1,5 @@
 """Simulates a cluster in two regions. `python -m chaos.sim --world regions` runs more seeds."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

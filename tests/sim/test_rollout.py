@@ -1,8 +1,6 @@
 """Tests that, in a cluster of two releases, no node receives data that it cannot read, and that the
 simulation would detect it. For more seeds: `python -m chaos.sim --world rollout --seeds 200`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

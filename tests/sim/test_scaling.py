@@ -1,7 +1,5 @@
 """Tests that pools grow in time and shrink safely. All but the shortest scenario are nightly."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.sim.scaling import SCENARIOS, play

@@ -1,7 +1,5 @@
 """Scrubs of three voters and a standby, with real Raft and real files in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Simulates a whole cluster under faults. `SEEDS=1000 pytest tests/sim` runs more seeds."""
 
-from __future__ import annotations
-
 import gc
 import os
 

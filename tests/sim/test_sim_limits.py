@@ -1,7 +1,5 @@
 """Simulates limits while leaders die between acquire and release. `--world limits` runs more."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.sim.world import run_seed

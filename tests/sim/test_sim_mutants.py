@@ -1,7 +1,5 @@
 """Tests that the simulation detects each planted bug of sim_mutants.py."""
 
-from __future__ import annotations
-
 import warnings
 
 import pytest

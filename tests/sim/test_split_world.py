@@ -1,7 +1,5 @@
 """Splits of real nodes under faults. `python -m chaos.sim --world splits` runs many more."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

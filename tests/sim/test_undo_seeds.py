@@ -1,7 +1,5 @@
 """Simulates undoing bulk cancellations while leaders die. `--world undo` runs more seeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from chaos.sim.world import run_seed

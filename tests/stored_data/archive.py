@@ -1,7 +1,5 @@
 """Unpacks an archive, starts today's nodes on it in virtual time, and compares their answers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

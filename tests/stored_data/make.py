@@ -14,8 +14,6 @@ An archive has one folder for each way in which the nodes ended, `stopped` (SIGT
 To add a release, add a line to `ARCHIVES`, and give `programs/shop.py` its new kinds of work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -3,8 +3,6 @@
 `programs/by_hand.py` says which rules the journal depends on.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that three nodes open the folders and backups of each release, and continue their work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from functools import partial

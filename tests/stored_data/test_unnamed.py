@@ -1,7 +1,5 @@
 """Tests the stored work of a `Scheduler()` without a name, which 0.7.0 wrote, under a name."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The fixture that starts each real store."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Loads, sensors and backups against real servers: patterns, connections and SSH host keys."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

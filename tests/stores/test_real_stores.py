@@ -3,8 +3,6 @@
 `make nightly PARTS=stores` installs the servers and the libraries, and runs this folder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

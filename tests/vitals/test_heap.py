@@ -1,7 +1,5 @@
 """Tests, in a subprocess, that threads share one malloc heap and so can reuse freed memory."""
 
-from __future__ import annotations
-
 import platform
 import subprocess
 import sys

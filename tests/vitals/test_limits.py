@@ -1,7 +1,5 @@
 """Tests memory and file limits: where they come from, and that each threshold is logged once."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Tests the event loop watchdog: which stalls it reports or ignores, and when it gives up."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

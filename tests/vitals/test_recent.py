@@ -1,7 +1,5 @@
 """Tests the buffer of recent log lines, and the stack dumps of tasks and threads."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """The built-in task `command`, sensors, secrets and follow-up jobs."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The same workloads on Celery. Each has the feature's name and the sizes of Quorate's workload."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

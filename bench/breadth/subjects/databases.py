@@ -1,7 +1,5 @@
 """Submissions in a transaction, and table loads. The size is the number of jobs or rows."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tempfile

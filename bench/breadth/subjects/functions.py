@@ -1,7 +1,5 @@
 """Durable functions. The size is the number of steps, calls or waits in one function."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

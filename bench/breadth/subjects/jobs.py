@@ -1,7 +1,5 @@
 """Jobs and their options. A single job is submitted after the result of the one before it."""
 
-from __future__ import annotations
-
 import json
 
 from bench.breadth.application import app, double, doubles, length

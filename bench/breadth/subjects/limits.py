@@ -1,7 +1,5 @@
 """Limits, budgets, fair queues and locks. The size is the number of jobs in one submission."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

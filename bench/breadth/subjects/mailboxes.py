@@ -1,7 +1,5 @@
 """Messages to a durable function. The size is the length of a message."""
 
-from __future__ import annotations
-
 import json
 
 from bench.breadth.application import app

@@ -1,7 +1,5 @@
 """What operators do: list, search, cancel, replay and erase. The size is a number of jobs."""
 
-from __future__ import annotations
-
 from bench.breadth.application import app, double
 from bench.breadth.interfaces import Cli, Http, Sdk
 from bench.breadth.subjects.jobs import expect_doubles

@@ -1,7 +1,5 @@
 """Workers that run their tasks in a pool of processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

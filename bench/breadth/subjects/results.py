@@ -1,7 +1,5 @@
 """Reading all results of a batch. The cost includes submitting and running the jobs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from bench.breadth.application import app, double, doubles

@@ -1,7 +1,5 @@
 """Partial results. The size is the number of pieces that a job sends."""
 
-from __future__ import annotations
-
 from bench.breadth.application import app
 from bench.breadth.interfaces import Http, Sdk
 from bench.breadth.workload import SDK, Interface, Run, Setup, expect, workload

@@ -1,7 +1,5 @@
 """Whole tests with the test kit, and the start of a program. Other subjects run under `eager`."""
 
-from __future__ import annotations
-
 from bench.breadth import children
 from bench.breadth.interfaces import Sdk
 from bench.breadth.programs.one_task import add, app

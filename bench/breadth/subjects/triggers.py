@@ -1,7 +1,5 @@
 """Work that an event, a webhook, a schedule or a template starts."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import json

@@ -1,7 +1,5 @@
 """Arguments and results that are lists of dicts, dataclasses or pydantic models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

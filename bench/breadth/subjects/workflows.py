@@ -1,7 +1,5 @@
 """Chains, groups and declared workflows. The size is the number of tasks or items."""
 
-from __future__ import annotations
-
 from bench.breadth.application import app, double
 from bench.breadth.interfaces import Cli, Http, Sdk
 from bench.breadth.workload import SDK_AND_KIT, Interface, Run, Setup, expect, workload

@@ -1,7 +1,5 @@
 """The tasks and jobs of the client and the worker, which resemble those of `bench.peers`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -4,20 +4,15 @@ The callers share one thread. When a caller is about to wait for its response, t
 inside that wait. The last caller waits for the conductor, and then all read their responses.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import select
 import socket
 from contextvars import Context
-from typing import TYPE_CHECKING
 
 from bench.cost.roles.application import job_json, make_app, submit
 from bench.raw_requests import submission
-
-if TYPE_CHECKING:
-    from bench.cost.process import Control
+lazy from bench.cost.process import Control
 
 
 class Callers:

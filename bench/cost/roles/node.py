@@ -1,13 +1,11 @@
 """A leader or a follower. In lockstep, the event loop also does the work of the node's threads."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bench.cost.lockstep import SLOW_TIMER_S, LoopRole
 from chaos.sim.without_threads import LoopHistory
@@ -16,9 +14,7 @@ from cluster.consensus import io_interfaces
 from cluster.consensus.log.disk_writer_thread import DiskThread
 from cluster.main import GIL_SWITCH_INTERVAL_S, _collect_and_freeze
 from cluster.vitals.event_loop_watchdog import LoopWatchdog
-
-if TYPE_CHECKING:
-    from bench.cost.process import Control
+lazy from bench.cost.process import Control
 
 POLL_S = 0.05
 

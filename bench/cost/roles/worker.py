@@ -1,11 +1,9 @@
 """A worker for `def` tasks. It also sends the operator's requests."""
 
-from __future__ import annotations
-
 import gc
 import threading
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bench.cost.lockstep import LoopRole
 from bench.cost.roles.application import make_app
@@ -15,9 +13,7 @@ from quorate.executors import base as executors
 from quorate.utils.minimal_thread_pool import ThreadPool
 from quorate.worker import Worker
 from quorate.worker.watchdog import Watchdog
-
-if TYPE_CHECKING:
-    from bench.cost.process import Control
+lazy from bench.cost.process import Control
 
 SLOTS = 64
 

@@ -4,8 +4,6 @@ Redis and Quorate are also the result backend. With RabbitMQ, results return as 
 `PEERS_BACKEND=rpc://` gives Quorate that workload too.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """ChasquiMQ on Redis 8. Its engine, written in Rust, calls the Python task."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """DBOS on PostgreSQL. DBOS is a library: the functions run in the process that starts them."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 

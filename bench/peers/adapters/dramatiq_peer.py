@@ -1,7 +1,5 @@
 """Dramatiq on Redis or RabbitMQ. As by default, it keeps no results, except for round trips."""
 
-from __future__ import annotations
-
 import dramatiq
 import kit
 

@@ -1,7 +1,5 @@
 """Huey on Redis. It takes a job off the queue before it runs the job."""
 
-from __future__ import annotations
-
 import kit
 from huey import RedisHuey
 

@@ -5,8 +5,6 @@ harness on stdin. Both sides write the same records for every peer, so one clock
 judge all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import mmap

@@ -1,7 +1,5 @@
 """NATS JetStream: a work queue with three replicas. The subject names the task."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
@@ -31,7 +29,7 @@ async def create(stream: JetStreamContext) -> None:
         while True:
             try:
                 await stream.add_stream(config)
-            except (ServiceUnavailableError, nats.errors.TimeoutError):
+            except ServiceUnavailableError, nats.errors.TimeoutError:
                 await asyncio.sleep(0.1)
             else:
                 return

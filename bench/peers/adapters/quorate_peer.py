@@ -1,7 +1,5 @@
 """Quorate through its SDK, for all three workloads."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Restate with its Python SDK, served by Hypercorn over HTTP/2."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from urllib.parse import urlsplit

@@ -7,8 +7,6 @@ The results go to a JSON file, where they replace earlier results of the same fa
 a table and a plot of the whole file into the documentation.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

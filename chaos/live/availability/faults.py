@@ -1,7 +1,5 @@
 """The faults that are measured, with their durations and the cluster setup that they need."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The figures of one fault, over all its repetitions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

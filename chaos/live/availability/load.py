@@ -5,8 +5,6 @@ ticks while it waits for a response, so that no burst follows an outage. It retr
 next node, with the same idempotency key, until a node responds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 
@@ -77,7 +75,7 @@ class Load:
                 answer = await self._asker.ask(
                     urls[at % len(urls)], "POST", path, jobs, key, ANSWER_S
                 )
-            except (NotApplied, Unknown):
+            except NotApplied, Unknown:
                 self.repeated += 1
                 at += 1
                 await asyncio.sleep(PAUSE_S * rng.uniform(0.5, 1.5))

@@ -1,7 +1,5 @@
 """Injects one fault repeatedly into a cluster under load, and measures the outages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The table and the plot of docs/judge/reliability.md."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

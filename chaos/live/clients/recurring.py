@@ -1,7 +1,5 @@
 """Schedules that fire constantly, with different catch-up and overlap policies."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -5,8 +5,6 @@ it exists), write (pause it with a note) and read. Every request is sent only on
 without a response is recorded with an unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Hashable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@
 is for requests that carry an idempotency key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
@@ -106,7 +104,7 @@ class Asker:
         while loop.time() < give_up_s:
             try:
                 return await self.ask(self.urls[at % len(self.urls)], method, path, body, key)
-            except (NotApplied, Unknown):
+            except NotApplied, Unknown:
                 at += 1
                 await asyncio.sleep(rng.uniform(PAUSE_S / 2, PAUSE_S * 2))
         return None

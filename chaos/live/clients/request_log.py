@@ -5,8 +5,6 @@ can alter it. Timestamps are milliseconds since the epoch or since boot. In powe
 are positions in the log of disk operations.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any

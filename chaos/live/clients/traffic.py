@@ -1,7 +1,5 @@
 """Clients that send a mix of requests for jobs, schedules and calendars, and record responses."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

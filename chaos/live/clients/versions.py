@@ -6,8 +6,6 @@ state. To detect that, some clients stay with one node and repeat what it last r
 clients make changes through any node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from random import Random

@@ -8,8 +8,6 @@ The engine must start the work once, the log must be complete, and the result mu
 cancellation must end another job's work within ten seconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """Sets up the engines for the test. All of them run their programs locally."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

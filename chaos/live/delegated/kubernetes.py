@@ -5,8 +5,6 @@ Logs have timestamps and can be followed. Deleting a Job without a `propagationP
 pods. The pods run as local processes (see `pods.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

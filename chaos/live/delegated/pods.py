@@ -4,8 +4,6 @@ The API shows their phases, conditions and the states of their one container, as
 reference of `Pod`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

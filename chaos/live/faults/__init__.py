@@ -1,7 +1,5 @@
 """The faults that a scenario can inject into a cluster, by name."""
 
-from __future__ import annotations
-
 from chaos.live.faults import (
     bit_flips,
     clock,

@@ -4,8 +4,6 @@ The node must either continue unharmed, or refuse to start with a message that n
 refuses, an empty node replaces it, as docs/run/members.md describes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

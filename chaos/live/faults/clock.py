@@ -1,7 +1,5 @@
 """Wall clocks jump, forward and back (see chaos/live/programs/faulty_node.py)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from chaos.live.faults.targets import Field

@@ -4,8 +4,6 @@
 a node's data folder (see chaos/live/programs/faulty_node.py), and spare its history database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

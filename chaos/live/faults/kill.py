@@ -1,7 +1,5 @@
 """Faults that kill processes with SIGKILL and restart them."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -5,8 +5,6 @@ which is the harder case. Partitions work on a network segment and on wires (TCP
 wires, nodes still reach each other over HTTP. If there is a minority side, the leader is on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from itertools import permutations

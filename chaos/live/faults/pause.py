@@ -1,7 +1,5 @@
 """Faults that pause processes with SIGSTOP, so that they go silent but keep their connections."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """What an operator does about a node that refuses its data (docs/run/members.md)."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Faults that shut processes down cleanly and restart them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from chaos.live.faults.targets import Field

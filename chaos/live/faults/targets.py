@@ -1,7 +1,5 @@
 """The cluster, network and disk that a fault can act on."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path

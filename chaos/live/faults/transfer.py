@@ -1,7 +1,5 @@
 """Faults that transfer leadership, once or repeatedly."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

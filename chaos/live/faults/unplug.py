@@ -4,8 +4,6 @@ Unlike the faults in partition.py, unplugging also cuts off HTTP between nodes, 
 It needs root (see segment.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from chaos.live.faults.targets import Field

@@ -1,7 +1,5 @@
 """Selectors for the victims of a fault. They run at injection time, because the leader changes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -6,8 +6,6 @@ Each agent must produce the same answer as without faults. A call may be billed 
 worker died during the call. Otherwise the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -6,8 +6,6 @@ The week passes by shifting the nodes' clocks. Each question must either accept 
 even if several arrive at once, or expire. Otherwise the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -6,8 +6,6 @@ Each step of either release must run once, and each function must return the res
 release defines. Otherwise the exit code is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -4,8 +4,6 @@
 complete history of a run.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from chaos.live.clients.request_log import WHOLE

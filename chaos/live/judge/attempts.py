@@ -1,7 +1,5 @@
 """Checks that attempts are numbered consecutively, each runs once, and the last ends the job."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

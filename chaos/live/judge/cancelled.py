@@ -1,7 +1,5 @@
 """Checks that a job is cancelled only if a client asked for that."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from chaos.live.judge.history import Fault, History

@@ -3,8 +3,6 @@
 Times come from the monotonic clock that clients and workers share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from chaos.live.judge.history import Fault, History

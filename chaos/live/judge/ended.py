@@ -1,7 +1,5 @@
 """Checks that every job ended exactly once, with an outcome that its task allows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from chaos.live.judge.history import ENDED, Fault, History, Row

@@ -1,7 +1,5 @@
 """Collects the records of clients, workers and nodes into one history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Checks that two attempts of a job overlap only if the older one was fenced off."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 

@@ -3,8 +3,6 @@
 The guarantees also hold after a power loss or a restore. `Cut` marks where the surviving log ends.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

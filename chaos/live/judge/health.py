@@ -1,7 +1,5 @@
 """Health checks that a cluster of real processes must pass after any fault."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 It is plain data, so tests can alter it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any

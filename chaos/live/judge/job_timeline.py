@@ -1,7 +1,5 @@
 """Formats all records of one job, from clients, workers and nodes, for a failure report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from chaos.live.judge.history import History

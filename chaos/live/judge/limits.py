@@ -1,7 +1,5 @@
 """Checks that no worker runs more jobs at a time than it has slots."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from heapq import heappop, heappush

@@ -1,7 +1,5 @@
 """A cluster's observed state in the form that guarantees.py checks, however it was read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any

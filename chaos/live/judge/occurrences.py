@@ -1,8 +1,6 @@
 """Checks that every occurrence of a schedule was launched exactly once, was recorded as omitted, or
 is still buffered, as it may be while the schedule is paused."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

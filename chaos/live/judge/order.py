@@ -5,8 +5,6 @@ while its assignment is in doubt because the leader was lost. That lasts for one
 tolerance allows for.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator

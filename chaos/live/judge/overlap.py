@@ -1,7 +1,5 @@
 """Checks that a schedule that forbids overlap has at most one unfinished run at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

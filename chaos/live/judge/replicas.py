@@ -1,7 +1,5 @@
 """Checks that nodes at the same log index have the same digest, and agree on every job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from chaos.live.judge.history import Fault, History

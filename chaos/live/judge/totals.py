@@ -1,7 +1,5 @@
 """Checks job outcomes by counting, for loads that are too large to check job by job."""
 
-from __future__ import annotations
-
 import bisect
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Checks that at most one job per task and unique key is unfinished at a time."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import pairwise

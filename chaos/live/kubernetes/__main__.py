@@ -7,8 +7,6 @@ It needs `kubectl`, an image named quorate and three volumes. It must be able to
 addresses, as Kubernetes nodes can. Jobs run in the image that `--pods` names.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -9,8 +9,6 @@ volumes. Every job appends its number to a file on the host, so the count of exe
 depend on what the cluster reports.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -1,7 +1,5 @@
 """The files from which the trials create their Kubernetes Secrets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -9,8 +9,6 @@ Data on a cut wire is held and delivered late, as TCP's retransmissions would de
 same reason, a lost packet is modelled as a pause of its connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -5,8 +5,6 @@ connections stay open. This needs root, `ip` and a kernel with bridges. It chang
 namespaces and interfaces that it creates.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil
@@ -28,7 +26,7 @@ def is_possible() -> bool:
     try:
         with Segment(1):
             return True
-    except (subprocess.CalledProcessError, OSError):
+    except subprocess.CalledProcessError, OSError:
         return False
 
 

@@ -1,7 +1,5 @@
 """Finds the process at the other end of a loopback connection (Linux only)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

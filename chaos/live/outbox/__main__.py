@@ -9,8 +9,6 @@ database, and its own processes and folder. The seed determines the transactions
 the faults. The exit code is 1 after a violation, and the first failed rounds' folders are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

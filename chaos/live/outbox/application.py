@@ -5,8 +5,6 @@ parent that has imported everything, so a restart takes milliseconds. The applic
 per transaction with the outcome that it saw.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import mmap

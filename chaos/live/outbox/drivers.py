@@ -5,8 +5,6 @@ All adapters have the same async interface. Those of blocking drivers never susp
 application runs them without an event loop, as a real blocking program would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """The fault schedules that a round can follow, by name."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -5,8 +5,6 @@ with the text `kill` kills the first relay that reaches that step, and `stop` se
 relay removes the file and records the hit. MUTANT_VARIABLE plants a bug that the judge must find.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

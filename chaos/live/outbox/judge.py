@@ -4,8 +4,6 @@ the jobs in the cluster.
 The checks read only the collected evidence, so tests can alter it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

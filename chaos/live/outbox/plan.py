@@ -1,8 +1,6 @@
 """Derives what each transaction does from the seed and the order number alone, so that the judge
 and the application need not communicate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Literal

@@ -1,8 +1,6 @@
 """Manages a round's relays, including the one in the worker: kills or pauses them at chosen steps,
 and restarts or resumes them."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

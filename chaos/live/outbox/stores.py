@@ -1,7 +1,5 @@
 """Creates, queries and injects faults into the user's database, of any supported kind."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The task that orders submit. Each run records its order and part."""
 
-from __future__ import annotations
-
 from chaos.live.outbox.plan import NOTES
 from quorate import Context, Scheduler
 from quorate.contrib.drill.worker_attempt_log import log_attempt_event

@@ -1,8 +1,6 @@
 """Runs one round: starts a cluster, a database, applications and relays, injects faults, and
 collects the evidence after everything has recovered."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -8,8 +8,6 @@ lost and what survives, but not how far the nodes had got. After a failure, the 
 and logs is kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """Compiles `recorder.c` with the local C compiler, and caches the result by source hash."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

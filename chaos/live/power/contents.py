@@ -6,8 +6,6 @@ it reaches the disk before the data, reads return zeros. Truncated data never re
 truncation is on disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -8,8 +8,6 @@ entries reach the disk in one of two randomly chosen ways:
 * `any`: independently of each other, as POSIX permits.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ is given as a command line (`python -m quorate ...`, `python node.py ...`) and r
 command had started it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """Checks a cluster after a power loss against the responses that clients had received."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Busy and quiet periods alternate. In a quiet period, data with a missing sync st
 because no other write flushes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A position in the log serves as a timestamp. A response that was received at som
 depend only on earlier records.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ A timestamp here is a position in the operation log. It is read after the respon
 every operation that the response depends on comes before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

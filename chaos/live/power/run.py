@@ -5,8 +5,6 @@ the disks are rebuilt, nodes start from them, and the judge checks the result. T
 continues from one of these losses, chosen at random.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil

@@ -1,7 +1,5 @@
 """Deletes a tenant during an incarnation, so that power is lost while the nodes scrub."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

@@ -11,8 +11,6 @@
 After a failure, the exit code is 1, and the folder with the logs and the ledger is kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -1,7 +1,5 @@
 """Creates the rig's certificates with the commands of docs/run/deploy.md."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The file `clock` in SHOP_FOLDER holds the nanoseconds that have been skipped. To
 looks like a suspension of its machine. SQLite syncs from C, and is not slowed down.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

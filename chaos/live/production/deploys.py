@@ -4,8 +4,6 @@ The new workers have a new release, so the version of the application changes al
 Each side effect must happen exactly once, and each cancelled checkout must refund its charge.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

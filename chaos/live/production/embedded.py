@@ -5,8 +5,6 @@ services fork pools, reload under load, and lose their hosting processes. No req
 each side effect must happen exactly once, although each order goes to two services.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import ssl

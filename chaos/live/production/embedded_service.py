@@ -1,7 +1,5 @@
 """One machine of the scenario `embedded`: a gunicorn whose processes share an embedded node."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 The same number always gives the same order, so two runs can be compared order by order.
 """
 
-from __future__ import annotations
-
 from chaos.live.production.rig import PATIENCE_S, TENANTS, Rig
 
 # Each kind, with the side effect after which the customer cancels the order.

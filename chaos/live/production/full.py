@@ -5,8 +5,6 @@ node is then frozen in turn, and nginx is stopped. Both happen again while a wor
 backlog. All the time, the tenant red submits jobs, runs long exports and holds a lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

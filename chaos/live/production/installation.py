@@ -1,7 +1,5 @@
 """Installs Quorate and the shop from wheels into a new environment without bytecode caches."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

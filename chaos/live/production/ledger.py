@@ -1,7 +1,5 @@
 """Compares the side effects that the shop's tasks had with those that its orders should have."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs nginx with the shipped `config/nginx/quorate.conf`."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

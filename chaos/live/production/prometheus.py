@@ -1,7 +1,5 @@
 """Runs Prometheus with the shipped files of `config/prometheus`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

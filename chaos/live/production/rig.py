@@ -1,7 +1,5 @@
 """Starts, operates and stops the processes of the production rig."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import mmap

@@ -6,8 +6,6 @@ must lead. One client meanwhile submits job after job through nginx and repeats 
 raise no alert.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

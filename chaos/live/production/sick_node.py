@@ -4,8 +4,6 @@ The file `NAME.sickness` in SHOP_FOLDER names the current sickness of the node N
 file `HOST:PORT.closed` exists there, no node can connect to that API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import mmap

@@ -5,8 +5,6 @@ orders must have the same side effects. Random orders add load, and their sagas,
 earlier release, are cancelled on the new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ is no worker, and on another every job fails. No submission may be refused, no n
 memory, and neither memory nor disk may grow in the second half.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The task of `chaos.live.chat`, which streams its output word by word."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorate import Context, Scheduler

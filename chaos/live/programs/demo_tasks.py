@@ -1,7 +1,5 @@
 """The tasks that the demo's workers run."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

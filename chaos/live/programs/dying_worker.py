@@ -4,8 +4,6 @@
 
 It dies at random, once for each file in the folder that QUORATE_DEATHS names."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -8,8 +8,6 @@ An environment variable can select a mutant: a planted bug that the scenarios mu
 mutants.py).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

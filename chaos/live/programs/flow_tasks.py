@@ -3,8 +3,6 @@
 Each logs what it does with one append per line, so that lines of several workers never interleave.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

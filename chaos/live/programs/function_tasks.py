@@ -1,7 +1,5 @@
 """The durable functions of `chaos.live.functions`. They log their side effects to a file."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from hashlib import sha256

@@ -8,8 +8,6 @@ completes them. It omits its worker id, so only the attempt number marks these r
 runs later attempts normally.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

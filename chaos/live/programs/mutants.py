@@ -3,8 +3,6 @@
 python -m chaos.live --scenario latecomers --minutes 1 --mutant any_attempt
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tasks that leave a mark of one person in every kind of value."""
 
-from __future__ import annotations
-
 from chaos.byte_search import mark
 from quorate import Context, Scheduler
 

@@ -10,8 +10,6 @@ The variable REPLACED_LEADER_SECONDS sets how long a follower waits for a replac
 to a forwarded request.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

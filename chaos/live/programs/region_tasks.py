@@ -1,7 +1,5 @@
 """The tasks of `chaos.live.regions`. Each start of a job is appended to a file."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

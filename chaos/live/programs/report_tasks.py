@@ -1,7 +1,5 @@
 """The tasks of a good and a bad version of a template, for `chaos.live.templates_rollback`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """The tasks of `chaos.live.shop`, which log each payment and page that they process."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ As a program, it submits a job for each argument and checks the results. It uses
 release offers, because it also runs with that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tasks with large values, for a worker that deletes files within seconds instead of minutes."""
 
-from __future__ import annotations
-
 from chaos.byte_search import mark
 from quorate import Scheduler
 from quorate.worker import erased_files, large_file_garbage_collection, large_output_store

@@ -1,7 +1,5 @@
 """The task of `chaos.live.stored`."""
 
-from __future__ import annotations
-
 from quorate import Scheduler
 
 app = Scheduler(name="stored")

@@ -1,7 +1,5 @@
 """The tasks of a scenario's workers. Each run records its start, its end and its outcome."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorate import Context, Scheduler

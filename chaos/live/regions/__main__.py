@@ -5,8 +5,6 @@ and partitions for an hour. The exit code is 1 if a promise was broken or, witho
 pause was too long.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -3,8 +3,6 @@
 Times are returned and not asserted, because they depend on the machine. `LIMITS` has their goals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import signal

@@ -5,8 +5,6 @@ dialled it. Between processes of different regions it delays the data, or holds 
 regions are cut off from each other. The driver and its clients belong to no region.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

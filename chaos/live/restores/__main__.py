@@ -6,8 +6,6 @@ The seed determines the load, the faults and the restore points, but not the exa
 that finds a violation keeps its folder, with the backups and all logs.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -4,8 +4,6 @@ The files are hard links, so later appends show up here too. This module has its
 that a bug in the product's reader cannot hide missing entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

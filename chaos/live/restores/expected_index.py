@@ -1,8 +1,6 @@
 """Computes which index a restore must reach, or why it must be refused, from the complete log and
 the part of it that the restore is given."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from chaos.live.restores.backup_archive import Truth, fulls, reach

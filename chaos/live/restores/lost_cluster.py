@@ -1,7 +1,5 @@
 """Runs one cluster under load and faults while it is backed up, and then kills all its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -7,8 +7,6 @@ taken/copy-*/            copies of a backup folder, made while nodes wrote to it
 told.json                the clients' record
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path

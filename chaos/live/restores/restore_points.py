@@ -1,7 +1,5 @@
 """Chooses restore points, backups and log folders for a lost cluster, from the seed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

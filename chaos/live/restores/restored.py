@@ -1,7 +1,5 @@
 """Runs one restore command, and reads the data folder that it creates."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Restores a whole cluster, and checks how it treats clients of the lost incarnation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

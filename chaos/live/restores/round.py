@@ -1,7 +1,5 @@
 """One round: a cluster runs and is lost, and is then restored and checked many times."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass, field, replace

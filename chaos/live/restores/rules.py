@@ -1,7 +1,5 @@
 """The rules for a restored cluster, in addition to those in judge/guarantees.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ b, c   are restored from the same backup and started, and get other jobs
 a      starts with its old folder, and must not be accepted as a member
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import suppress

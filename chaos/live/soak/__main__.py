@@ -7,8 +7,6 @@
 It fails if anything grows after the warm-up (see verdict.py), or if a job is lost or duplicated.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """Plots a soak's samples over time, with one small chart per column and one line per node."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from chaos.live.soak.sample import Sample

@@ -1,7 +1,5 @@
 """Runs the cluster, the load and the faults of a soak, and records samples."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -1,7 +1,5 @@
 """Samples one node's memory, file descriptors, threads, disk usage and queue lengths."""
 
-from __future__ import annotations
-
 import csv
 import os
 from collections.abc import Iterable
@@ -62,7 +60,7 @@ async def take(cluster: LocalCluster, node: NodeChild, s: float) -> Sample | Non
             "fds": len(os.listdir(process / "fd")),  # noqa: PTH208 (names, not paths)
             "threads": len(os.listdir(process / "task")),  # noqa: PTH208
         }
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None
     if status != 200 or f"\n{METRICS['completed']} " not in text:
         return None

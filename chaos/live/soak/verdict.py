@@ -6,8 +6,6 @@ spikes and quiet moments do not affect. A column is flat if its growth per hour 
 its median, or below its entry in `FLOORS`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import combinations

@@ -5,8 +5,6 @@ Without arguments it runs all scenarios. The exit code is 1 if a promise was bro
 encryption.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

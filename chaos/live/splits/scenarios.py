@@ -1,7 +1,5 @@
 """The scenarios of splits. Each raises if a promise is broken, and returns what it measured."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

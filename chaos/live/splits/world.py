@@ -4,8 +4,6 @@ Clients and workers are given only the addresses of `home`, so they must find a 
 by themselves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

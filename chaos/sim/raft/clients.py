@@ -4,8 +4,6 @@ Every entry carries a unique mark, so the simulation knows the fate of each prop
 response is lost. `chaos.linearizable` checks the histories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import deque

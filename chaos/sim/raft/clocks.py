@@ -1,7 +1,5 @@
 """Skewed clocks and seeded randomness, which `pin` receives in place of the real ones."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,12 +1,7 @@
 """Checks I9: the same log produces the same state on every node, also through snapshots."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life
-    from chaos.sim.raft.world import World
+lazy from chaos.sim.raft.node import Life
+lazy from chaos.sim.raft.world import World
 
 
 class Digests:

@@ -4,18 +4,13 @@ It reads the durable image of the journal when the node starts, and replays each
 sync. Checks can compare this with what the node believes to be durable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.log import binary_format
 from cluster.consensus.log.recovery import SEGMENT_SUFFIX, read_journal
-
-if TYPE_CHECKING:
-    from chaos.sim.disk import MemoryStorage
+lazy from chaos.sim.disk import MemoryStorage
 
 
 class DurableLog:

@@ -1,7 +1,5 @@
 """The host of a simulated node: its disk and background calls with latency, and its network."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -10,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from chaos.sim.raft.durable_log import DurableLog
 from chaos.sim.raft.network import End, Fabric
@@ -22,9 +20,7 @@ from cluster.consensus.log.segments import JournalBatch, SegmentFiles
 from cluster.consensus.public_types import ConsensusConfig, SnapshotError
 from cluster.consensus.snapshots.forked_child import BackgroundWork
 from cluster.consensus.snapshots.receive_and_install import VerifiedSnapshot
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life
+lazy from chaos.sim.raft.node import Life
 
 T = TypeVar("T")
 NOBODY = contextvars.Context()  # For callbacks that belong to no node.

@@ -17,11 +17,8 @@ invariants follow figure 3 of the Raft paper. Two further guarantees are checked
 leader counts are on the follower's disk, and no message claims what a power loss could undo.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from chaos.sim.raft.protocol_checks import ProtocolChecks
 from cluster.consensus import Role
@@ -35,10 +32,8 @@ from cluster.consensus.network.message_format import (
     RequestVote,
     VoteReply,
 )
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life
-    from chaos.sim.raft.world import World
+lazy from chaos.sim.raft.node import Life
+lazy from chaos.sim.raft.world import World
 
 STICKY_S = 0.25  # a little less than the shortest election timeout
 PROMISE_S = 3.0  # The longest time between a granted pre-vote and the vote.

@@ -4,8 +4,6 @@ A node's callbacks run in a context that identifies the node. While the node is 
 held back, and later run in order. The simulation is notified after each, so it can run its checks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable

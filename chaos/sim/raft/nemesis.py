@@ -4,18 +4,14 @@ Each fault is reverted after a while. Scenarios that need several faults in a ce
 `scripts`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from chaos.sim.disk import NO_LIMIT
 from cluster.consensus import ConsensusError
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life, Machine
-    from chaos.sim.raft.world import World
+lazy from chaos.sim.raft.node import Life, Machine
+lazy from chaos.sim.raft.world import World
 
 
 class Nemesis:

@@ -5,13 +5,11 @@ heals, like a stalled connection. A reset loses the frames in flight, and each s
 its own delay. Frames are encoded and decoded by the product's code.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
 from cluster.consensus.network.mesh import (
@@ -30,9 +28,7 @@ from cluster.consensus.network.message_format import (
     RaftMessage,
     encode_frame,
 )
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life
+lazy from chaos.sim.raft.node import Life
 
 REDIAL_S = (0.01, 0.25)
 LEARN_OF_RESET_S = 0.05

@@ -3,15 +3,12 @@
 A `Machine` (clock, disk, latencies) persists across restarts. A `Life` is one node process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from chaos.sim.raft.clients import POISON
 from chaos.sim.raft.clocks import NodeClock
@@ -24,9 +21,7 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.world import World
+lazy from chaos.sim.raft.world import World
 
 TIMER_S = (0.01, 0.02, 0.04)
 

@@ -4,10 +4,7 @@ Few of these rules are needed for safety on their own, and another rule masks mo
 global invariants would therefore not notice, so each rule is checked directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from cluster.consensus import Role
 from cluster.consensus.members.member_list import MemberList
@@ -24,12 +21,10 @@ from cluster.consensus.network.message_format import (
     TimeoutNow,
     VoteReply,
 )
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.invariants import Shadow
-    from chaos.sim.raft.node import Life
-    from chaos.sim.raft.world import World
-    from cluster.consensus.inspection_for_tests import RaftProbe
+lazy from chaos.sim.raft.invariants import Shadow
+lazy from chaos.sim.raft.node import Life
+lazy from chaos.sim.raft.world import World
+lazy from cluster.consensus.inspection_for_tests import RaftProbe
 
 REST_S = 0.25  # a little less than the shortest election timeout
 NEARLY_ENTRIES = 300  # A new member may get its vote when it lags by at most this many entries.

@@ -14,8 +14,6 @@ R6  If two regions fail over side by side, exactly one remains when they meet (`
 Until the first failover, all invariants of the ordinary Raft simulation are checked as well.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace

@@ -5,19 +5,15 @@ and added again with an empty folder, it must not vote or acknowledge anything, 
 restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cluster.consensus import MembershipError
 from cluster.consensus.network.message_format import AppendReply, RaftMessage, VoteReply
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life, Machine
-    from chaos.sim.raft.world import World
+lazy from chaos.sim.raft.node import Life, Machine
+lazy from chaos.sim.raft.world import World
 
 LOOK_S = 0.1
 REMOVED = "was removed from the cluster"

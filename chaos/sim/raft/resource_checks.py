@@ -4,21 +4,16 @@ Most of these guards are backed up by another guard, so the global invariants wo
 missing one. These checks observe each guard's effect on disks, messages and clocks directly.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from cluster.consensus import Role
 from cluster.consensus.inspection_for_tests import RaftProbe, StateKey
 from cluster.consensus.network.message_format import Append, RaftMessage, SnapshotChunk
 from cluster.consensus.snapshots.file import SNAPSHOT_PATTERN, SnapshotFileError, validate_snapshot
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life
-    from chaos.sim.raft.world import World
+lazy from chaos.sim.raft.node import Life
+lazy from chaos.sim.raft.world import World
 
 UNANSWERED_MAX = 128  # Unacknowledged appends to one follower.
 TURN_MAX_S = 0.04  # One time slice of applying, plus the entry that overruns it.

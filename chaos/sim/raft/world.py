@@ -4,8 +4,6 @@ All randomness comes from one seeded generator and all time from the loop, so th
 the run. `trace` hashes every event into a digest, which must be equal for two runs of a seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

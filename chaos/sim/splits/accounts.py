@@ -1,21 +1,17 @@
 """A tenant whose jobs, steps and messages are counted through a failover and a recovery."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Container
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from chaos.sim.splits.tenants import PATIENCE_S
 from quorate import Context, Scheduler
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.worker import SimulatedWorker
-
-if TYPE_CHECKING:
-    from chaos.sim.splits.world import World
+lazy from chaos.sim.splits.world import World
 
 ACCOUNTS = ("ann", "bob", "cy")
 KINDS = ("plain", "delayed", "unique", "ordered", "dependent", "pay", "pay", "message", "message")

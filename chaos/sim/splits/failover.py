@@ -13,8 +13,6 @@ standby's state, because the report is under test. If such a job runs again afte
 the order of a key, the recovery reports that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

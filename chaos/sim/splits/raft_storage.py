@@ -4,8 +4,6 @@ A node keeps real files, because founding a cell renames and deletes folders. A 
 `kill -9`: the next start finds the files exactly as they were at that moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools
@@ -19,7 +17,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import Any, TypeAlias, cast
 
 from aiohttp.client_proto import ResponseHandler
 
@@ -40,9 +38,7 @@ from quorate.clients.connection import fast_connection as dialed
 from quorate.testing.simulation.monkeypatching import patch_attribute
 from quorate.testing.simulation.node import SimulatedNode, Storage
 from quorate.testing.simulation.process_task_tracking import PROCESS
-
-if TYPE_CHECKING:
-    from chaos.sim.splits.world import World
+lazy from chaos.sim.splits.world import World
 
 SEGMENT_BYTES = 64 << 10
 _scrypt = functools.cache(hashlib.scrypt)  # Every start derives the same key, which takes 50 ms.

@@ -1,21 +1,17 @@
 """A tenant's client and worker. Both know only the addresses of `home`, and are never restarted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from quorate import Context, Scheduler
 from quorate.clients.job_request_builder import job_request
 from quorate.errors import Conflict
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.worker import SimulatedWorker
-
-if TYPE_CHECKING:
-    from chaos.sim.splits.world import World
+lazy from chaos.sim.splits.world import World
 
 PATIENCE_S = 120.0
 PARKED = 20

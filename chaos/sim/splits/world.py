@@ -9,8 +9,6 @@ exactly one cell owns each tenant, the split has left no member or registration 
 acknowledged job has its result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections import Counter

@@ -1,7 +1,5 @@
 """Builds the actors that evaluate alerts and send notifications."""
 
-from __future__ import annotations
-
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.actors.alerts.lasting_problems import FindProblems

@@ -4,15 +4,13 @@ The baseline comes from the history's totals, which every node has, so it surviv
 restarts. It leaves out the last one to two hours, so that an anomaly is not compared with itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cluster.history.hourly_and_daily_totals import (
     DAY_MS,
@@ -23,10 +21,8 @@ from cluster.history.hourly_and_daily_totals import (
 )
 from cluster.history.record_types import HistoryError
 from cluster.projections.outcome_counts_for_alerts import AlertSubject, subjects_of
-
-if TYPE_CHECKING:
-    from cluster.history.background_writer import History
-    from cluster.history.sqlite_store import HistoryDatabase
+lazy from cluster.history.background_writer import History
+lazy from cluster.history.sqlite_store import HistoryDatabase
 
 log = logging.getLogger("quorate.alerts")
 

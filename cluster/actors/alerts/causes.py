@@ -1,7 +1,5 @@
 """Compares the causes of an alert's condition with those that its incident has recorded."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from operator import attrgetter

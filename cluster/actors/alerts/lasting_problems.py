@@ -1,7 +1,5 @@
 """Measures the alert condition `problems`: the critical problems that have lasted."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 

@@ -1,8 +1,6 @@
 """Finds the alerts whose subject has been deleted or has left the code, as after a rename. Such an
 alert could never fire again, so it fires for that reason."""
 
-from __future__ import annotations
-
 from cluster.actors.alerts.conditions_and_transitions import (
     MetricReading,
     describe_scope,

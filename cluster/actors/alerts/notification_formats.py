@@ -1,7 +1,5 @@
 """Formats notifications for each kind of channel. Text from users is never treated as markup."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 from urllib.parse import urlencode

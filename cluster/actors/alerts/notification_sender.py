@@ -1,7 +1,5 @@
 """Makes one attempt to send a notification: fills in secrets, sends it and checks the response."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -5,8 +5,6 @@ baselines of anomalies, they include the last hours: an attempt that hangs has n
 is never compared with itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import insort

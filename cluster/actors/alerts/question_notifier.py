@@ -4,8 +4,6 @@ The log entry that creates a notification job also records the notification, so 
 not repeat it.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -45,7 +43,7 @@ class QuestionNotifier(Actor):
     async def receive(self, message: Any) -> None:
         try:
             await self._notify_due()
-        except (NotLeader, OutcomeUnknown, Overloaded):
+        except NotLeader, OutcomeUnknown, Overloaded:
             pass  # The next check finds out whether the proposal was committed.
         finally:
             self._schedule_check()

@@ -1,7 +1,5 @@
 """Finds the backfill or rerun that has made a date late, so that an alert reports it once."""
 
-from __future__ import annotations
-
 from cluster.machine.alerts.table import Cause
 from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.schedules.lineage import Date

@@ -1,12 +1,9 @@
 """Measures the values that alerts watch, from the replicated state and the leader's counters."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from math import ceil
-from typing import TYPE_CHECKING
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.applications.stranded_work import Stranded
@@ -20,11 +17,9 @@ from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
 from cluster.projections.outcome_counts_for_alerts import AlertSubject, OutcomeTracker, subjects_of
-
-if TYPE_CHECKING:
-    from cluster.actors.alerts.anomaly_baselines import Baseline
-    from cluster.actors.alerts.overdue_attempts import OverdueTask
-    from cluster.machine.workers.table import WorkerRow
+lazy from cluster.actors.alerts.anomaly_baselines import Baseline
+lazy from cluster.actors.alerts.overdue_attempts import OverdueTask
+lazy from cluster.machine.workers.table import WorkerRow
 
 QUEUE, NOTIFY = (
     NOTIFICATION_LANE  # The queue and task of notification jobs. See `notification_worker`.

@@ -1,7 +1,5 @@
 """Names the arguments of the jobs that were stored before their application declared contracts."""
 
-from __future__ import annotations
-
 from cluster.machine.applications.tables import Version
 from cluster.machine.state import State
 from quorate.wire.contracts import Contract

@@ -1,7 +1,5 @@
 """Decides whether a task takes every call that another version of the task takes."""
 
-from __future__ import annotations
-
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 

@@ -14,8 +14,6 @@ the job then avoids that version. So other jobs cost nothing. `why`, the monitor
 the plan of a deploy ask the same questions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple

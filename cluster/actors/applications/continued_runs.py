@@ -4,20 +4,15 @@ Two graphs may divide the same work differently, so a run that used both could r
 leave one out. Releases are ordered by their first announcement, which a rollback does not change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from cluster.actors.applications.graph_differences import without_payloads
 from cluster.machine.applications.tables import Version
 from cluster.machine.state import State
 from cluster.machine.workflows.table import Step, Workflow
 from quorate.wire.applications import VERSION_LABEL
-
-if TYPE_CHECKING:
-    from cluster.actors.applications.code_fit import CodeFit
+lazy from cluster.actors.applications.code_fit import CodeFit
 
 
 def is_inherited(state: State, fit: CodeFit, version: Version, flow: Workflow) -> bool:

@@ -1,7 +1,5 @@
 """Judges whether a release fits a piece of stored work, as far as a node can know."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides which tasks and queues belong to an application."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cluster.machine.applications.tables import Outline, application_of

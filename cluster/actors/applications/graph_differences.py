@@ -3,8 +3,6 @@
 Both sides are reduced to a `StepCode` for each step, from plans that the same function has built.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import NamedTuple
@@ -36,7 +34,7 @@ def json_digest(text: bytes) -> str:
 
     try:
         return content_digest(text)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return digest_of(text)
 
 

@@ -4,8 +4,6 @@ An earlier release or a canary may take the jobs of a run for which the current 
 slot. A later step would then get results of both releases, and might fit neither.
 """
 
-from __future__ import annotations
-
 from cluster.actors.applications.replaced_releases import has_replaced_current
 from cluster.machine.applications.standing import Standing, is_deployed, standing_of
 from cluster.machine.applications.tables import TaskCode, Version

@@ -4,8 +4,6 @@ Short jobs leave no stored work behind, so only this record shows that callers s
 It is not replicated: a new leader begins with an empty record.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ That happens in a rollback by the platform, and when a pipeline ends between its
 `apps promote`. The definitions stay, but no job should then be saved for the current release.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from cluster.actors.applications.live_versions import active_workers

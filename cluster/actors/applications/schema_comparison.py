@@ -6,8 +6,6 @@ An object with `properties` is a model, which neither writes nor keeps other fie
 `additionalProperties` says so.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Iterator
@@ -74,9 +72,9 @@ class SchemaComparer:
             self._open = set()
             orders = (root.pop(ORDER_KEYWORD, []) for root in (self._new_root, self._old_root))
             return self._keeps_order(*orders) and self._covers(self._new_root, self._old_root)
-        except (msgspec.MsgspecError, LookupError, TypeError, AttributeError):  # It is malformed.
+        except msgspec.MsgspecError, LookupError, TypeError, AttributeError:  # It is malformed.
             return False
-        except (_TooLarge, RecursionError):
+        except _TooLarge, RecursionError:
             return False
 
     def _spend(self, steps: int) -> None:

@@ -5,8 +5,6 @@ version that can run it, and otherwise returns to the version that ran it before
 be outside the code, so after a delay all versions may try again.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 from msgspec.structs import replace

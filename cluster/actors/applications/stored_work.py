@@ -1,7 +1,5 @@
 """Walks the unfinished work that needs an application's code, now or later."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from enum import Enum, auto

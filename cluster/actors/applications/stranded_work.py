@@ -1,7 +1,5 @@
 """Finds the jobs of an application that its code can no longer run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

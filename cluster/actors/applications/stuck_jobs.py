@@ -1,7 +1,5 @@
 """Recognizes a job that waits for an operator, because all live code has handed it back."""
 
-from __future__ import annotations
-
 from cluster.actors.applications.unfit_arguments import has_worker_to_try
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State

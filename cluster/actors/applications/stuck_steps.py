@@ -1,7 +1,5 @@
 """Explains why no live version of an application can run a step, and how the run can go on."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ is left, the job waits if some release can be expected to fit it, unless a deplo
 harm. Any other job goes to a worker that may not refuse it, where it runs with a warning or fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 

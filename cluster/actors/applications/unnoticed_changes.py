@@ -3,8 +3,6 @@
 In doubt, a change counts as unnoticed. The only cost is that `--let-wait` does not cover it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
@@ -34,7 +32,7 @@ def may_go_unnoticed(new: DeclaredTaskRequest, old: DeclaredTaskRequest) -> bool
     try:
         after = _Facts(new)
         before = _Facts(old)
-    except (msgspec.MsgspecError, ValueError, TypeError, AttributeError, RecursionError):
+    except msgspec.MsgspecError, ValueError, TypeError, AttributeError, RecursionError:
         return True  # A schema is malformed, or too deep.
     if ANY_KEYWORD in after.parameters and before.parameters - after.parameters:
         return True

@@ -6,8 +6,6 @@ workers of an earlier release remain, they may open further waits, so the search
 Replays start no faster than workers take them, so that no other job has a long line before it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator
 from itertools import islice

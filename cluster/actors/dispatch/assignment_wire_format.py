@@ -6,8 +6,6 @@ checkpoints may be on disk, so jobs that are large together are kept as `UnreadA
 in parts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import compress
 from operator import attrgetter

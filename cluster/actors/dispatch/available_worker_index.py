@@ -4,11 +4,9 @@ It adds groups and credit to the sets of `WorkerSets`. So the best worker for a 
 few operations on integers, however many workers there are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cluster.actors.dispatch.failed_releases import FailedReleases
 from cluster.actors.dispatch.preemption_costs import PreemptionCosts
@@ -23,10 +21,8 @@ from cluster.machine.workers.release_restrictions import Code, code_of
 from cluster.machine.workers.worker_sets import Workers, WorkerSets, positions_of, resources_of
 from cluster.policy.dispatch.rendezvous_hashing import Rendezvous
 from quorate.wire.parsing.worker_price_label import PREEMPTIBLE_LABEL
-
-if TYPE_CHECKING:
-    from cluster.actors.dispatch.order_index import Label, Order, OrderKey
-    from cluster.machine.state import State
+lazy from cluster.actors.dispatch.order_index import Label, Order, OrderKey
+lazy from cluster.machine.state import State
 
 ANY_QUEUE = "*"
 PREEMPTIBLE = PREEMPTIBLE_LABEL, "true"

@@ -3,8 +3,6 @@
 Until it has done so, the jobs under that budget wait, so no start goes uncounted.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

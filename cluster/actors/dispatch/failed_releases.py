@@ -4,8 +4,6 @@ Jobs prefer the current release. If their automatic retries did too, one worker 
 would use up all retries beside idle workers of the earlier release.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cluster.machine.applications.standing import Standing, standing_of

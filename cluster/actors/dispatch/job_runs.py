@@ -1,7 +1,5 @@
 """Takes a *run* from the line that is next: its jobs, until another line would be next."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cluster.actors.dispatch.order_index import Order, OrderIndex

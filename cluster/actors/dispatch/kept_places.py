@@ -9,8 +9,6 @@ A limit keeps its place by blocking the later line. A pool keeps a slot by deduc
 worker's credit, which each pass returns before it decides again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from math import inf

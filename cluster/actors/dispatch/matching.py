@@ -9,8 +9,6 @@ is awake, or the `OrderIndex` is behind. A resting worker is the exception: each
 makes it `newly_free`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from heapq import heappop, heapreplace
 from itertools import islice

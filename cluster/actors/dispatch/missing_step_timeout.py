@@ -6,8 +6,6 @@ waits for a worker that fits. If none is left or comes, `MissingStepMonitor` fai
 owns wait for a worker like any other job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

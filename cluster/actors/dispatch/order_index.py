@@ -5,8 +5,6 @@ worker's next job is the first one of all orders whose requirements it meets. So
 filter, and the jobs that a worker does not fit cost it nothing.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

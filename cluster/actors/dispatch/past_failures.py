@@ -7,20 +7,15 @@ rest is connected, the retry *avoids* a worker where it has failed, even if it t
 * if this is the last try, and an untried worker has a free slot or has recently started a job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.failed_releases import FAILURES
 from cluster.machine.durable.step_journal import FailedTries
-
-if TYPE_CHECKING:
-    from cluster.actors.workers.registry import WorkerRegistry
-    from cluster.actors.workers.session import Session
-    from cluster.machine.tables import JobEntry, Tables
-    from cluster.machine.workers.job_requirements import Wants
-    from cluster.machine.workers.worker_sets import Workers
+lazy from cluster.actors.workers.registry import WorkerRegistry
+lazy from cluster.actors.workers.session import Session
+lazy from cluster.machine.tables import JobEntry, Tables
+lazy from cluster.machine.workers.job_requirements import Wants
+lazy from cluster.machine.workers.worker_sets import Workers
 
 RECENT_START_MS = 60_000
 

@@ -9,8 +9,6 @@ If all jobs of a lost worker prove harmless, the crashes have another cause, and
 suspects are released.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable, Sequence

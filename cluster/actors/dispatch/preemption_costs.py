@@ -1,9 +1,7 @@
 """Estimates what a job loses if its worker is preempted, and so which workers it prefers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.tables import Job
@@ -14,9 +12,7 @@ from cluster.policy.dispatch.spot_worker_preference import (
     prefers_preemptible,
 )
 from quorate.wire.parsing.worker_price_label import PREEMPTIBLE_LABEL
-
-if TYPE_CHECKING:
-    from cluster.machine.state import State
+lazy from cluster.machine.state import State
 
 LaneKey = tuple[str, str]
 

@@ -4,8 +4,6 @@
 form in which the dispatcher and `why` ask for them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from cluster.machine.workers.worker_sets import Workers

@@ -1,8 +1,6 @@
 """Finds the jobs whose results go to other jobs. A worker refuses such a result if JSON changes it,
 because the other job would compute with the changed value."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntFlag
 

@@ -5,8 +5,6 @@ it avoids, the retry is *set aside*, and the worker gets the next job. The retry
 position when another worker is free, or when it no longer avoids any worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cluster.actors.dispatch.past_failures import avoided_workers, failed_tries_of

@@ -1,7 +1,5 @@
 """Checks the job that a worker would start against the orders of that job's limits."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from cluster.actors.dispatch.available_worker_index import DispatchPools

@@ -11,8 +11,6 @@ that has become later is corrected when the child comes first. Whatever makes a 
 add the line again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush, heapreplace

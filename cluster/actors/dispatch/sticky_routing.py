@@ -4,8 +4,6 @@ A home only ranks the workers, so no slot stays idle. If there is a backlog, a w
 overtake jobs whose home is full, for a limited time.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Finds out what the job of a `Claim` lacks in order to start."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from cluster.actors.dispatch.queues.claims import Claim, Need, Pool

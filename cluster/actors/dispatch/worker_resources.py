@@ -5,8 +5,6 @@ job that has waited for a minute, one worker is reserved for the larger job. Oth
 resources may start there only if they will time out before the worker is free anyway (backfilling).
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """The health checks, and how each finds its symptom."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple

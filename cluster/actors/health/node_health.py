@@ -1,7 +1,5 @@
 """Runs a node's health checks, and follows their symptoms over time."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

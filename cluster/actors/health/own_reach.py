@@ -6,8 +6,6 @@ one round trip. If none arrives, the leader spares its workers, and the health c
 makes it hand over.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -4,11 +4,9 @@ Members are asked if this node has a gap, or has dropped for space what they may
 rows are only shown, never stored. If a gap remains that a silent member could fill, the read fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -19,9 +17,7 @@ from cluster.history.record_types import HistoryQuery, exceeds, until_exceeding
 from cluster.history.step_journals import Buffer, StoredSteps
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from quorate.wire import decoders
-
-if TYPE_CHECKING:
-    from cluster.actors.node_parts import NodeParts
+lazy from cluster.actors.node_parts import NodeParts
 
 # These describe the current request.
 STAYS_LOCAL = ContextVar("history_stays_local", default=False)

@@ -1,7 +1,5 @@
 """Applies the replicated record of erasures to the local history. Runs on every node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

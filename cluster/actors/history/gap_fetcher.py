@@ -7,8 +7,6 @@ fetching resumes after a restart. A range that no member has is logged once and 
 periodically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ The log does not replicate the history. A new node fetches it from the others, w
 before a member leaves, the remaining members together must hold everything that it holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 
@@ -98,7 +96,7 @@ class RemovalCheck:
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 return await self._fetcher.history_of(peer)
-        except (PeerRequestError, TimeoutError):
+        except PeerRequestError, TimeoutError:
             return None
 
 

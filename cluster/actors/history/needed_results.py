@@ -1,7 +1,5 @@
 """Tells the history which results it must keep, because a workflow has yet to read them."""
 
-from __future__ import annotations
-
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.table import RUNNING
 from cluster.raft_state import RaftState

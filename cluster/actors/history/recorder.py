@@ -9,8 +9,6 @@ erasure. It finds them in the audit trail, so this works even if the node was do
 deletion. `ErasureFollower` handles other deletions. After a split, each side erases the other's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -8,16 +8,13 @@ leader, and the log stream for `quorate rehearse`.
 proposing commands. The main diagnostics are `DivergenceCheck`, `LeaderMonitor` and `LogFeed`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from cluster.actors.maintenance.backup_scheduler import BackupScheduler
-    from cluster.backup.node_interface import BackupSource
-    from cluster.clock import Clock
-    from cluster.raft_state import RaftState
-    from cluster.settings import Settings
+lazy from cluster.actors.maintenance.backup_scheduler import BackupScheduler
+lazy from cluster.backup.node_interface import BackupSource
+lazy from cluster.clock import Clock
+lazy from cluster.raft_state import RaftState
+lazy from cluster.settings import Settings
 
 
 def backup_scheduler_of(

@@ -1,7 +1,5 @@
 """Checks the backup destinations at startup, when an operator is present to fix them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

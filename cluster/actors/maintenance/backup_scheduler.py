@@ -6,8 +6,6 @@ access runs in daemon threads. Backups of an earlier cluster with the same name 
 touched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

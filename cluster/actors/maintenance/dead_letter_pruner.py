@@ -6,8 +6,6 @@ The limit is the leader's own setting. So each purge is a command in the log rat
 the state machine, and nodes with different settings keep the same state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter
@@ -93,7 +91,7 @@ class DeadLetterPruner(Actor):
                 part = oldest[start : start + PURGE_JOBS_MAX]
                 try:
                     await self._proposer.propose(PurgeDead(part))
-                except (NotLeader, OutcomeUnknown, Overloaded):
+                except NotLeader, OutcomeUnknown, Overloaded:
                     return  # The next failed job triggers another check.
                 self._record_purges(Counter(names[start : start + PURGE_JOBS_MAX]))
         self._queues_to_check.clear()
@@ -262,7 +260,7 @@ class DeadStepPruner(Actor):
         while job_ids := self._surplus(DEAD_SHARE * limit_bytes):
             try:
                 await self._proposer.propose(PurgeDead(job_ids))
-            except (NotLeader, OutcomeUnknown, Overloaded):
+            except NotLeader, OutcomeUnknown, Overloaded:
                 return  # The next job that starts causes another check.
             self.purged_total += len(job_ids)
             log.warning(

@@ -9,14 +9,11 @@ election, which the cluster needs if only this node has the latest entries. It t
 and transfers its leadership. A file in its data folder keeps the verdict through a restart.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,9 +22,7 @@ from cluster.consensus.read_only_views import member_health_of
 from cluster.utils.node_warning import NodeWarning
 from quorate.wire import decoders
 from quorate.wire.disk_sync import sync_file
-
-if TYPE_CHECKING:
-    from cluster.raft_state import RaftState
+lazy from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.agreement")
 
@@ -71,7 +66,7 @@ class DivergenceCheck:
             verdict = decoders.decode(self._file.read_bytes(), type=Verdict)
         except FileNotFoundError:
             return
-        except (OSError, msgspec.DecodeError):  # A crash or a full disk has cut the file short.
+        except OSError, msgspec.DecodeError:  # A crash or a full disk has cut the file short.
             verdict = Verdict(
                 self._raft.commit_index, {*self._raft.voters()} - {self._raft.node_id}
             )

@@ -4,19 +4,15 @@ The reader has no vote, and the cluster never waits for it. A reader that falls 
 and can resume after its last entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from cluster.consensus.read_only_views import applied_entries
 from quorate.wire.archived_log_format import encode_record, encode_sync_marker
-
-if TYPE_CHECKING:
-    from cluster.raft_state import RaftState
+lazy from cluster.raft_state import RaftState
 
 WAITING_BYTES_MAX = 64 << 20  # Unread bytes at which the reader is cut off.
 READ_BYTES_TARGET = 1 << 20

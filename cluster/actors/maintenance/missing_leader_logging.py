@@ -4,8 +4,6 @@ It also explains a loss of leadership that a stalled event loop caused. Election
 second, so short gaps are not logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -7,8 +7,6 @@ Only the end of a scrub is recorded. After a crash the scrub starts again, and e
 repeated. The log comes first, because a replay would write the erased jobs to the other files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -117,7 +115,7 @@ class Scrubber(Actor):
         empty = ScrubMark(consensus.cluster_id, consensus.folder_id)
         try:
             mark = decoders.decode(self._mark_path.read_bytes(), type=ScrubMark)
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             return empty
         return mark if ScrubMark(mark.cluster_id, mark.folder_id) == empty else empty
 

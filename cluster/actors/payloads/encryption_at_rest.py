@@ -4,20 +4,17 @@ Each node reads the keys from its settings. The first key encrypts and all keys 
 operator rotates keys by putting a new key before the old ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import secrets
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
+
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from cluster.settings import Settings
 from quorate.wire.parsing.text_encodings import decode_secret
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES, FINGERPRINT_BYTES, NONCE_BYTES = 32, 4, 12
 
@@ -123,7 +120,7 @@ class TenantKeys:
             changed_ns = self._file.stat().st_mtime_ns
             if changed_ns != self._mtime_ns:
                 self._text, self._mtime_ns = decode_secret(self._file.read_bytes()), changed_ns
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return  # Keep using the keys that were read last.
 
 

@@ -19,23 +19,18 @@ tenant's key encrypts it, but it is decrypted for everybody who may read the pla
 If the job did not ask to leave its tenant, the shared envelope also has the mark CHILD, and the
 result of a job with such a payload is encrypted too."""
 
-from __future__ import annotations
-
 import copy
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
 from secrets import token_bytes
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 from quorate.wire.schedule_logical_time import quote_placeholders
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 KEY_BYTES, NONCE_BYTES = 64, 16
 MARK, LITERAL_MARK = b"qbox-", rb"qbox\u002d"  # In JSON, both spell the same string.
@@ -96,7 +91,7 @@ class TenantCipher:
         over the list."""
         try:
             return b"[%b]" % b",".join(self.value(bytes(item)) for item in _decode_items(text))
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             return self.value(text)
 
     def parts(self, texts: Sequence[bytes]) -> tuple[bytes, ...]:
@@ -138,7 +133,7 @@ class TenantCipher:
         nonce, sealed = data[:NONCE_BYTES], data[NONCE_BYTES:]
         try:
             return self._cipher.decrypt(sealed, [kind, self._tenant, nonce])
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None
 
 

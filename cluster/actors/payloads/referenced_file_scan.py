@@ -5,8 +5,6 @@ contain, and no table can be missed. This takes as long as a snapshot but writes
 only when a store is being cleaned up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

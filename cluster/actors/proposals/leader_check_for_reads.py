@@ -4,8 +4,6 @@ A deposed leader may not know yet that it was deposed. The result of a committed
 any node, but a read of the local state, such as "there is no such schedule", may be stale.
 """
 
-from __future__ import annotations
-
 from cluster.actors.errors import NotLeader, OutcomeUnknown
 from cluster.actors.proposals.proposer import Proposer
 from cluster.raft_state import RaftState

@@ -7,8 +7,6 @@ to share the next entry. The proposer does not interpret commands. A proposal wi
 reported as unknown, never as failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
@@ -16,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -30,9 +28,7 @@ from cluster.machine.commands import Command, JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, highest_level_needed, level_needed
 from cluster.policy.load_shedding import STAGES, LoadShedder
 from cluster.raft_state import RaftState
-
-if TYPE_CHECKING:
-    from cluster.actors.storage.room_gate import RoomGate
+lazy from cluster.actors.storage.room_gate import RoomGate
 
 log = logging.getLogger("quorate.proposer")
 

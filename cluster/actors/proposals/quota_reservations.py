@@ -1,7 +1,5 @@
 """Reserves quota for requests whose commands are not applied yet."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

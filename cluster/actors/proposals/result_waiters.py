@@ -1,7 +1,5 @@
 """Wakes requests that wait for a job or workflow to end (`GET /v1/jobs/{id}?wait=`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Protocol

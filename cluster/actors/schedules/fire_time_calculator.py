@@ -4,8 +4,6 @@ The planner runs on any node and keeps no state. A plan may have thousands of oc
 search yields to the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

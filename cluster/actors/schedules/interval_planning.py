@@ -5,8 +5,6 @@ resumes, and the API does it for lists and backfills. New intervals join the rec
 gap or an overlap, even if those were recorded under another plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import date
 from itertools import pairwise

@@ -5,8 +5,6 @@ schedules that are due together, are left to the scheduler. Correctness does not
 module, because a schedule whose launch fails stays due.
 """
 
-from __future__ import annotations
-
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import Proposal, Proposer
@@ -68,7 +66,7 @@ class FastPathLauncher:
         except StopIteration as done:
             decision: CatchupDecision = done.value
             return decision
-        except (ValueError, ArithmeticError, LookupError):
+        except ValueError, ArithmeticError, LookupError:
             pass  # The scheduler hits the same error and logs it.
         return None
 

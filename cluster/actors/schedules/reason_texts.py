@@ -1,7 +1,5 @@
 """Explains to people why an occurrence of a schedule has not run or has not succeeded."""
 
-from __future__ import annotations
-
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.depends_on_past import blocking_interval

@@ -6,8 +6,6 @@ versions recomputes the affected schedules. So any leader can finish the work, a
 between identical nodes computes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator
@@ -81,7 +79,7 @@ class Replanner(Actor):
                 await self._replan_after_setback()
             while (change := self._pending_change()) is not None:
                 await self._apply_change(change)
-        except (NotLeader, OutcomeUnknown, Overloaded):
+        except NotLeader, OutcomeUnknown, Overloaded:
             # This node may still lead, so retry. Otherwise the next leader continues.
             asyncio.get_running_loop().call_later(RETRY_S, self._wake)
 

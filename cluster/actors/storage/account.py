@@ -1,7 +1,5 @@
 """The actor that keeps a node's account of memory and disk."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 Add one line to `GROWTH` for each new command. A test checks that none is missing.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

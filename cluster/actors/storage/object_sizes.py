@@ -5,8 +5,6 @@ evenly among them, as the kernel does for shared pages. So a spec that a million
 once, and so does a key that is both in a job and in an index.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections import Counter, deque

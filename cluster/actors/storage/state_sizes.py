@@ -1,7 +1,5 @@
 """Estimates the bytes of the replicated state by kind, and how much accepted work may add."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, get_args
 

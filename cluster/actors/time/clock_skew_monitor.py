@@ -5,8 +5,6 @@ It runs on every node, so that a new leader knows at once. The requests also sho
 be reached.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

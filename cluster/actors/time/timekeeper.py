@@ -3,8 +3,6 @@
 An idle cluster without due timers writes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

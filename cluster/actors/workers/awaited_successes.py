@@ -4,8 +4,6 @@ A success that nobody waits for is deferred, so that it shares the next log entr
 The proposer asks whenever successes would have an entry to themselves. In doubt, somebody waits.
 """
 
-from __future__ import annotations
-
 from cluster.actors.dispatch.queues.withheld_credit import is_lane_full
 from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.storage.room_gate import RoomGate

@@ -1,13 +1,10 @@
 """The types that the worker registry shares with the connections of workers."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from msgspec import Struct
 
-if TYPE_CHECKING:
-    from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
+lazy from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 
 
 class AttemptError(Struct, array_like=True, frozen=True, gc=False):

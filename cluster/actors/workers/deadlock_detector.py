@@ -7,8 +7,6 @@ Workers lend out the slots of waiting jobs, but only up to a limit. So a job tha
 thousands of levels deep also deadlocks, because waiting jobs end up holding every slot.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice

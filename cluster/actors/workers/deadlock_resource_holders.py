@@ -4,8 +4,6 @@ A job releases its share of a limit or resource when it ends. If all holders are
 that need the same limit or resource, none of them can ever continue.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 

@@ -5,8 +5,6 @@ registered worker one full TTL to reconnect, and more while other workers keep r
 failover kills no running job. A leader that nobody can reach blames no worker (see `OwnReach`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -1,8 +1,6 @@
 """What the leader remembers about a task that has recently failed. Times are monotonic
 milliseconds, unless a comment says otherwise."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import NamedTuple

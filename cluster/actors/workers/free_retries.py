@@ -1,7 +1,5 @@
 """Chooses when a job is due again if an adaptive limit excuses its outage error."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

@@ -4,8 +4,6 @@ This data is bounded and may be lost. Anything that must survive a failover come
 result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from cluster.actors.proposals.proposer import Proposer

@@ -6,8 +6,6 @@ Heartbeats release the jobs that have waited there for one TTL. Both polls and h
 worker alive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -6,8 +6,6 @@ That applies only while a peer is taking jobs.
 Times are monotonic milliseconds, unless a comment says otherwise.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from cluster.actors.dispatch.available_worker_index import LaneKey

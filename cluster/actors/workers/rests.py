@@ -15,8 +15,6 @@ and writes the result to the dispatcher's `RestGates`. For its other tasks, a re
 `Probation`. All of this is in the leader's memory, so a new leader learns it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice

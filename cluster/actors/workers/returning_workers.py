@@ -12,8 +12,6 @@ after a long absence shows that others with the same absence may be alive, so it
 Times are monotonic milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from math import inf

@@ -11,8 +11,6 @@ reader that has all of them continues without a gap.
 The chunks of a called job that streams to its caller's readers stay for as long as the caller's.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -535,5 +533,5 @@ def _canonical(name: bytes) -> bytes:
     """Remove differences in spaces and escapes from the JSON of a name."""
     try:
         return json.encode(json.decode(name))
-    except (DecodeError, UnicodeDecodeError, RecursionError):
+    except DecodeError, UnicodeDecodeError, RecursionError:
         return name

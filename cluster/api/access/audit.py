@@ -1,7 +1,5 @@
 """/v1/audit: the audit log, which records who changed what, and when."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access import audit as service

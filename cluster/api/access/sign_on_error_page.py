@@ -1,7 +1,5 @@
 """The page that a browser gets when a single sign-on fails or is cancelled."""
 
-from __future__ import annotations
-
 from html import escape
 
 from aiohttp import web

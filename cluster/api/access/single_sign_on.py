@@ -1,7 +1,5 @@
 """/v1/sign-on and /v1/access/login: single sign-on with OpenID Connect."""
 
-from __future__ import annotations
-
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Annotated
@@ -171,5 +169,5 @@ def _attempt_from_cookie(request: web.Request) -> Attempt | None:
     try:
         text = urlsafe_b64decode(request.cookies.get(COOKIE, ""))
         return decoders.decode(text, type=Attempt)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return None

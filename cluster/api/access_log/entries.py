@@ -1,7 +1,5 @@
 """Builds the lines of the access log."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

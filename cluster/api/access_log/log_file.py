@@ -1,7 +1,5 @@
 """Appends lines to the access log in a thread, so that no request waits for its disk."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,8 +1,6 @@
 """/v1/channels: the routes that manage and test notification channels, such as email or
 webhooks."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates

@@ -1,7 +1,5 @@
 """/v1/checkins: heartbeat monitoring for work that runs outside the cluster, such as cron jobs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """/v1/alerts and /v1/incidents: the routes that manage alert rules and acknowledge incidents."""
 
-from __future__ import annotations
-
 from msgspec import Raw
 
 from cluster.api.http.cell_coverage import Cells

@@ -1,7 +1,5 @@
 """/v1/apps: named applications, their versions, and the plan of a deploy."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

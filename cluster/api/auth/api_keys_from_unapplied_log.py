@@ -18,8 +18,6 @@ none. It serves its diagnostics and stale reads unless a member requires keys. I
 Nothing here runs on the leader, and a follower that is up to date skips it for reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
@@ -95,7 +93,7 @@ def changes_in(
     for index, entry in entries:
         try:
             batch = decode_raw_batch(bytes(entry))
-        except (msgspec.MsgspecError, RecursionError):
+        except msgspec.MsgspecError, RecursionError:
             continue
         if batch.epoch >= epoch:
             epoch = batch.epoch
@@ -111,7 +109,7 @@ def _access_commands(commands: list[msgspec.Raw]) -> Iterator[object]:
         try:
             if _decode_tag(raw).tag not in TAGS:
                 continue
-        except (msgspec.MsgspecError, RecursionError):
+        except msgspec.MsgspecError, RecursionError:
             continue
         command = decode_command(raw)
         if isinstance(command, Signed):
@@ -306,7 +304,7 @@ async def _requires_keys(session: aiohttp.ClientSession, url: str) -> bool | Non
             session.get(f"{url}/v1/access?consistency=stale", allow_redirects=False) as answer,
         ):
             return decoders.decode(await answer.read(), type=_Access).enabled
-    except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError):
+    except aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError:
         return None
 
 

@@ -5,8 +5,6 @@ therefore cannot write through any node. For requests that a node answers by its
 may be out of date, see `api_keys_from_unapplied_log`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

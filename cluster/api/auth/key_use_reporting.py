@@ -4,8 +4,6 @@ The leader of a cell also reports its uses to `home`, which answers for the list
 keeps a use until it is stored, and reports it again to a new leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping

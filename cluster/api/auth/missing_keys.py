@@ -1,8 +1,6 @@
 """What a node does if its cluster has no API keys. On loopback it serves everybody. A node that
 other machines can reach serves nobody, and stops unless it can still get keys."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

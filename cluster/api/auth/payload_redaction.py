@@ -3,8 +3,6 @@
 This works on the finished response of any route, so a new route is redacted by default.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Writes requests that got 401 or 403 to the node's log, at a bounded rate."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -5,8 +5,6 @@ tenants' values stay encrypted. Only JSON is decrypted, because nodes exchange c
 their stored form.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

@@ -9,8 +9,6 @@ The header `X-Quorate-Job-Tenant` has a tenant and, from the SDK, a mode:
 * `red,blue; no-job-strict` and `*; no-job`: a worker of these tenants submits from outside any job.
 """
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from cluster.machine.state import State

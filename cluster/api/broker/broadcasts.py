@@ -1,7 +1,5 @@
 """/v1/broker/broadcasts: messages for all current listeners, such as Celery's events."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import READ_QUEUE_PAYLOADS, SUBMIT_QUEUE

@@ -1,8 +1,6 @@
 """POST /v1/broker/messages: submits a Celery task that has a countdown, or whose message exceeds
 `payload_max_bytes`."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, KEY_TTL, key_reader

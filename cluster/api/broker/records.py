@@ -1,7 +1,5 @@
 """/v1/broker/records: stores and reads Celery's task states, chords and bindings."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import READ_QUEUE_PAYLOADS, SUBMIT_QUEUE

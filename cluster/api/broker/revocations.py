@@ -1,7 +1,5 @@
 """POST /v1/broker/revocations: cancels the pending jobs of revoked Celery tasks."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import BULK_TIMEOUT_S, ApiRequest, Routes
 from cluster.services.access.role_permissions import SUBMIT_QUEUE

@@ -1,8 +1,6 @@
 """/v1/jobs/search: finds jobs by their arguments. Payloads have no index, so each request scans a
 bounded part of the list of jobs, and says how far it got."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import READ_QUEUE_PAYLOADS
 from cluster.services.bulk import argument_search as service

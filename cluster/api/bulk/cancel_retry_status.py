@@ -1,8 +1,6 @@
 """POST /v1/jobs/cancel, /retry and /status: act on jobs selected by ids or by a filter, and return
 one result per job."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import BULK_TIMEOUT_S, ApiRequest, Header, Routes
 from cluster.api.http.peer_statuses import peer_statuses
 from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE

@@ -1,7 +1,5 @@
 """POST /v1/jobs/clone: submits copies of many jobs, for example after a mistaken cancellation."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.submission_keys import IDEMPOTENCY_KEY, KEY_TTL, key_reader
 from cluster.services.access.role_permissions import SUBMIT_JOBS

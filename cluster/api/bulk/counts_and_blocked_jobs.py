@@ -1,7 +1,5 @@
 """The routes that count the jobs matching a filter and show why ready jobs are blocked."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

@@ -6,8 +6,6 @@ saw, and that node first catches up to the id, so counts do not go backwards. A 
 slow is told to reload, which bounds the memory used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

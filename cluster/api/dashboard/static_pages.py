@@ -4,8 +4,6 @@ User text is never treated as markup. The Content Security Policy enforces this:
 these scripts, no HTML injection sinks, and connections only to this node.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from aiohttp import web

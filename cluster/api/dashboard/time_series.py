@@ -1,7 +1,5 @@
 """/v1/stats/series: time series of job counts, as recorded by the node that responds."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal
 
@@ -143,7 +141,7 @@ async def _fetch_series(
             f"{url}/v1/stats/series", params=params, headers=headers, timeout=timeout
         ) as answer:
             return _decode(await answer.read()) if answer.status == 200 else None
-    except (aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError):
+    except aiohttp.ClientError, TimeoutError, OSError, msgspec.MsgspecError:
         return None  # The peer is down, or its release lacks this route.
 
 

@@ -1,7 +1,5 @@
 """/v1/questions: lists and answers the questions that durable functions ask people."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.api.http.endpoint_framework import ApiRequest, Routes

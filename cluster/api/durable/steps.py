@@ -1,7 +1,5 @@
 """The routes that save and show the steps of durable functions (see `docs/use/functions.md`)."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from cluster.api.http.cell_coverage import Cells

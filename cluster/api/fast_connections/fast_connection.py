@@ -7,8 +7,6 @@ the ordinary server, which thus remains the only place that validates and reject
 connection returns with the next simple request, or some requests later if one was refused here.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from typing import Protocol, cast

@@ -5,8 +5,6 @@ parts as `single_jobs.submit_job`. It passes every unusual request to the ordina
 `NewConnection` rejects connections when the node is almost out of file descriptors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ The answer is that of `jobs.single_jobs.get_job`. A request that needs anything 
 refusal or the history on disk, is left to the ordinary server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

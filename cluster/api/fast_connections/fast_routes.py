@@ -4,8 +4,6 @@ The handlers are those of the ordinary server. Only aiohttp and the middlewares 
 request is declined if a middleware could refuse, redact, rewrite or forward it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context

@@ -1,8 +1,6 @@
 """Submits the jobs that arrived on a fast connection, with the functions of the ordinary route but
 without aiohttp. Whatever has to wait for the history or for a quota is left to that route."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from operator import attrgetter

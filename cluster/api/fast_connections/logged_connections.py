@@ -1,7 +1,5 @@
 """The connections that the acceptor uses while the access log is on."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Most fields of a new job are null or come from its spec, so their JSON is encode
 equal those of `jobs.rendering.render_job`, which is the reference.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from msgspec import Raw

@@ -9,8 +9,6 @@ in the state that the plan was derived from, so a changed key, declaration or li
 very next job.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from zlib import crc32
@@ -127,7 +125,7 @@ class ValidatedOptionsCache:
             request = _decode_batch(body)[0] if head.path == BATCH_PATH else _decode_job(body)
             if not body.isascii():
                 body.decode()  # The decoder does not check the text of a payload.
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         given_payload = request.payload
         if given_payload is UNSET or request.command is not None:

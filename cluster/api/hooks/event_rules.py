@@ -1,7 +1,5 @@
 """/v1/rules: rules that start a job whenever a matching event is sent."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """/v1/events: events for the steps of workflows, for durable functions and for rules."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from aiohttp import web

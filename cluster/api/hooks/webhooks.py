@@ -5,8 +5,6 @@ delivery. A delivery that starts no job is counted with its reason, whether it i
 200.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

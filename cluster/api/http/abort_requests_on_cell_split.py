@@ -5,8 +5,6 @@ handler would wait for a job that is gone, report it as unknown, or write into t
 node therefore closes the connection, as a crash would. The client retries, and is routed again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 A client can forge any header, so the forwarding node signs the address. All cells share the secret.
 """
 
-from __future__ import annotations
-
 import hmac
 from functools import lru_cache
 

@@ -4,10 +4,8 @@ Each endpoint declares its `Cells`. The router (`cluster.cells.router`) follows 
 and `check_coverage` enforces it on the node that answers. So no client needs a list of routes.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote
 
 from aiohttp import web
@@ -23,9 +21,7 @@ from cluster.services.base.errors import ProblemError
 from quorate.wire.cluster import OWN_CELL_HEADER
 from quorate.wire.shard_rules import SPANS_SHARDS, as_warning, is_switch
 from quorate.wire.shards import OMITTED_CELLS_HEADER, SHARD_KEY_HEADER
-
-if TYPE_CHECKING:
-    from cluster.api.http.endpoint_framework import ApiRequest, Endpoint
+lazy from cluster.api.http.endpoint_framework import ApiRequest, Endpoint
 
 ID_PARAMETERS = ("job_id", "workflow_id", "question_id", "undo_id", "incident_id", "worker_id")
 # The names in these paths never have a tenant's prefix.

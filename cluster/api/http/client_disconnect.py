@@ -4,8 +4,6 @@ By default the server finishes a request even if the client is gone. That is rig
 long poll would keep waiting for nobody, on this node and on the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ The check comes before authentication, because a cluster that was started empty 
 It only refuses requests: nothing is learned from a header, which anybody can send.
 """
 
-from __future__ import annotations
-
 import msgspec
 from aiohttp import web
 
@@ -79,7 +77,7 @@ def _may_be_second_cluster(node: NodeParts) -> bool:
 def _matches(raft: RaftState, header: str) -> bool:
     try:
         expected = decoders.decode(header.encode(errors="replace"), type=ExpectedCluster)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise ProblemError(
             "bad_request", f"Leave out {EXPECTED_CLUSTER_HEADER}: only nodes set this header."
         ) from None

@@ -1,7 +1,5 @@
 """Says in a few words why a connection to another node's API could not be made."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -1,8 +1,6 @@
 """Extends aiohttp's connection with timeouts for stalled clients and with handling of malformed
 HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

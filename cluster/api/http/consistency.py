@@ -8,8 +8,6 @@
 Only the leader answers a write, and never a deposed leader that has not noticed its replacement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 

@@ -5,8 +5,6 @@ own host name at this machine (DNS rebinding), so that the browser treats the AP
 origin. A node that listens on loopback therefore accepts only its own host names.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from functools import lru_cache
 from urllib.parse import urlsplit

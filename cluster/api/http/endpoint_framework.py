@@ -5,8 +5,6 @@ A handler gets a decoded `ApiRequest`. It returns a struct, raw JSON bytes or it
 raises `ProblemError` instead of choosing an error status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import (

@@ -4,8 +4,6 @@ Every error has a stable `code`. Services raise `ProblemError`, and only the tab
 HTTP status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

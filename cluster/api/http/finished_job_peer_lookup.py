@@ -6,8 +6,6 @@ unknown while a member that may have the job is unreachable. Lists, and writes t
 job, fetch rows instead: see `cluster_reads`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -167,7 +165,7 @@ async def _request_peer(
         ) as response:
             content_type = response.headers.get("Content-Type", "application/json")
             return PeerResponse(peer.id, response.status, content_type, await response.read())
-    except (aiohttp.ClientError, TimeoutError, OSError):
+    except aiohttp.ClientError, TimeoutError, OSError:
         return no_response
 
 

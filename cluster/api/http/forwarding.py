@@ -6,8 +6,6 @@ body and the response all have timeouts. A follower stops waiting for a silent l
 is elected, so a paused machine cannot hold up requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -261,7 +259,7 @@ class ForwardingMiddleware:
                     raise unreachable_leader(leader, error) from None
             except LeaderTransferredError:
                 pass
-            except (aiohttp.ClientError, TimeoutError, ConnectionError):
+            except aiohttp.ClientError, TimeoutError, ConnectionError:
                 if not repeatable:
                     raise outcome_unknown() from None
             if not is_last_try:
@@ -402,7 +400,7 @@ async def _stream_response(
     try:
         async for chunk in upstream.content.iter_chunked(CHUNK_BYTES):
             await response.write(chunk)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         if request.transport is not None:
             request.transport.abort()
         return response

@@ -5,8 +5,6 @@ boundaries are guessed by searching for the text with which the first item start
 cuts an item and fails to decode, and the boundary is then found by skipping items one by one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ One event or deploy can make hundreds of workers ask for their steps or payloads
 response is read back from disk, and stays in memory until its client has received it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

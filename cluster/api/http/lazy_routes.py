@@ -5,8 +5,6 @@ node for each test. So the routes are divided into groups, and a path can match 
 its own group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any, NoReturn

@@ -5,8 +5,6 @@ If more than a batch is waiting, the newest connections go first. In the order o
 worker of a reconnecting fleet would get its answer after its timeout, and would have to try again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

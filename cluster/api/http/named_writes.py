@@ -1,7 +1,5 @@
 """`If-None-Match`, with which a write to a named resource, such as an alert, only creates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.api.http.endpoint_framework import ApiRequest, Header

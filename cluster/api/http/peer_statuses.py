@@ -1,7 +1,5 @@
 """Lets a service ask the other nodes for jobs, on behalf of a request."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

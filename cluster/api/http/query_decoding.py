@@ -1,8 +1,6 @@
 """Decodes query parameters into typed values. Durations, times and booleans accept the same
 spellings as command-line flags and environment variables."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from datetime import datetime

@@ -4,8 +4,6 @@ The dashboard sends `max-age=1` (RFC 9111 5.2.1.1), so twenty open pages cost li
 A client that does not send the header never gets a cached response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import OrderedDict

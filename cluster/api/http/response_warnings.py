@@ -1,7 +1,5 @@
 """Puts a warning into the headers of a response."""
 
-from __future__ import annotations
-
 import json
 
 from quorate.wire.cluster import WARNINGS_HEADER

@@ -5,8 +5,6 @@ Invariant: a stored payload has the explicit spelling only if the request's head
 The body alone cannot, because the sender may have copied a stranger's bytes into it.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """Sends large responses from files with sendfile(2), off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

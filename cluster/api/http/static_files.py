@@ -1,7 +1,5 @@
 """Serves the bundled static files with gzip, an ETag and an explicit content type."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 from functools import cache

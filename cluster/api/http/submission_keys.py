@@ -1,7 +1,5 @@
 """The headers of submissions, and the idempotency key that they carry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Annotated, Any

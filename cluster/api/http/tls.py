@@ -3,8 +3,6 @@
 Both are reloaded when their files change. Open connections are not affected.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from datetime import UTC, datetime

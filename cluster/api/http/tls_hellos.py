@@ -5,8 +5,6 @@ as the message arrives, so callers that connect first and speak later could all 
 one turn. A connection that waits here costs no CPU time, and takes no other caller's place.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

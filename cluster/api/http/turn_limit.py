@@ -4,8 +4,6 @@ One turn reads every socket that has data. If thousands of callers send at the s
 them all in that turn would keep the leader's heartbeats back for longer than an election timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ A body is decoded by one call in C, or a few if it is long. Only if that fails i
 item, so that each invalid job gets its own error and the valid jobs are still accepted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -206,7 +204,7 @@ def _check_msgpack_count(raw: bytes) -> None:
     except msgspec.ValidationError as error:
         if "length <=" in str(error):
             raise _too_many("" if is_array else "/jobs") from None
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return
 
 
@@ -256,7 +254,7 @@ def _are_lines(raw: bytes, media: str, job_bytes_max: int) -> bool:
         return True  # an oversized job, because a list of jobs would start differently
     try:
         line = _decode_line(first)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         # This is a syntax error or a multi-line job. `_decode_json_lines` reports which.
         return _JOB.match(raw.lstrip()[:BEGINNING_BYTES]) is not None
     return line.jobs is UNSET and not (line.name is UNSET and line.command is UNSET)

@@ -1,7 +1,5 @@
 """POST /v1/jobs/batch: submits many jobs in one request. This is the API's hot path."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """GET /v1/jobs/{job_id}/output-limit: tells a worker which outputs to store externally."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import FINISH
 from cluster.services.base.job_ids import parse_job_id

@@ -6,8 +6,6 @@ at once. A slow client blocks nobody: it gets a `gap` event for chunks that were
 disconnected if it stops reading.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """/v1/jobs: the routes that list jobs, and submit, show or cancel a single job."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from aiohttp import web

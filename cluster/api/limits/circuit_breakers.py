@@ -1,7 +1,5 @@
 """The routes that open and close circuit breakers manually."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.limits.settings import subject_from_url

@@ -1,7 +1,5 @@
 """Tells whether a request that sets a limit has chosen its cell."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.api.http.api_key_headers import request_api_key

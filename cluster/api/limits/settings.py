@@ -1,7 +1,5 @@
 """/v1/limits: the routes that show, set and pause the limits of keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.api.http.cell_coverage import Cells

@@ -1,7 +1,5 @@
 """/v1/cluster/backup and /v1/cluster/log: download a node's state or its Raft log as a tar file."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

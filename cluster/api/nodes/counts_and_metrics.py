@@ -1,7 +1,5 @@
 """/v1/stats and /metrics: the cluster's counts and this node's Prometheus metrics."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from cluster.api.http.cell_coverage import Cells

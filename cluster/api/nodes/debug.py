@@ -1,7 +1,5 @@
 """GET /v1/debug: diagnostics for a misbehaving node, in one response of limited size."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import OPERATE

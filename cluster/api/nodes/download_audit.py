@@ -4,8 +4,6 @@ A download never waits for its entry, because backups are needed most when the c
 The node's own log has a line in any case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """/v1/cluster/history: reports gaps in a node's job history, and serves chunks of it to peers."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator, Sequence
 from typing import Annotated
@@ -103,7 +101,7 @@ def _response_in_slices(parts: Sequence[Buffer]) -> web.Response:
 async def read_member_history(call: ApiRequest[HistoryReadRequest, Query]) -> web.Response:
     try:
         read = decoders.decode_msgpack(base64.b64decode(call.body.read), type=HistoryRead)
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         message = "this is not a read of the history that this release understands"
         raise ProblemError("validation", message, pointer="/read") from None
     found = await read_for_member(call.node, read)

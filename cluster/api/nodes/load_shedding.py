@@ -1,8 +1,6 @@
 """/v1/cluster/overload: shows the leader's load-shedding stage, and lets an operator override
 it."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import READ, RequiredPermission

@@ -1,7 +1,5 @@
 """/v1/cluster/members: lists, adds and removes members while the cluster runs."""
 
-from __future__ import annotations
-
 from typing import Annotated
 from urllib.parse import quote
 

@@ -1,8 +1,6 @@
 """/v1/stats/report: outcomes, durations and cost of finished jobs, by task, queue, tag or
 tenant."""
 
-from __future__ import annotations
-
 import csv
 import io
 

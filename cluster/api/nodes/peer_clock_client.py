@@ -1,7 +1,5 @@
 """Asks another node for its clock, over the same HTTP that clients use."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

@@ -1,7 +1,5 @@
 """Fetches chunks of job history from another node, over the same HTTP API that clients use."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import ssl

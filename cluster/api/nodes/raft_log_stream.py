@@ -1,7 +1,5 @@
 """/v1/cluster/log/entries: streams committed log entries to a client that replays them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Annotated

@@ -1,7 +1,5 @@
 """/v1/cluster/reload: has every member read its configuration again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

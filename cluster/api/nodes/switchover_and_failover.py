@@ -1,7 +1,5 @@
 """/v1/cluster/switchover, failover and lease: moving a cluster between regions."""
 
-from __future__ import annotations
-
 from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes

@@ -1,7 +1,5 @@
 """Asks the followers for their warnings, such as a lack of memory, which only they know."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp
@@ -46,6 +44,6 @@ async def _ask(session: aiohttp.ClientSession, url: str, headers: dict[str, str]
     except TimeoutError:
         text = f"its API at {url} has not answered the leader within {ANSWER_S:.0f} seconds"
         return {"api": text}
-    except (aiohttp.ClientError, OSError, msgspec.MsgspecError):
+    except aiohttp.ClientError, OSError, msgspec.MsgspecError:
         return {}
     return dict(zip(health.warning_ids or (), health.warnings or (), strict=False))

@@ -1,7 +1,5 @@
 """GET /v1/problems: what needs attention now."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from cluster.api.http.cell_coverage import Cells

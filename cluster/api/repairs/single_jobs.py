@@ -1,7 +1,5 @@
 """The routes that retry or clone a single job."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from aiohttp import web

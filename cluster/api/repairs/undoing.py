@@ -1,7 +1,5 @@
 """/v1/undo: lists the bulk operations that can be undone, and undoes them."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import BULK_TIMEOUT_S, ApiRequest, Routes
 from cluster.api.http.peer_statuses import peer_statuses
 from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE

@@ -1,7 +1,5 @@
 """The routes that record what a date was built from, repeat stale dates, and skip late ones."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import SUBMIT_QUEUE

@@ -1,7 +1,5 @@
 """The routes that rerun steps of workflows and mark steps as completed or skipped."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import SUBMIT_QUEUE

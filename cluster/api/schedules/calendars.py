@@ -1,7 +1,5 @@
 """/v1/calendars: named lists of explicit dates, such as holidays, that schedules refer to."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from cluster.api.http.cell_coverage import Cells

@@ -1,7 +1,5 @@
 """/v1/schedules: creates, lists, changes, pauses and deletes schedules (recurring work)."""
 
-from __future__ import annotations
-
 from aiohttp import web
 from msgspec import UNSET, Raw
 from msgspec.structs import replace

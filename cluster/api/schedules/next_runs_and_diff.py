@@ -1,7 +1,5 @@
 """Read-only routes that show a schedule's next runs, preview a new schedule, and diff a change."""
 
-from __future__ import annotations
-
 from msgspec import Raw
 
 from cluster.api.http.cell_coverage import Cells

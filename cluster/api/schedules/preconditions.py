@@ -1,7 +1,5 @@
 """A schedule's version in headers: `ETag`, `If-Match` and `If-None-Match`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from aiohttp import web

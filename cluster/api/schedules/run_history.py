@@ -1,7 +1,5 @@
 """Routes that show a schedule's runs, and its skipped occurrences with their reasons."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import READ_QUEUE

@@ -1,7 +1,5 @@
 """POST /v1/tasks: workers declare the default options of their tasks."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import WORK

@@ -1,7 +1,5 @@
 """/v1/tasks: the declared options of a task, and the pauses and limits of all its jobs."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates

@@ -1,7 +1,5 @@
 """Routes that activate a version of a template and share a template with other tenants."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.templates.management import PATH_PARAMETERS, TEMPLATE_PATH

@@ -1,7 +1,5 @@
 """Routes that diff template versions, and compare stored templates with a client's copies."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.templates.management import PATH_PARAMETERS, TEMPLATE_PATH

@@ -1,7 +1,5 @@
 """/v1/templates: stores, lists, tags and deletes templates, and submits work from them."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """Routes that enable payload encryption for a tenant and that delete a tenant."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.api.workers.stream_websocket import CONNECTIONS

@@ -1,7 +1,5 @@
 """/v1/tenants: the quotas of tenants and their current usage."""
 
-from __future__ import annotations
-
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.machine.access.role_types import TenantName

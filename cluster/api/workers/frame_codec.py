@@ -1,8 +1,6 @@
 """Decodes and encodes the frames of the worker stream on the leader. It enforces size limits,
 splits large frames, and adapts frames to a worker's capabilities."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 
@@ -106,7 +104,7 @@ def _peek_header(data: bytes) -> tuple[int, str | None]:
     parser.feed(data[:PEEK_BYTES])
     try:
         count, kind = int(parser.read_array_header()), parser.unpack()
-    except (msgpack.UnpackException, ValueError):
+    except msgpack.UnpackException, ValueError:
         return 0, None
     return count, kind if isinstance(kind, str) else None
 

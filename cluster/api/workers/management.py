@@ -1,7 +1,5 @@
 """/v1/workers: the routes that list, show, drain and deregister workers."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.services.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.services.base.parameters import Query, WorkersQuery

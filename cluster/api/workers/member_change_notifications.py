@@ -4,8 +4,6 @@ Workers are notified on their stream, and clients through a long poll. A node's 
 known when it connects, without a log entry, so this module polls while there are listeners.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ It serves workers in other languages and shell scripts. A worker that gets unkno
 example after it was declared lost, must register again.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """/v1/scaling: reports how many workers each pool needs, and drains workers to scale a pool in."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.services.base.parameters import Query

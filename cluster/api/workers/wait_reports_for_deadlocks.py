@@ -1,8 +1,6 @@
 """PUT /v1/jobs/{job_id}/waits: records what a running job waits for, and rejects a wait that would
 deadlock."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import REPORT
 from cluster.services.base.job_ids import parse_job_id

@@ -1,7 +1,5 @@
 """GET /v1/workflows/{workflow_id}/results: lists the results of a map step's items."""
 
-from __future__ import annotations
-
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
 from cluster.services.access.role_permissions import READ_QUEUE
 from cluster.services.workflows import item_results as service

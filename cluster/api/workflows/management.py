@@ -1,7 +1,5 @@
 """/v1/workflows: submits, shows, cancels, retries, pauses and resumes workflows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from aiohttp import web

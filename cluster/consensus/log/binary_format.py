@@ -5,8 +5,6 @@ openraft, docs/protocol/io_ordering). A truncation is written as a record and ne
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass

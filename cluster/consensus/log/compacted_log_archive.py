@@ -5,8 +5,6 @@ is too large or too old, and all of them when the disk is full. The node never d
 archive, so errors are ignored and only shorten the replayable history.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

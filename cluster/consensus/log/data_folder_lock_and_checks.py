@@ -4,8 +4,6 @@ Only one process can use a folder at a time. `members/data_folder_identity.py` d
 file, and `members/address_change.py` decides whether a node at another address may use the folder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from concurrent.futures import Future
@@ -157,7 +155,7 @@ class DataFolder:
             return
         try:
             reason = msgspec.json.decode(self._storage.read(path), type=FenceMark).why
-        except (OSError, ValueError):
+        except OSError, ValueError:
             reason = f"this node is fenced, because {path} exists: see docs/run/regions.md"
         raise ConsensusStartError(reason)
 

@@ -13,8 +13,6 @@ A leader needs its own write only once a follower has answered. It therefore nei
 woken, and collects the result when it runs next.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

@@ -9,8 +9,6 @@ The commit index lets a restarted node detect a leader that has lost committed e
 only entries that were durable here, so a power loss cannot bring back a replaced entry below it.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from pathlib import Path

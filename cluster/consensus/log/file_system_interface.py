@@ -4,8 +4,6 @@ All calls are synchronous and fail only with OSError. As in POSIX, contents and 
 separately: `sync` covers a file's contents, and `sync_folder` covers directory entries.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno
@@ -91,7 +89,7 @@ class OsFileSystem:
     def list_names(self, folder: Path) -> list[str]:
         try:
             return sorted(os.listdir(folder))  # noqa: PTH208 (names, not paths)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def exists(self, path: Path) -> bool:

@@ -6,8 +6,6 @@ also refuses proposals if a majority has no space. A node with a full disk does 
 Everything resumes automatically when space is freed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

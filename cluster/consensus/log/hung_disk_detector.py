@@ -1,7 +1,5 @@
 """Detects a hung journal disk, and makes a leader with such a disk step down."""
 
-from __future__ import annotations
-
 import logging
 
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies

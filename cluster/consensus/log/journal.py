@@ -5,14 +5,13 @@ that depends on a change must not be sent before that. The engine may neither cl
 journal; only the snapshot code does that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, overload
+from typing import overload
+lazy from collections.abc import Iterable
 
 from pysyncobj.journal import Journal as LibraryJournal
 
@@ -27,10 +26,6 @@ from . import binary_format
 from .disk_writer_thread import Disk
 from .recovery import RaftEntry, RecoveredLog
 from .segments import JournalBatch
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
 
 NO_OP = b"\x01"  # the library's command type 1: applied by skipping
 ENTRY_OVERHEAD_BYTES = 160  # The memory of an entry in addition to its command.

@@ -3,8 +3,6 @@
 The node may be running. Nothing is modified, and an incomplete final write is ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple

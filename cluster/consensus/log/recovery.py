@@ -5,8 +5,6 @@ durability mark covers, has lost durable data, so the node refuses to start (pro
 recovery, FAST'18). Reading changes nothing. The caller truncates the tail with `truncate_and_sync`,
 after all other checks pass."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ are preallocated and a spare file is kept ready. A full disk is therefore notice
 still room to write the term and vote.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

@@ -5,8 +5,6 @@ with its new id before it starts. The identity file changes first. If the node c
 entry is durable, the next start recognizes the member by its data folder and appends it again.
 """
 
-from __future__ import annotations
-
 import logging
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ know (Ongaro on raft-dev, 2015). A new member votes only after its log has caugh
 never waits for a state transfer. See docs/understand/decisions.md.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

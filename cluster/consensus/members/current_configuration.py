@@ -4,8 +4,6 @@ An append may add a configuration, a truncation may revert it, and a snapshot re
 All code that counts members asks the `MemberTracker`, so no component holds a stale list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cluster.consensus.pysyncobj_safety_guards import majority

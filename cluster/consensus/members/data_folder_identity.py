@@ -4,8 +4,6 @@ The cluster id is derived from the initial members and the secret, so new nodes 
 it. Later changes of either do not affect it. A joining node learns it from an existing member.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 

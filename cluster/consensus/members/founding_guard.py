@@ -11,8 +11,6 @@ A node without peers has nobody to ask. Its cluster is not ready while a cluster
 the node as a member, or if the node is later told to join a peer that serves another cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

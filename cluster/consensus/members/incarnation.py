@@ -14,8 +14,6 @@ incarnation. A node without one discards whatever its leader's log lacks (see
 `replication/follower_appends.py`).
 """
 
-from __future__ import annotations
-
 from cluster.consensus.pysyncobj_patches import random_bytes
 
 INCARNATION_BYTES = 8

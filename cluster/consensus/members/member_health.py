@@ -9,8 +9,6 @@ Two checks also depend on the other voters. A successor with room would admit wo
 must store, and a successor is of no use unless a majority reaches its API.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from typing import NamedTuple

@@ -5,8 +5,6 @@ A configuration is a log entry, and takes effect as soon as it is appended, even
 overlap. `change_safety_rules.py` decides when a step may be taken.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Literal

@@ -4,8 +4,6 @@ Reasons that any outsider can trigger, and that need no action, are only counted
 here.
 """
 
-from __future__ import annotations
-
 import logging
 
 from cluster.consensus.counters import RaftCounters

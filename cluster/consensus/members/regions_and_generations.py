@@ -13,8 +13,6 @@ The generation is therefore the high part of the Raft term. This has three conse
   generation.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -8,8 +8,6 @@ Two incarnations of a cluster reject each other. The one with a majority of the 
 continues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies

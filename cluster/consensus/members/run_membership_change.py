@@ -3,8 +3,6 @@
 The safety rules are in `change_safety_rules.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

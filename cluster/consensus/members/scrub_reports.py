@@ -1,7 +1,5 @@
 """Lets members ask each other about their scrubs. Nothing is sent unless somebody asks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Reloads changed TLS files and warns before a certificate expires, for Raft and for the API."""
 
-from __future__ import annotations
-
 import logging
 import re
 import ssl

@@ -4,8 +4,6 @@ This module accepts connections itself. An asyncio server stops listening for a 
 descriptors run out (C12), and cannot count connections that are still in their TLS handshake.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

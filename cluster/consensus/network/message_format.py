@@ -5,8 +5,6 @@ and an opaque blob. The blob of an append is encoded once and shared by all foll
 opens a socket.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from typing import Annotated

@@ -4,8 +4,6 @@ A link moves through the states GREETING, HELLO, UP and CLOSED, and never goes b
 creates a new link with a higher epoch, so that frames from the old link can be recognized.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import hmac
@@ -13,7 +11,7 @@ import logging
 import os
 import socket
 import ssl
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import msgspec
 
@@ -33,10 +31,7 @@ from .message_format import (
     encode_frame,
 )
 from .tls import certificate_node_ids, tls_failure_reason
-
-if TYPE_CHECKING:
-    from .mesh import Mesh
-
+lazy from .mesh import Mesh
 
 logger = logging.getLogger("quorate.consensus.link")
 

@@ -4,8 +4,6 @@ An unresponsive DNS server ties up one thread per name, not one per attempt. Mea
 successful result is used, so links can reconnect during a DNS outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -43,7 +41,7 @@ class Resolver:
             async with asyncio.timeout(CACHED_TIMEOUT_S if cached else None):
                 await asyncio.wait((lookup,))  # `shield` logs errors that come after the timeout
                 return lookup.result()
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             if cached is None:
                 raise
             return cached

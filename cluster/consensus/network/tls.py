@@ -5,8 +5,6 @@ Both sides present a certificate from the cluster's CA. It must contain the node
 are reloaded, without affecting established links.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Mapping

@@ -11,8 +11,6 @@ Only a leader stops a node that has data. A single node that is left over from a
 therefore cannot stop the cluster that was started in its place.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ of the founding enforces the lease and the rules about logs itself. Only this mo
 region is the successor, because the operator may override that rule.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

@@ -10,8 +10,6 @@ request. Further standbys do not count, because they fail over only by force.
 Only the rates of the clocks matter. They may differ by DRIFT.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

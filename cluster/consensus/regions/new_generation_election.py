@@ -9,8 +9,6 @@ journal record, so a founding that a crash interrupts can simply be repeated.
 This module does not decide whether a founding is wise, and does not touch the previous voters.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -14,8 +14,6 @@ nodes that it left out. Both rivals then compute the same
 `failover_precedence` from the same two histories, and the lesser one is fenced.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ It also runs surveys. A survey asks every member where its log ends, when it las
 whether anything keeps it from leading. The leader's surveys also renew the lease.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -7,8 +7,6 @@ have equally many votes for one step only. The target is replicated, and each st
 current configuration. So whoever leads next continues the switchover.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 

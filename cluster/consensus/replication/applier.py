@@ -3,8 +3,6 @@
 A slice ends between two entries, or inside a large entry if the state machine yields.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Generator
 from contextlib import suppress

@@ -6,8 +6,6 @@ higher term is adopted. Otherwise a node with a higher term and a shorter log co
 forever (etcd #8243, #8501).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ This module rewrites each message into one that the engine handles correctly, an
 itself.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ See Raft thesis 3.10. pysyncobj refuses unless the target is already caught up, 
 as soon as it has sent the request (C11). Here, success means that another node is the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

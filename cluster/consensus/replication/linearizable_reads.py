@@ -7,8 +7,6 @@ that were waiting when it began. If the leader changes, a read is retried until 
 every read gets a result.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator

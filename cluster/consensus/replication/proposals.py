@@ -4,8 +4,6 @@ The queued and the uncommitted proposals are bounded together. Callbacks are col
 `RaftCore` calls them between two steps of the engine, where they cannot disturb it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ and encodes each batch once per follower. Only acknowledgements of the current t
 entry is committed when a majority of disks hold it, with or without the leader's own disk (A9).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -5,8 +5,6 @@ earlier term is also dropped, because the next leader may have truncated the ent
 acknowledges.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from cluster.consensus.log.journal import Journal

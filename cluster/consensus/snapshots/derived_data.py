@@ -4,8 +4,6 @@ A start does not replay the entries that the snapshot covers, and reads this fil
 has the format of a snapshot, stays on its node, and is optional: no failure here fails a snapshot.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The first chunk holds the cluster's membership, and the others hold the state ma
 written once and validated before every use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re
@@ -145,13 +143,13 @@ def _members_in(chunk: bytes) -> MemberList:
 
 def _read_all_chunks(
     storage: FileSystem, path: Path, cluster: bytes, index: int, term: int
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     with contextlib.closing(BufferedReader(storage, path)) as file:
         _check_header(file.read(HEADER.size), cluster, index, term)
         yield from _chunks_in(file)
 
 
-def _chunks_in(file: ByteReader) -> Generator[bytes, None, None]:
+def _chunks_in(file: ByteReader) -> Generator[bytes]:
     total_crc, count, size = 0, 0, 0
     while True:
         head = file.read(CHUNK.size)

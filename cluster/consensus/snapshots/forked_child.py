@@ -3,8 +3,6 @@
 Cheaper than a copy and harmless to the loop, at the price of copy-on-write memory while it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -5,8 +5,6 @@ other snapshot, so followers, `bisect` and `cluster lost` reach as far back as w
 skips it, abandons it or deletes it whenever other work needs the memory or the disk space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

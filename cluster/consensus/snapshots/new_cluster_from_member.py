@@ -5,8 +5,6 @@ restarted node is still a member of its old cluster. After it, every start compl
 The history and the other files of the data folder stay as they are.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path

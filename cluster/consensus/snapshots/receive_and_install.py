@@ -6,8 +6,6 @@ the snapshot's last entry, the entries after it are kept (Raft 7); otherwise the
 `before_truncate` is not called here, because the state machine never saw the skipped entries.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -341,7 +339,7 @@ class SnapshotReceiver:
             return VerifiedSnapshot(snapshot)
         try:
             return VerifiedSnapshot(snapshot, adopt=self.load(snapshot))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             # The installer retries on the event loop and reports the error.
             return VerifiedSnapshot(snapshot)
 

@@ -4,8 +4,6 @@ All initial members get the same snapshot, so any majority of them elects a lead
 cluster id is new, which keeps out nodes of the old cluster and nodes started empty by mistake.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

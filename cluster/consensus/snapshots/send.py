@@ -4,8 +4,6 @@ The receiver reports its offset and the sender stays a few chunks ahead, so a lo
 only the chunks in flight. The open file stays readable after a newer snapshot replaces it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol
 

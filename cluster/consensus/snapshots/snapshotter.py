@@ -8,8 +8,6 @@ the disk is *short*, the node gives up its older snapshot and takes a new one ea
 still comes too close, the node takes no entries until that snapshot is written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

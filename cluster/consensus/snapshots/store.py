@@ -4,8 +4,6 @@ A file gets its final name only after its contents are durable, so a crash leave
 snapshot or none.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -11,8 +11,6 @@ that pause from clients:
 Safety depends on none of them. A node that cannot wait any longer takes its snapshot out of turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -4,8 +4,6 @@ A column that holds only its field's default is omitted, so an unused field cost
 chunk.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property

@@ -9,8 +9,6 @@ Signatures are computed with the totals, after a chunk is written. Until then, s
 chunk's labels, which is slower and less exact.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import zlib
 from collections.abc import Iterable, Sequence

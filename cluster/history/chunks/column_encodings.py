@@ -8,8 +8,6 @@ little to compress.
 a one-element list can stand for a constant column, and `RepeatedValues` for runs of equal values.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 The chunks come from the history writer, from peers, or from merging existing chunks.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import zlib
 from collections.abc import Mapping, Sequence

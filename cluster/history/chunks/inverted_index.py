@@ -9,8 +9,6 @@ The maintenance thread builds the index from existing signatures. It covers the 
 `posted_to`, and a search scans the later ones.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

@@ -12,8 +12,6 @@ A chunk is indexed if its id is at most `indexed_to`, or if it was written with 
 it adds no terms. A search reads the other chunks, unless their summaries rule them out.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import struct

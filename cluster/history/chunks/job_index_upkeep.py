@@ -1,7 +1,5 @@
 """Adds new chunks to the job index and clears it of removed jobs, in the maintenance thread."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Generator, Iterator
 from contextlib import suppress

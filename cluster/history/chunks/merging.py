@@ -11,8 +11,6 @@ for the replacement. Statements return few rows, because sqlite3 releases the GI
 is slow to regain it next to a busy event loop.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import zlib
@@ -230,7 +228,7 @@ def _try_decode(format_code: int, blob: bytes) -> Chunk | None:
     """Decodes a chunk. Returns None if it is damaged or has fields from a later release."""
     try:
         chunk = Chunk.decode(format_code, blob)
-    except (zlib.error, msgspec.MsgspecError, ValueError):
+    except zlib.error, msgspec.MsgspecError, ValueError:
         return None
     return chunk if chunk.has_all_fields else None
 

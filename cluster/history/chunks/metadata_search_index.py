@@ -5,8 +5,6 @@ Each name-value pair and each word of a description is hashed to three bytes. Ha
 false positives are possible. A chunk without notes has no index row.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 import zlib

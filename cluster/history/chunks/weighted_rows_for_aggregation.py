@@ -5,8 +5,6 @@ Jobs that finish together rarely differ in an aggregated field. The column encod
 a thousand such jobs cost little more than one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from operator import sub

@@ -5,8 +5,6 @@ did not set that, and converting a file needs room for a copy. Until such a file
 free pages become holes: the file keeps its length, but the file system gets the blocks back.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os
@@ -176,5 +174,5 @@ def punch_hole(descriptor: int, offset: int, length: int) -> bool:
         fallocate = getattr(libc, "fallocate64", None) or libc.fallocate
         arguments = ctypes.c_int64(offset), ctypes.c_int64(length)
         return not fallocate(descriptor, PUNCH_HOLE_KEEP_SIZE, *arguments)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False

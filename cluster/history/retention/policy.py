@@ -1,7 +1,5 @@
 """The history's retention policy, and the record of how far disk pressure has shortened it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ callers have yet to read their results. Jobs that are kept forever stay, unless 
 chosen otherwise. If they alone fill the budget, the node refuses new work.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -1,7 +1,5 @@
 """Removes selected jobs from chunks, together with their steps and their earlier outcomes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

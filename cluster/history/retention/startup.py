@@ -7,8 +7,6 @@ can damage the file, which is then replaced like any damaged history. A running 
 as its last resort, and closes its connections meanwhile.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sqlite3

@@ -4,8 +4,6 @@ A full copy proceeds by chunk id. Chunks that are merged or written meanwhile ge
 row is missed, and the receiver drops duplicates.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 Before a member is removed, another member must durably hold the same history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import NamedTuple

@@ -5,8 +5,6 @@ are written in the same transaction as the rows, so after a crash the file never
 holds.
 """
 
-from __future__ import annotations
-
 from cluster.history.sqlite_store import WriteProgress
 from cluster.history.transfer.gaps import HistoryGap, merge_gaps
 

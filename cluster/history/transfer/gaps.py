@@ -6,8 +6,6 @@ Rows are transferred in the order of (log entry, job id), so any peer can resume
 stopped.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -5,8 +5,6 @@ jobs. A received message is written in the transaction that shrinks its gap, so 
 loses nor duplicates it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

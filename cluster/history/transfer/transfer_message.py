@@ -6,8 +6,6 @@ keyed with the cluster's secret if there is one. It keeps damaged messages and t
 clusters out of the file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Predicts job arrivals per queue and task from the same time of day on the last two days."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 

@@ -4,8 +4,6 @@ Jobs do not record their parent. A job counts as a child if the run called it or
 with the run's id. Ids increase over time, so children are in the chunks just after the run.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from bisect import bisect_right

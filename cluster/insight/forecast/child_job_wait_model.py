@@ -4,8 +4,6 @@ Existing children count as they are, and future ones are modelled on the last ru
 holds a slot only until it submits its first child, because a suspended job holds no slot.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Parts model runs of schedules, workflow steps, and jobs that depend on other jobs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Container
 from typing import Literal

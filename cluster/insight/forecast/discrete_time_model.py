@@ -4,8 +4,6 @@
 `JobKind` in bulk instead of single jobs, so a million jobs cost no more than a thousand.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Excludes queues, tasks and schedules from a forecast, as if they had no jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 
 from cluster.insight.forecast.arrival_prediction import Lane

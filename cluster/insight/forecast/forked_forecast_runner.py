@@ -5,8 +5,6 @@ result, and other requests are rejected at once. The child also filters the fore
 caller may see, and is killed when no caller is waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -17,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from operator import add
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -54,11 +52,9 @@ from cluster.insight.forecast.worker_pools import (
 )
 from cluster.machine.state import State
 from cluster.utils.under_gevent import call_blocking, fork, wait_for_child
-
-if TYPE_CHECKING:
-    from cluster.history import History
-    from cluster.history.sqlite_store import HistoryDatabase
-    from cluster.raft_state import RaftState
+lazy from cluster.history import History
+lazy from cluster.history.sqlite_store import HistoryDatabase
+lazy from cluster.raft_state import RaftState
 
 TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
 EXTRA_MEMORY_BYTES_MAX = 512 << 20  # memory that the child may use beyond the node's

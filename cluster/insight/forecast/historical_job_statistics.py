@@ -1,7 +1,5 @@
 """Historical statistics for the forecast: run times, retry rates and arrivals by time of day."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

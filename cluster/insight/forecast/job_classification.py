@@ -3,8 +3,6 @@
 It uses the same gates and limits as the dispatcher to decide what may start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

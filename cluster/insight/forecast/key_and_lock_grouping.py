@@ -6,8 +6,6 @@ because they decide when a queue is empty. The others are grouped by equal limit
 capacity.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Times are in simulation steps, unless their names end in `_ms`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable

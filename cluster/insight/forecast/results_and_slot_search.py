@@ -3,8 +3,6 @@
 It runs in the forked child. Each candidate number of slots needs another simulation.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Iterator

@@ -3,8 +3,6 @@
 It runs in a forked child, so it may be slow but must not change anything outside the process.
 """
 
-from __future__ import annotations
-
 from bisect import bisect, bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The worker pools for a forecast, as they are or resized for a what-if scenario."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set

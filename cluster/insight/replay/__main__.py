@@ -4,8 +4,6 @@ Prints JSON. Exit codes: 0 on success; 1 if nothing was found, an incident still
 rehearsal failed or the data is unusable; 2 for invalid arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -5,8 +5,6 @@ replaced. Masking preserves lengths, equality and JSON syntax. Settings and the 
 tasks and schedules are kept. A new field is masked unless it is listed here.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

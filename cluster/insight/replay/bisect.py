@@ -4,8 +4,6 @@ Snapshots are few and expensive to load. The search first finds the two snapshot
 condition began, and then replays that interval entry by entry.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator
 from functools import cache

@@ -4,8 +4,6 @@ A condition is evaluated after each of possibly millions of log entries, so a sc
 repeated only when its result can have changed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from difflib import get_close_matches

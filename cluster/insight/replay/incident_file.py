@@ -5,8 +5,6 @@ The file is an archive of a backup, its log and a note, so the code that reads b
 it.
 """
 
-from __future__ import annotations
-
 import io
 import tarfile
 from collections import Counter

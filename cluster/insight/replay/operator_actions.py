@@ -4,8 +4,6 @@ and describes the actions in words.
 With access control, the audit trail names who acted. Without it, the actions are anonymous.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -3,8 +3,6 @@
 The source is a node's data folder, including its archived log, or backups with their log.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ stored with the log. A digest covers only results and counts, so the cluster's l
 compared field by field, and each difference is traced to the command that caused it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice, zip_longest

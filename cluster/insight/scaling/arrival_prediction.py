@@ -4,23 +4,18 @@ A peak counts only if it was seen twice, so a single import or outage does not s
 next day. The input is the history's hourly totals, which every node has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, EncodedTotals, read_encoded
 from cluster.history.hourly_and_daily_totals import DUE_STEP_MS as STEP_MS
 from cluster.history.record_types import HistoryError
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
-
-if TYPE_CHECKING:
-    from cluster.history.background_writer import History
-    from cluster.history.sqlite_store import HistoryDatabase
+lazy from cluster.history.background_writer import History
+lazy from cluster.history.sqlite_store import HistoryDatabase
 
 log = logging.getLogger("quorate.scaling")
 

@@ -1,13 +1,13 @@
 """The scaling service: computes the pools' needs on demand, in short slices, and caches them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from heapq import nsmallest
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
+
+lazy from prometheus_client.core import Metric
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.time_slicing import TimeSlicer
@@ -26,14 +26,10 @@ from cluster.machine.workers.job_requirements import RESOURCE_PREFIX
 from cluster.machine.workers.remembered_pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
 from cluster.projections.lazy_prometheus_client import gauge
-
-if TYPE_CHECKING:
-    from prometheus_client.core import Metric
-
-    from cluster.history.background_writer import History
-    from cluster.insight.scaling.arrival_prediction import ArrivalPredictor, ExpectedArrivals
-    from cluster.machine.effects import Effects
-    from cluster.raft_state import RaftState
+lazy from cluster.history.background_writer import History
+lazy from cluster.insight.scaling.arrival_prediction import ArrivalPredictor, ExpectedArrivals
+lazy from cluster.machine.effects import Effects
+lazy from cluster.raft_state import RaftState
 
 ASSUMED_STARTUP_MS = 60_000
 STARTUP_MIN_MS, STARTUP_MAX_MS = 15_000, 600_000

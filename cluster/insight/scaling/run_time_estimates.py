@@ -3,8 +3,6 @@
 A task that has just become slow needs more workers now, long before its monthly mean shows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

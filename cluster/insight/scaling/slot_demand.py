@@ -4,8 +4,6 @@ A running job keeps its slot for its remaining run time, so short jobs make room
 not. Jobs that are blocked by anything other than a lack of workers add no demand.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping

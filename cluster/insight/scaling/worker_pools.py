@@ -1,7 +1,5 @@
 """Groups workers into pools and decides which pool would run a job."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import chain

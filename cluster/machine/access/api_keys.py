@@ -3,8 +3,6 @@
 Only the hash of a key is stored. The API authorises requests by reading these rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -4,8 +4,6 @@ Each cell keeps these tables by itself. They are no part of the directory, so a 
 cache of principals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 

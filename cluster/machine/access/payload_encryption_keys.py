@@ -4,8 +4,6 @@ The state machine stores them wrapped. The key that unwraps them exists only in 
 settings.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any

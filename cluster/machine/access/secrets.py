@@ -3,8 +3,6 @@
 The state machine stores each value encrypted (`box`) and cannot decrypt it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

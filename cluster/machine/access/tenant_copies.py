@@ -6,8 +6,6 @@ A tenant is always deleted in its own cell first. So if that cell still has a te
 have deleted, a restore has brought the tenant back, and it stays with its settings.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine import cells

@@ -4,8 +4,6 @@ The tenant's jobs, schedules and workflows have already ended; see
 `services/tenants/encryption_and_deletion`.
 """
 
-from __future__ import annotations
-
 from cluster.machine import cells
 from cluster.machine.access.tenant_records import delete_record
 from cluster.machine.access.tenants import DropTenant

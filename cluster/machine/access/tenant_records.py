@@ -8,8 +8,6 @@ tenant's rows in them, from which a restored cell gets back what its backup lack
 `tenant_copies`). Wherever two records of a tenant meet, the greater one wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Annotated
 

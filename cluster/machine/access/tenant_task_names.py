@@ -4,8 +4,6 @@ A pause, limit or circuit breaker on the plain task name applies to all tenants.
 9 on, a tenant's own setting also applies. It is stored under a name that no task can have.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

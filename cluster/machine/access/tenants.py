@@ -3,8 +3,6 @@
 A tenant has a row here only if it has a quota. `tenant_records` says which tenants exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 

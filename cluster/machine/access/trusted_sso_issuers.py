@@ -4,8 +4,6 @@ A person or program that presents a token of such an issuer gets a short-lived A
 verified outside the state machine, which only stores the configuration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -3,8 +3,6 @@
 Queries about API keys are in `cluster.machine.views`, because every request needs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, takewhile
 from operator import methodcaller

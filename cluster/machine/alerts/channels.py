@@ -1,7 +1,5 @@
 """Notification channels for alerts, with the delivery status of each."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct

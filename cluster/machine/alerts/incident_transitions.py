@@ -1,7 +1,5 @@
 """Applies the state transitions of incidents, and creates their notification jobs."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.alerts.table import (

@@ -4,8 +4,6 @@ The leader evaluates the rules. Its decisions are stored here, so that the next 
 from them and nobody is notified twice. Running a job never reads these tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 

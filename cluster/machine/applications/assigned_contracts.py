@@ -4,8 +4,6 @@ The job gets its task's contract in the version that is current when the job is 
 release must fit that contract, like the contract of a job from the SDK.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace

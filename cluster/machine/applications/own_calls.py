@@ -5,8 +5,6 @@ or run that does not come from one of the application's schedules or workflows. 
 evidence, and a name that was declared below feature level 17 has none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Literal
 

@@ -1,7 +1,5 @@
 """Applies the commands that store versions, and switch an application from one to another."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ is not promoted yet. It is in the order of the first deploys, so a deploy of a r
 current one is a rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from cluster.machine.applications.tables import Application, Release, ReleaseState, Version

@@ -1,7 +1,5 @@
 """Declares the resource type of applications, with its commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Literal
 

@@ -1,7 +1,5 @@
 """Says which work a worker's code may take, from what its application has recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from typing import TYPE_CHECKING

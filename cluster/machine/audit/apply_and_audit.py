@@ -1,7 +1,5 @@
 """Applies `Signed` commands, and writes audit entries with the state before and after."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Generator
 from typing import Any

@@ -4,8 +4,6 @@ The copies are stored outside the audit trail. Not every reader of the trail may
 the trail's digests cover every byte of an entry.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
@@ -97,7 +95,7 @@ _decode_schedule = json.Decoder(_Schedule).decode
 def _names_in(text: bytes) -> list[str | None]:
     try:
         schedule = _decode_schedule(text)
-    except (DecodeError, UnicodeError):
+    except DecodeError, UnicodeError:
         return []
     steps = schedule.workflow.steps if isinstance(schedule.workflow, _Workflow) else ()
     return [schedule.id, schedule.queue, *(step.queue for step in steps)]

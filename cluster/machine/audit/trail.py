@@ -6,8 +6,6 @@ removing or changing an entry is detectable. Workers' job traffic and rejected c
 recorded.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Iterable, Iterator

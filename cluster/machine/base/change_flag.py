@@ -1,7 +1,5 @@
 """A flag through which several tables tell one derived index that they have changed."""
 
-from __future__ import annotations
-
 
 class ChangeFlag:
     __slots__ = ("is_set",)

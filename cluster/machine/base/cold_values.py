@@ -7,8 +7,6 @@ slicing need no disk. `bytes()` and `str()` may read from it, so reducers pass v
 reading them where they can. Encode rows with `encode_with_values`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Protocol

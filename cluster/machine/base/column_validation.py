@@ -1,7 +1,5 @@
 """Validation helpers for commands that carry parallel lists (columns)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Sized
 from operator import lt
 

@@ -4,8 +4,6 @@ The index is built on first use. After that the dict records which keys were add
 the next reader merges them in. A page costs only its rows, and a write costs almost nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import groupby, islice, takewhile

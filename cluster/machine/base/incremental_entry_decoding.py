@@ -4,8 +4,6 @@ Only submissions with many groups (jobs with differing options) are split. Any o
 decoded in one piece.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -60,7 +58,7 @@ def decode_in_steps(data: bytes) -> Yielding[Batch]:
         return decode_batch(data)
     try:
         batch = decode_raw_batch(data)
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return decode_batch(data)  # raises the proper error
     if all(len(raw) <= LARGE_BYTES for raw in batch.commands):
         return decode_batch(data)
@@ -86,7 +84,7 @@ def _decode_large(raw: Raw) -> Yielding[Submission | None]:
         for start in range(0, len(submission.groups), GROUPS_PER_YIELD):
             yield
             groups += map(decode_group, submission.groups[start : start + GROUPS_PER_YIELD])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None
     return command(
         groups, submission.request_key, submission.fingerprint, submission.request_ttl_ms

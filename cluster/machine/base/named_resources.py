@@ -3,8 +3,6 @@
 `tests/machine/example_resource_type.py` is a complete example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, TypeVar

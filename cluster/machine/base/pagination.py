@@ -1,7 +1,5 @@
 """Pagination over large tables of queues, tasks and limits, without blocking the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, groupby, islice, takewhile

@@ -3,8 +3,6 @@
 docs/understand/contribute.md explains how to add a replicated resource type.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import (

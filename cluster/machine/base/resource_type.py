@@ -5,8 +5,6 @@ The declaration lists the type's tables and commands with their feature levels, 
 its clean-up when a tenant is deleted, and its error messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 

@@ -6,8 +6,6 @@ This module is in the lowest layer because the state machine stores plans withou
 new fields with defaults and never reorder fields, because old logs must replay.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

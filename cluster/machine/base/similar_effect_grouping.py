@@ -1,8 +1,6 @@
 """A list of effects that marks runs of similar neighbours, so that listeners can handle each run
 once."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import groupby, repeat

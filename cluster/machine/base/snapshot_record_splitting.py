@@ -3,8 +3,6 @@
 A record is built and read whole, by a child process or a peer that may be short of memory.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ A table that keeps only the latest rows, such as finished workflows, evicts from
 the most.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from cluster.machine.access.tenant_records import tenant_names

@@ -1,8 +1,6 @@
 """Helpers for `Yielding`: generators that split long work and yield so that the event loop can
 run."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import TYPE_CHECKING, TypeVar
 

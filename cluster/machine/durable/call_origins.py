@@ -1,7 +1,5 @@
 """Derives the key seed of a call from its caller, also for calls whose seed was not recorded."""
 
-from __future__ import annotations
-
 import re
 from hashlib import blake2b
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A call stays in the table for as long as it may have to be cancelled or undone (compensated).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain

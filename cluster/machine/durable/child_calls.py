@@ -13,8 +13,6 @@ for its end, so that their order holds. A call that must finish is abandoned in 
 not asked to stop, and keeps its retries.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions

@@ -5,8 +5,6 @@ record, which wakes the function like the end of a wait. The job ends when the f
 it has stopped. `Functions.cleans_up` decides which jobs are treated this way.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle

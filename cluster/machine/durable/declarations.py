@@ -7,8 +7,6 @@ attempt of a function declares itself before its first call.
 Invariant: a job has a declaration only while it has a row in `Functions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

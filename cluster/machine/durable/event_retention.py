@@ -14,8 +14,6 @@ from blocking senders of events that no function asks for. The backlog remembers
 function that asks for the name after all gets an error instead of a sequence with a gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

@@ -3,8 +3,6 @@
 Invariant: a job has a row here only while it has a row in `Functions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ Workers of earlier releases ignore the seed. So only the jobs of a named applica
 only if no earlier release can have begun their first step.
 """
 
-from __future__ import annotations
-
 from itertools import dropwhile
 
 from msgspec import msgpack

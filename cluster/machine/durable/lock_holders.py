@@ -6,8 +6,6 @@ which functions are holders.
 Invariant: a job has a row here only while it is pending or running, and has a row in `Functions`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

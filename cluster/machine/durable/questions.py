@@ -5,8 +5,6 @@ end of the job. Ended questions are kept for a while, so that a person who answe
 answered first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from heapq import merge
 from itertools import chain, islice

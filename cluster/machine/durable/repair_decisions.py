@@ -1,8 +1,6 @@
 """The form in which the log carries the leader's decision about a repair, and the checksums with
 which a reducer finds out whether that decision is outdated. See `cluster.services.repairs`."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ Equal values may have different bytes, as sets do. So payloads are compared only
 repeated work, or if a new job would repeat nothing.
 """
 
-from __future__ import annotations
-
 from msgspec import Raw
 from msgspec.structs import replace
 

@@ -2,8 +2,6 @@
 opening a wait, suspending or restarting (continue-as-new). Also applies the commands that notify
 and answer questions."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from msgspec import json

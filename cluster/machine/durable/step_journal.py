@@ -5,8 +5,6 @@ Names and values are JSON text, possibly in encrypted envelopes. The state machi
 them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from operator import attrgetter, indexOf
 from typing import TYPE_CHECKING, Annotated, Any

@@ -3,8 +3,6 @@
 The worker decides which steps need a token. Taking one is no progress, and leaves no record.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle

@@ -1,7 +1,5 @@
 """Decides which step records a durable function keeps when a user retries its job."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import accumulate, compress, dropwhile
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ leader which called jobs belong to a caller's stream, and in which order. Rows o
 callers, until newer rows need the room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 from typing import TYPE_CHECKING

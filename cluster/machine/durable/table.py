@@ -5,8 +5,6 @@ includes events that arrived before the function began to wait, so several event
 name.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

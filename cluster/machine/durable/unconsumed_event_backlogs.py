@@ -6,8 +6,6 @@ rules for keeping and dropping events are in `event_retention`; this module only
 them.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

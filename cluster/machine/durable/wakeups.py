@@ -1,7 +1,5 @@
 """Ends the waits of durable functions, delivers events, and resumes suspended functions."""
 
-from __future__ import annotations
-
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_14, LEVEL_15
 from cluster.machine.base.yielding_generators import Yielding

@@ -1,7 +1,5 @@
 """Finds the work that keeps a job or workflow from being erased."""
 
-from __future__ import annotations
-
 from cluster.machine.durable.child_call_table import CALLS
 from cluster.machine.jobs.links.tables import IN_ORDER
 from cluster.machine.state import State

@@ -1,8 +1,6 @@
 """Removes the values of erased work from the state. Unique keys and schedules' ledgers stay, so
 erased work does not run again."""
 
-from __future__ import annotations
-
 from msgspec import json
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Declares the resource type of erasures: its table and commands."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from cluster.machine.audit.trail import Label

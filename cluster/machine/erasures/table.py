@@ -1,7 +1,5 @@
 """The numbered record of erasures. A row has ids, and never the filter that selected them."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The command that imports lost work, and the stored forms that it carries."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

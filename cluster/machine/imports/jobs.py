@@ -1,7 +1,5 @@
 """Imports one stored job: a live job continues, and a finished job goes to the history."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A receipt is an entry in the table of idempotency keys. That table keeps long-li
 and both sides of a split inherit it.
 """
 
-from __future__ import annotations
-
 from cluster.machine.command_results import Submitted
 from cluster.machine.imports.commands import ImportLost, Origin, StoredJob
 from cluster.machine.jobs.keys.in_order_and_debounce import was_debounced_since

@@ -1,7 +1,5 @@
 """Applies imports: decides whether each item is imported, superseded or refused."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 from cluster.machine import cells

@@ -1,7 +1,5 @@
 """Shows an imported run in the ledger of its schedule."""
 
-from __future__ import annotations
-
 from cluster.machine.imports.commands import StoredJob, StoredWorkflow
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.ledger import TRIGGERED, Interval

@@ -1,7 +1,5 @@
 """Delivers the events and the answers to questions that a failover has lost."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.base.yielding_generators import Yielding

@@ -1,7 +1,5 @@
 """Imports one stored workflow. It watches its jobs from then on, although they arrive later."""
 
-from __future__ import annotations
-
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects
 from cluster.machine.imports import receipts

@@ -4,8 +4,6 @@ A job's `attempt` is its fencing token. It grows with every assignment, and a re
 attempt is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain, compress, groupby, repeat
 

@@ -4,8 +4,6 @@ The state may have changed since the leader proposed the assignment. An admitted
 everything that it needs at once, and a refused job takes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Records the CPU time and memory of attempts, which workers report just before the outcome."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct

@@ -5,8 +5,6 @@ becomes a dead letter, which may be replayed. From level 14 on, the letter holds
 node may keep a large checkpoint on disk: see `cold_values`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -3,8 +3,6 @@
 Frequent commands use parallel lists, so that one command handles a thousand jobs.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from cluster.machine.base.column_validation import check_same_length, check_worker_counts

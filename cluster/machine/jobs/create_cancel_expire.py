@@ -1,7 +1,5 @@
 """Job transitions that several reducers share: creation, cancellation and expiry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 

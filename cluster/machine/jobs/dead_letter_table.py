@@ -6,8 +6,6 @@ of the same queue and task. A new `DeadJob` is its own source, until the node mo
 file together with its neighbours. No result depends on the source.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict

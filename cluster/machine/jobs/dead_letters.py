@@ -4,8 +4,6 @@ keeps its id and side data. A job is never both live and a dead letter.
 `dead_letter_table` stores them, and `views.dead_jobs` presents them as ordinary failed jobs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from functools import cache

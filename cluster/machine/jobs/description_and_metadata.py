@@ -4,8 +4,6 @@ Notes are in a side table, so jobs with different notes still share a spec and t
 ignores them. They are stored as JSON text, which is compact and can be searched without parsing.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 from bisect import bisect_left

@@ -4,8 +4,6 @@ A ready job is withdrawn and becomes ready again shortly afterwards. An assignme
 flight, and was based on the old values, is therefore refused.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Read-only queries for the conditions (gates) that keep ready jobs from starting."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.jobs import lifecycle

@@ -1,7 +1,5 @@
 """Bulk checks for whether jobs have entries in side tables, such as locks, keys or notes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 

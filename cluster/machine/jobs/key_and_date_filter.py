@@ -1,7 +1,5 @@
 """The criteria of a job search that concern single jobs: unique key, limit keys and dates."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Annotated, Protocol

@@ -3,8 +3,6 @@
 Users see SCHEDULED, READY and RETRYING as the status `pending`, with the state as its reason.
 """
 
-from __future__ import annotations
-
 SCHEDULED, READY, RETRYING = 0, 1, 2
 RUNNING = 10
 COMPLETED, FAILED, CANCELLED, SKIPPED = 20, 21, 22, 23

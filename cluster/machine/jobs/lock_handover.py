@@ -1,8 +1,6 @@
 """Makes waiting jobs ready when their locks become free, and moves ready jobs into the lock wait
 queues (`lock_queues.py`) when their locks are taken."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from zlib import crc32

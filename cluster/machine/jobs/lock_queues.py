@@ -11,8 +11,6 @@ that the same budget holds. The leader assigns the job although the budget is sp
 causes that move. So spending a budget needs no search for the jobs that wait for locks.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any

@@ -7,8 +7,6 @@ wait that its own code asks for releases them earlier. While the function is sta
 use the place of its task or queue: see `place_holders`.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.durable.lock_holders import LockHolder
 from cluster.machine.durable.step_journal import ENDED

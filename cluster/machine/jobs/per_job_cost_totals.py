@@ -5,8 +5,6 @@ is removed when the job ends, unless it becomes a dead letter. A replayed job st
 because its earlier cost was already reported.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING

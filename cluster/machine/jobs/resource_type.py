@@ -1,7 +1,5 @@
 """Declares the resource type "job": its tables, commands, audit entries and error messages."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any

@@ -5,8 +5,6 @@ The leader does not know their ids yet, so these commands refer to the jobs by p
 schedule.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import AssignedIds, Rejected, Result, Settled, Submitted
 from cluster.machine.commands import AssignJobs, AssignNew, AssignRun, AssignSubmitted

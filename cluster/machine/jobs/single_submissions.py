@@ -5,8 +5,6 @@ row for each request. A row has the same result as a `SubmitJobs` of its own, fo
 commands that attach its keys and notes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Annotated

@@ -5,8 +5,6 @@ size of those bytes would differ between releases, and so would the decisions th
 Use `encode_stable` for any such bytes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ A leader that has no chunks of an attempt learns here whether a reader has misse
 never streams has no row. Rows outlive their jobs, until newer rows need the room.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The reducers that submit and cancel jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import compress, repeat

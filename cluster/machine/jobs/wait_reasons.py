@@ -1,7 +1,5 @@
 """Read-only queries that explain why a job is waiting: dependencies, limits and locks."""
 
-from __future__ import annotations
-
 from cluster.machine.jobs.assignment_limit_checks import (
     LimitCheck,
     exemptions_of,

@@ -12,8 +12,6 @@ resets that pause. The leader decides which errors indicate an outage.
 Replay depends on the constants here, so changing one needs a new feature level.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import takewhile

@@ -6,8 +6,6 @@ The state machine knows no time zones. The leader computes each period and logs 
 Invariant: every row of `BudgetSpending` belongs to a period of `BudgetPeriods`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 

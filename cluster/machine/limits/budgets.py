@@ -7,8 +7,6 @@ A declared budget counts the jobs of its application, and an operator's budget c
 Both read the same rows, so neither an override nor a deploy resets what has been spent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -10,8 +10,6 @@ An open breaker is expressed as an ordinary `Limit` (one job at a time, one star
 admission needs no special case for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Literal
 

@@ -7,8 +7,6 @@ other job counts against it.
 Everything here is derived from other tables, and is not stored.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import chain, groupby

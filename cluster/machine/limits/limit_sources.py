@@ -7,8 +7,6 @@ release runs only what the others cannot run, and its limits apply only to that 
 Task declarations that an earlier release stored without an application have their own limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple

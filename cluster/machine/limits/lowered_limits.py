@@ -4,8 +4,6 @@ The rules that change it are in `adaptive_concurrency`. The table passes each cu
 `Limits`, so that every gate finds the lowered limit where it would find the declared one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Literal
 

@@ -6,8 +6,6 @@ would delay all later ones. The next start may therefore come earlier, and the t
 starts ensure that no period has too many.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import starmap

@@ -1,7 +1,5 @@
 """Combines the limits that several releases declare into one limit that keeps them all."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

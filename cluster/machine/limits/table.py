@@ -7,8 +7,6 @@ and a new leader reads the same timestamp. For low rates, `starts` also keeps th
 starts.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple

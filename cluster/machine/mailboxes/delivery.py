@@ -1,8 +1,6 @@
 """Stores sent messages, delivers them to the waits of functions, and records what functions do with
 a mailbox."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import TYPE_CHECKING
 

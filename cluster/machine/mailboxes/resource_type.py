@@ -1,7 +1,5 @@
 """The command that sends a message, and the declaration of mailboxes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 

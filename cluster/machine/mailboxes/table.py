@@ -1,8 +1,6 @@
 """The table of mailboxes, and their retention after a job ends. Payloads are JSON text, possibly in
 encrypted envelopes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING

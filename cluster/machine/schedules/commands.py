@@ -1,7 +1,5 @@
 """The commands for schedules. `cluster.machine.commands` has the rules for all commands."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

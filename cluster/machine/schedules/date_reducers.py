@@ -1,7 +1,5 @@
 """Applies the commands that record facts about single dates: their inputs, and skips."""
 
-from __future__ import annotations
-
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects

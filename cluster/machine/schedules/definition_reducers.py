@@ -3,8 +3,6 @@
 The leader computes the fire times. `fire_and_replan.py` applies the launches.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import run_to_end

@@ -5,8 +5,6 @@ starts when no other run is active and the interval before it has succeeded. A b
 begin has changed no data, so it holds nobody back.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds the schedules whose ledgers may mention an event."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 SLACK = 100  # Names that a schedule can add before its first clean-up.

@@ -5,8 +5,6 @@ The leader decides, using the clock, time zones and calendars. Two values fence 
 fire time that it expected, and `accounted_ms`, up to which nothing is launched again.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result, ScheduleFired

@@ -10,8 +10,6 @@ as long as a worker can run them.
 A submitted run has no schedule. For such a run, the leader proposes `TakeCurrentGraph`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal
 

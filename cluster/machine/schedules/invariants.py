@@ -1,7 +1,5 @@
 """Checks the invariants of schedules after a batch; see `cluster.machine.invariants`."""
 
-from __future__ import annotations
-
 from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.jobs import lifecycle

@@ -1,7 +1,5 @@
 """Creates the run for an occurrence of a schedule, and sets the timer for the next occurrence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cluster.machine.applications.assigned_contracts import with_current_contract

@@ -12,8 +12,6 @@ Invariant: intervals do not overlap, unless they were recorded below feature lev
 interval covers is a *hole*, such as the months between a backfill and the schedule's creation.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise

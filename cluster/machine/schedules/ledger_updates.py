@@ -4,8 +4,6 @@ Ledgers are stored from feature level 13 on. Until a schedule has one, `ledger_o
 earlier levels have recorded, so readers need no second way.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from itertools import pairwise

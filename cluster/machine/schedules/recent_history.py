@@ -5,8 +5,6 @@ stored as events, since every job carries its schedule and nominal time. Consecu
 same kind are merged, so a schedule that skips every minute keeps one event for the whole day.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cluster.machine.base.schedule_timing_types import MissedRange

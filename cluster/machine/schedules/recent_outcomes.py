@@ -1,7 +1,5 @@
 """The outcomes of a schedule's last runs, packed into one array of integers for each schedule."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

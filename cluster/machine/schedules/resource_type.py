@@ -1,7 +1,5 @@
 """Declares the resource type of schedules: tables, commands, audit entries and error messages."""
 
-from __future__ import annotations
-
 import zlib
 from typing import TYPE_CHECKING, Any
 

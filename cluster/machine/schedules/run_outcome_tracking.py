@@ -1,7 +1,5 @@
 """Keeps a schedule's recent outcomes, ledger and backfill progress in step with its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

@@ -3,8 +3,6 @@
 From level 13 on, the records move to the schedule's ledger, and a row only holds `keep_runs`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from operator import attrgetter
 from typing import TYPE_CHECKING

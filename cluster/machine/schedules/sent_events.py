@@ -6,8 +6,6 @@ whose event name has a placeholder. Any other name may be sent anew for each dat
 The last send of a name wins, whether it comes from another schedule or from outside the pipelines.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from cluster.machine.base.feature_levels import LEVEL_15

@@ -5,8 +5,6 @@ Only schedules that set any of these have a row. A run gets them when it is crea
 affects only later runs.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec import Struct

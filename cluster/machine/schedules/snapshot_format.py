@@ -1,7 +1,5 @@
 """The snapshot format of schedules. Append new fields with defaults, and never reorder them."""
 
-from __future__ import annotations
-
 from array import array
 
 from msgspec import Struct

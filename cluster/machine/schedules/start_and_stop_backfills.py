@@ -1,7 +1,5 @@
 """Starts and stops backfills, which run past occurrences of a schedule on request."""
 
-from __future__ import annotations
-
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, BackfillStarted, Rejected, Result
 from cluster.machine.commands import StartBackfill, StopBackfill

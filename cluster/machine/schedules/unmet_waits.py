@@ -6,8 +6,6 @@ unmet wait becomes stale when the data arrives. Until the date completes, an unm
 effect, because a retry may still meet it.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Read-only views of schedules and backfills, which `cluster.machine.views` re-exports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import islice
 

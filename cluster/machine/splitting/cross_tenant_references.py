@@ -5,8 +5,6 @@ A tenant's key cannot create such a thing, but a key without a tenant can. After
 would wait forever for the other, so the split is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
@@ -176,7 +174,7 @@ def _target(tenant: str, job: bytes) -> list[str]:
     is empty for a tenant's rule or webhook, and if the job is encrypted."""
     try:
         queue = "" if tenant else msgspec.json.decode(job, type=_Target).queue
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return []
     return [queue] if queue else []
 

@@ -1,7 +1,5 @@
 """The reducers of the commands that split a cell, and the first state of the new cell."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

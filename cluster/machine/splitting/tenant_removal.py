@@ -7,8 +7,6 @@ created, no worker is told to stop, nothing enters the history, and no effect is
 Every table is either in REMOVAL_STEPS or in KEPT_SECTIONS, which a test enforces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Computes the corrected value of a single timestamp when replicated time is set back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 

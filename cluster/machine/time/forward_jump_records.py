@@ -4,8 +4,6 @@ Time jumps when the cluster is idle between timers, after an outage, and when cl
 time is set back, the jumps show what ran while the clock was wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import starmap
 from operator import sub

@@ -1,7 +1,5 @@
 """Estimates the jobs that will become due soon: delayed jobs and the next runs of schedules."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple

@@ -6,8 +6,6 @@ waits for it, so nothing is ever removed from a group. The members of a `BLOCK_D
 blocks, identified by their first job id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any

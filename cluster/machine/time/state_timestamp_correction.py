@@ -10,8 +10,6 @@ Schedules treat the wrong period as an outage. They resume from its start, and o
 early do not run again. All timers are recreated, because the timer wheel only moves forward.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """The handlers of due timers. They run at the start of every batch, on every node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The history has most of this too. But it lacks a job's dependencies, callbacks a
 leave the state with the job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from itertools import takewhile
 from operator import not_

@@ -1,7 +1,5 @@
 """The commands that open an undo entry, and restore its pages."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

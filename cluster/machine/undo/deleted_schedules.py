@@ -1,7 +1,5 @@
 """Stores the before-image of a deleted schedule, and restores the schedule from it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

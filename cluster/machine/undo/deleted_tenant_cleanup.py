@@ -5,8 +5,6 @@ can hold jobs of many, so every page of every entry is checked. Otherwise an und
 deleted tenant's jobs to the next tenant of that name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import repeat
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A restored job counts as submitted again in the totals, as a clone would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -4,8 +4,6 @@ An entry is opened before a bulk operation, whose commands then write pages of b
 An undo consumes the pages one by one, so an interrupted undo can continue with the rest.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Declares the resource type of the undo log: table, commands, audit entries and error messages."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_16, LEVEL_18

@@ -1,7 +1,5 @@
 """Computes the cost of an attempt from the hourly price in its worker's labels."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple

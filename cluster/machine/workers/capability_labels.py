@@ -4,8 +4,6 @@ Labels are replicated, and placement honours them. A job that needs a capability
 the workers that lack it.
 """
 
-from __future__ import annotations
-
 from quorate.wire.applications import SCHEDULES_LABEL, VERSION_LABEL
 from quorate.wire.frames import (
     ALL_REPORTS,

@@ -5,8 +5,6 @@ language can do so. Amounts may be fractional, and are counted in thousandths be
 up identically on every node.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache

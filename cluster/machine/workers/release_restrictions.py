@@ -1,7 +1,5 @@
 """Limits the workers of a retired or undeployed release to the jobs that need them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

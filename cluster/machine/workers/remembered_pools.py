@@ -4,8 +4,6 @@ An autoscaler that scaled a pool to zero must know which jobs need it, although 
 their tasks. The state therefore keeps the registration of each pool's last worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ Heartbeats stay out of the log, and only their consequences arrive here. `jobs.e
 handles the jobs of a removed worker.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice

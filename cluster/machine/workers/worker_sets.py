@@ -5,8 +5,6 @@ Workers that offer the same thing, such as a label or a queue, form one set. Pos
 a node, so nothing that is replicated may depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, TypeVar

@@ -1,7 +1,5 @@
 """Advances running workflows. The log entry that ends a job starts the steps that waited for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
 from itertools import chain, pairwise

@@ -5,8 +5,6 @@ step do not get their workflow's deadline. The step has a timer instead, which f
 have not begun. For the jobs that only wait, see `late_waits`.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
 from cluster.machine.effects import Effects

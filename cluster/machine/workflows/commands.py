@@ -1,7 +1,5 @@
 """The definition of a workflow, and the commands that submit, cancel, retry and pause one."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct

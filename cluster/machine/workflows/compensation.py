@@ -1,8 +1,6 @@
 """Creates the undo (compensation) jobs of steps. A map step gets one per completed item, in
 batches."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, pop_values, push_values, take_last

@@ -1,7 +1,5 @@
 """Indexes the DAG of a workflow once, so that the end of a step touches only its dependents."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import reduce
 from operator import or_

@@ -1,7 +1,5 @@
 """Delivers events to waiting workflow steps and durable functions, and times out waiting steps."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_18

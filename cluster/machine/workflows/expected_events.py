@@ -4,8 +4,6 @@ The event stays in `Events`, within that table's limits, until each of these run
 has ended. Only an event with `outlasts_ttl` is kept, which exists from feature level 18 on.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.effects import Effects

@@ -4,8 +4,6 @@ A new job would repeat the completed steps of the function with other idempotenc
 letter is taken out of the workflow while the steps are cleared, and is then put back and retried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

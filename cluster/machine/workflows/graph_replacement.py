@@ -1,7 +1,5 @@
 """Gives a run another graph, for a rerun with the code that is deployed now."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace

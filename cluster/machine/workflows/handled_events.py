@@ -5,8 +5,6 @@ the event has started a rule's job, and nothing has ever waited for its topic, i
 likely done. When the table of events is full, the oldest such events are dropped.
 """
 
-from __future__ import annotations
-
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.durable.event_retention import is_topic_awaited, tenant_of
 from cluster.machine.durable.unconsumed_event_backlogs import (

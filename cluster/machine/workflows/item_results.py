@@ -7,8 +7,6 @@ an item takes only a few bytes of memory.
 Invariant: a step with `keeps_items` has exactly one result for each completed item.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING

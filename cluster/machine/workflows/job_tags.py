@@ -1,7 +1,5 @@
 """The tags by which the jobs of a workflow, and of each of its steps, can be listed."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Work ends by itself, but a job can be postponed for ever, and a durable function
 for ever. So a job that waits after the timeout fails after all.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.effects import Effects

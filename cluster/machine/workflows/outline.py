@@ -1,7 +1,5 @@
 """Derives the outline and the version of a graph from its stored steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan, parse_ref

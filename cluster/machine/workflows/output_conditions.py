@@ -1,7 +1,5 @@
 """Conditions on a step's output, which compare one value in the output with a constant."""
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable
@@ -45,7 +43,7 @@ def unmet_conditions(conditions: list[Condition], output: bytes) -> list[str]:
     by_text = {str(condition): condition for condition in conditions}
     try:
         decoded = msgspec.json.decode(output) if by_text else None
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return list(by_text)
     failed = []
     for text, condition in by_text.items():

@@ -7,8 +7,6 @@ Invariant: the new job of a step never runs alongside its old one. A cancelled a
 in `stopping` under its workflow, and the workflow starts no step until that attempt has stopped.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from hashlib import blake2b

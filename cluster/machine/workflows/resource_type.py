@@ -1,7 +1,5 @@
 """Declares the resource type of workflows: tables, commands, audit entries and error messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any

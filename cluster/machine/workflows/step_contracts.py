@@ -4,8 +4,6 @@ A step records which versions have produced its result. A later step that reads 
 own task's contract in each of those versions, so no other release can drop one of the values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Ends a workflow step, and stores its outcome if another step or an undo needs it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cluster.machine.feature_level_support import LEVEL_9

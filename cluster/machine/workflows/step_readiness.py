@@ -1,7 +1,5 @@
 """Pure functions that decide whether a step starts, waits or is skipped, and build its payload."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 
@@ -268,7 +266,7 @@ def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
     outcome = bytes(flow.steps[plan.each].outcome) if plan.each is not None else b""
     try:
         items = _decode_items(_decode_output(outcome).output if outcome else plan.items or b"null")
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         assert plan.each is not None
         source = flow.plans[plan.each].id
         if level >= LEVEL_7 and _STORED_OUTPUT in outcome:

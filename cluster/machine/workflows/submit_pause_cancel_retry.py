@@ -1,7 +1,5 @@
 """Applies the commands that submit, pause, resume, cancel and retry workflows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_18

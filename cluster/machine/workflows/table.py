@@ -1,7 +1,5 @@
 """The table of workflows, with the definition and the progress of each step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter

@@ -10,8 +10,6 @@ reset earlier, the teardown is *owed*: it keeps its payload, runs ahead of its s
 for its regular turn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator
 from contextlib import suppress
 

@@ -2,8 +2,6 @@
 after its end, even if its row has been evicted by then. From level 18 on, a cancellation frees the
 key, and so does a failure without effects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cluster.machine.base.feature_levels import LEVEL_18

@@ -1,7 +1,5 @@
 """Read-only views of workflows for the API."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """An index of the stored workflows by the events that their steps wait for, now or later."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Steps that wait for an event or a time: no job exists and no slot is held meanwhile."""
 
-from __future__ import annotations
-
 from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle

@@ -15,8 +15,6 @@ Under both rules, a join is not satisfied by a *notification*: a step with `hand
 that the failure started, or a step that ran only because of a notification.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 
 from msgspec.structs import replace

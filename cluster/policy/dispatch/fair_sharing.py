@@ -10,8 +10,6 @@ Other workers may advance the clock faster than these participants get slots. If
 up, they would alternate. So a participant catches up at most once in as many starts as its weight.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass

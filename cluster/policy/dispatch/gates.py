@@ -4,8 +4,6 @@ A gate's name is the `reason` that a waiting job shows. A gate can also name the
 shut, for deadlock detection. To add a gate, add a row to `GATES`; its callers need no change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import NamedTuple, Protocol

@@ -5,8 +5,6 @@ sequence of bits of the worker's hash, which the key selects. Comparing one bit 
 operation on the set, and halves it. So the best worker is found without a scan.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 HASH_BYTES = 32  # A worker's hash has 256 bits, so one byte of a key's hash selects a bit.

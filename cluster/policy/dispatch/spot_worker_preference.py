@@ -5,8 +5,6 @@ leave the steady ones to jobs with more to lose. This is only a preference: no j
 slot is free.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -1,8 +1,6 @@
 """Defines `FireCandidate`, a candidate fire time that a schedule's trigger produces. Later filters
 keep a hit or mark it as omitted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from heapq import merge

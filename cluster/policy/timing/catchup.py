@@ -5,8 +5,6 @@ counted and recorded with a reason. Counting a month of missed minutes is slow, 
 is a generator, and its caller lets other tasks run between two steps.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Generator
 from itertools import islice
@@ -34,7 +32,7 @@ PROBE_MS = 2 * ON_TIME_MS
 TOO_OLD, CATCHUP_SKIP, MERGED, BOUND = "too_old", "catchup_skip", "merged", "bound"
 PAUSED, UNCOUNTED = "paused", "uncounted"
 
-Steps = Generator[None, None, None]
+Steps = Generator[None]
 MissedRow = tuple[str, int, int, int]  # reason, first, last, how many
 DROP_REASONS = {"skip": CATCHUP_SKIP, "one": MERGED, "all": BOUND}
 

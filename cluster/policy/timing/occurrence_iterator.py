@@ -5,8 +5,6 @@ Every stage can start at any instant and yields the same sequence from there on,
 to remember only the last occurrence.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Generator, Iterator
 from functools import lru_cache

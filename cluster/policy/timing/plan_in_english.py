@@ -1,8 +1,6 @@
 """Describes a plan in an English sentence, so that users notice a wrong expression before it
 fires."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger, Window

@@ -1,7 +1,5 @@
 """Validates a schedule's plan before it is committed. Errors name the field and the reason."""
 
-from __future__ import annotations
-
 from msgspec import structs
 
 from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window

@@ -1,7 +1,5 @@
 """Time windows in the local day, within which a schedule may launch its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cluster.machine.base.schedule_timing_types import TimingPlan, Window

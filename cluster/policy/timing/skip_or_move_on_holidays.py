@@ -5,8 +5,6 @@ occurrence on one stays there unless it is a holiday. Days are processed in grou
 day and its adjacent days off. The groups have no gaps, so a walk can start at any of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 

@@ -1,8 +1,6 @@
 """Produces the candidate fire times (`FireCandidate`s) of a schedule's cron, interval and date
 triggers, and marks those that its `except` rules exclude."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Tracks the library and calendar versions that fire times depend on, to know when to replan."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote, unquote

@@ -1,7 +1,5 @@
 """Enables access control, and creates, lists and revokes API keys."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime

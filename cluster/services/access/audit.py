@@ -1,7 +1,5 @@
 """Reads the audit log, which records who changed what, and when."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from hashlib import blake2b

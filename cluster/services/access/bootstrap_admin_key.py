@@ -1,7 +1,5 @@
 """Adds the keys from a node's files: the first admin key, a recovery key and the workers' key."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Decrypts stored values for a service that must read them."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.services.access.principals import PRINCIPAL
 

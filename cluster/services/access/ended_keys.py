@@ -1,7 +1,5 @@
 """Recognises the secret of a revoked or expired API key among the credentials that were refused."""
 
-from __future__ import annotations
-
 import hmac
 
 from cluster.actors.node_parts import NodeParts

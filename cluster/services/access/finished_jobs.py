@@ -1,7 +1,5 @@
 """Finds the queue of a finished job, which says whose keys it has."""
 
-from __future__ import annotations
-
 from cluster.actors.history.cluster_reads import HistoryRead, read_history
 from cluster.actors.node_parts import NodeParts
 from cluster.history.record_types import FinishedJob

@@ -9,8 +9,6 @@ In keys that an earlier release stored, the caller's API key decided the namespa
 still read.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache

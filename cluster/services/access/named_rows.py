@@ -1,7 +1,5 @@
 """Finds and lists the named resources of the caller's tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

@@ -4,8 +4,6 @@ An issuer's signing keys are cached for an hour. An unknown key id triggers a re
 minute. Only sign-on requests wait for an issuer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections import defaultdict

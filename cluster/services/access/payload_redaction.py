@@ -1,7 +1,5 @@
 """Hides payloads, outputs and error messages from keys that may not see them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.actors.payloads.encryption_envelopes import MARK

@@ -3,15 +3,13 @@
 A known key costs one dictionary lookup. That cache is cleared whenever any key changes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets
 from collections.abc import Collection
 from contextvars import ContextVar
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
+from typing import NamedTuple, Protocol, Self
 
 from cluster.actors.expiring_keys import ExpiringKeys
 from cluster.actors.node_parts import NodeParts
@@ -21,10 +19,8 @@ from cluster.machine.access.role_types import Role
 from cluster.machine.access.views import has_tenants, is_tenant
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.services.access.role_permissions import ROLES, AccessRight, RequiredPermission
-
-if TYPE_CHECKING:
-    from cluster.clock import Clock
-    from cluster.machine.state import State
+lazy from cluster.clock import Clock
+lazy from cluster.machine.state import State
 
 KEY_PREFIX, NODE_PREFIX = "qrt_", "qrn_"
 SECRET_BYTES = 32

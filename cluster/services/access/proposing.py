@@ -1,7 +1,5 @@
 """Proposes a command on behalf of the caller."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.actors.node_parts import NodeParts

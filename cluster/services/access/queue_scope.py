@@ -4,8 +4,6 @@ A route's `RequiredPermission` in `role_permissions` decides whether such a key 
 all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace

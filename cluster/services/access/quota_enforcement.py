@@ -1,7 +1,5 @@
 """Measures a tenant's usage and refuses requests that would exceed its quotas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable

@@ -1,8 +1,6 @@
 """The rights of each role, and the permission requirements (`RequiredPermission`) that routes
 declare."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from cluster.machine.access.role_types import Role

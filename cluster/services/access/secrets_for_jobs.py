@@ -5,8 +5,6 @@ it gets. `quorate.wire.parsing.stored_secret_references` explains how a payload 
 from users' text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The tenant's job that has sent the current request from a shared worker."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ An issuer's token is exchanged for a short-lived API key. Later requests therefo
 the issuer, and all rules for keys apply to sessions too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import secrets
@@ -243,7 +241,7 @@ def _unverified_claims(token: str) -> dict[str, Any]:
     try:
         part = token.split(".")[1]
         unverified = json.loads(urlsafe_b64decode(part + "=" * (-len(part) % 4)))
-    except (IndexError, ValueError, RecursionError):
+    except IndexError, ValueError, RecursionError:
         unverified = None
     if not isinstance(unverified, dict):
         raise validation_error(

@@ -5,8 +5,6 @@ know about tenants. A tenant field in every row would leak data wherever one che
 caller without a tenant sees the full names.
 """
 
-from __future__ import annotations
-
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.machine.access.tenant_task_names import (
     TENANT_SEPARATOR,

@@ -1,7 +1,5 @@
 """Finds the work under a tenant's prefix. Whoever gets a key of that tenant can read that work."""
 
-from __future__ import annotations
-
 from itertools import chain
 
 from cluster.actors.history.cluster_reads import HistoryRead, read_history

@@ -1,7 +1,5 @@
 """Validates, stores and tests notification channels, such as email or Slack."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from urllib.parse import urlsplit

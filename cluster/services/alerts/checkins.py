@@ -4,8 +4,6 @@ The work reports to a secret URL that needs no API key: `backup.sh && curl -fsS
 .../v1/checkins/...`.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from functools import partial

@@ -1,7 +1,5 @@
 """Validates and stores alert rules, and acknowledges their incidents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Finds the jobs that a promotion leaves without a worker, in a queue that has left the code."""
 
-from __future__ import annotations
-
 import shlex
 
 from cluster.actors.applications.code_fit import CodeFit

@@ -1,7 +1,5 @@
 """Finds the stored work that a new version does not fit, and says whether that harm is new."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec import UNSET

@@ -1,7 +1,5 @@
 """Tells a promotion which limits of other releases are stricter than those that it promotes."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

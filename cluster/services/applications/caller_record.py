@@ -1,7 +1,5 @@
 """Turns a `callers:` finding into a note, if the cluster has recorded that there are no callers."""
 
-from __future__ import annotations
-
 from cluster.machine.applications.own_calls import CalledKind
 from cluster.machine.state import State
 from quorate.wire.applications import FindingView

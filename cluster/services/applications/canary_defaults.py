@@ -5,8 +5,6 @@ These variants yield to every other declaration, and are deleted when their rele
 is no longer a canary and has no worker left. Callers hold `Deployments.lock`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Turns the contracts in a manifest into one JSON Schema for each payload and result."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec import UNSET, Raw, UnsetType, json

@@ -1,7 +1,5 @@
 """Finds the graph that the deployed code has for a workflow's run, for a rerun."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

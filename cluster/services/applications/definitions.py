@@ -1,7 +1,5 @@
 """Compares the definitions of manifests, and unites the manifests of split pools."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds where the current release's workers declare other definitions than were deployed."""
 
-from __future__ import annotations
-
 from cluster.actors.applications.live_versions import POOLS_MAX, active_workers
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
@@ -37,7 +35,7 @@ def deploy_differences(node: NodeParts, row: Application, starting: str = "") ->
     deployed.sort(key=lambda each: each.name == row.current)  # The last definition applies.
     try:
         return (yield from _compare(node, deployed, live[:POOLS_MAX]))
-    except (ProblemError, DataKeyMissing):
+    except ProblemError, DataKeyMissing:
         return ""  # Without the tenant's key, no definition can start a job either.
 
 

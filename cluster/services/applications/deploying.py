@@ -1,7 +1,5 @@
 """Stores announced versions, and makes the right one current. Callers hold `Deployments.lock`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from typing import Any

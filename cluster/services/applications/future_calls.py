@@ -4,8 +4,6 @@ If the payload is known, the plan hands it to the SDK, which decodes it with the
 the task must take every call that it took before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -3,14 +3,12 @@
 It sleeps while the cluster has neither a named application nor an outdated run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -35,9 +33,7 @@ from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX
 from cluster.machine.workers.job_requirements import Wants
 from cluster.raft_state import RaftState
 from quorate.wire.applications import VERSION_LABEL
-
-if TYPE_CHECKING:
-    from cluster.actors.applications.waiting_functions import WaitingFunctions
+lazy from cluster.actors.applications.waiting_functions import WaitingFunctions
 
 LEADER_MODULES = (
     "cluster.actors.applications.stopped_functions",

@@ -4,8 +4,6 @@ A key limit applies to all tasks of the application, whichever task's options li
 them in the options of the first task by name, and that of 0.7.0 in those of every task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec import Raw, json

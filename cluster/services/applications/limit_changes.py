@@ -1,7 +1,5 @@
 """Describes for a plan how a version changes the declared limits, and what overrides them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from msgspec import Raw, json

@@ -1,8 +1,6 @@
 """Lists, shows, deploys, pins and deletes named applications. Each change holds the lock of the
 deployments."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

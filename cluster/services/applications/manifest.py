@@ -1,7 +1,5 @@
 """Reads the manifest of a version, and derives the version's id and outline from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial

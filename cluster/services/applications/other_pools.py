@@ -1,7 +1,5 @@
 """Reads what the other pools of a release declare beyond the current version."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeVar
 

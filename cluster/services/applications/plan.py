@@ -1,7 +1,5 @@
 """Works out what deploying a version would change, and which stored work would suffer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The findings of a plan that concern no stored work: callers, alerts and stopped schedules."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 

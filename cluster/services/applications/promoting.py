@@ -4,8 +4,6 @@ The manifests of split pools are united into one version, as if a module that im
 been deployed. So the rest of the cluster treats a promoted release like a deployed one.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import reduce
 

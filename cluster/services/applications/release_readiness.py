@@ -4,8 +4,6 @@ Only live workers supply definitions. The release's other versions, such as the 
 has admitted, only say which tasks to wait for.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds the work that still needs each release of an application."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from itertools import islice
 

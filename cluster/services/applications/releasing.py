@@ -1,7 +1,5 @@
 """Records an operator's decisions about releases. Callers hold `Deployments.lock`."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Otherwise an upgrade of Quorate would look like new code: a worker without a rel
 undeployed, and a rollback would not be recognised.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Checks a version of an application against the shard map, and against the current version."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator, Set
 from operator import attrgetter

@@ -8,8 +8,6 @@ they already share any task, no worker is refused, because a restart must not be
 Their deploys stop instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import product
 

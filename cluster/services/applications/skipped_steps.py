@@ -3,8 +3,6 @@
 A current release continues such a run at once, so a promotion must check before its switch.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import defaultdict
 from collections.abc import Sequence

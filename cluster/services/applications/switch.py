@@ -5,8 +5,6 @@ A definition is stored under the name that the code gives it. If that name is ta
 starts one of the application's tasks or workflows in the queue that the declaration uses.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any

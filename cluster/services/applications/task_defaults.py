@@ -8,8 +8,6 @@ machine. The application lists these queues once. A task lists them too only if 
 a task of its name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Set
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The plan judges code, and runs before the rollout. This report asks the same jud
 that really run, and also sees the work that has begun since the plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -5,8 +5,6 @@ before the application had a name, it keeps starting jobs, and no later deploy s
 schedule usually has a tag that says so. A rule cannot be told from one that an operator has made.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A run keeps its own graph if the current one would lose or misread what the caller has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tells a starting worker where the cluster does not follow the worker's code."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

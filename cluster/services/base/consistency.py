@@ -1,7 +1,5 @@
 """Confirms with a majority that this node still leads."""
 
-from __future__ import annotations
-
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.consensus import ReadError, ReadFailure
 from cluster.services.base.errors import ProblemError

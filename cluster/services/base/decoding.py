@@ -4,8 +4,6 @@ JSON is decoded once, in C, into the route's type. Payloads are kept as raw text
 MessagePack is converted to JSON first, so the rest of the node handles only one payload format.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

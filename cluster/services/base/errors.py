@@ -1,8 +1,6 @@
 """`ProblemError`, with which a service refuses a request, and its wording for the errors of the
 lower layers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

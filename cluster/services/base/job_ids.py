@@ -1,7 +1,5 @@
 """Reads the id of a job as a caller has written it."""
 
-from __future__ import annotations
-
 from cluster.machine.state import State
 from cluster.services.base.errors import (
     IncompleteHistoryError,

@@ -5,8 +5,6 @@ for most of a second, so a large document is split between its items, which are 
 decoding them.
 """
 
-from __future__ import annotations
-
 from binascii import b2a_base64
 from collections.abc import Generator
 from io import BytesIO
@@ -33,7 +31,7 @@ def to_json(raw: bytes) -> Generator[None, None, bytes]:
     return text.getvalue()
 
 
-def _write(text: BytesIO, raw: bytes) -> Generator[None, None, None]:
+def _write(text: BytesIO, raw: bytes) -> Generator[None]:
     shape = _shape(raw)
     if len(raw) <= CHUNK_BYTES or not shape:
         header_bytes = BIN_HEADER_BYTES.get(raw[:1], 0)
@@ -59,7 +57,7 @@ def _write(text: BytesIO, raw: bytes) -> Generator[None, None, None]:
         raise _not_msgpack_error(f"trailing characters (byte {size})")
 
 
-def _write_bytes(text: BytesIO, raw: bytes, header_bytes: int) -> Generator[None, None, None]:
+def _write_bytes(text: BytesIO, raw: bytes, header_bytes: int) -> Generator[None]:
     text.write(b'"')
     for start in range(header_bytes, len(raw), BYTES_AT_ONCE):
         text.write(b2a_base64(raw[start : start + BYTES_AT_ONCE], newline=False))

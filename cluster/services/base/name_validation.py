@@ -1,7 +1,5 @@
 """Validates the names that users give to tasks, queues and tags."""
 
-from __future__ import annotations
-
 from cluster.services.base.errors import ProblemError
 from quorate.wire.parsing.name_validation import is_label
 

@@ -4,8 +4,6 @@ Only the leader handles writes, and it has applied the entries of all earlier le
 its memory is enough to make a check and the following command atomic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from weakref import WeakValueDictionary
 

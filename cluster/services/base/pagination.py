@@ -1,7 +1,5 @@
 """Cursors, and the pages of lists."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The types of the parameters that several subjects share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Annotated, Literal

@@ -1,7 +1,5 @@
 """What the API knows about the current request, for the services that read job ids."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """Converts between the milliseconds of the state and the times and durations that callers use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import date, datetime
 from functools import lru_cache

@@ -5,8 +5,6 @@ from its cursor. A cursor from another leader reads from the start, so a listene
 was sent before it found the new leader. Messages that the old leader had not delivered are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The permissions, names, size checks and long polls that the broker's services share."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 

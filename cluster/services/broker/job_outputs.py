@@ -4,8 +4,6 @@ A pool process stores the result as a record. The worker's main process, which c
 never sees that value. It reports `[record name, fallback]` as the output instead.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec import DecodeError, Raw

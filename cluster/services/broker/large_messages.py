@@ -1,7 +1,5 @@
 """Submits a Celery task that has a countdown, or whose message exceeds the limit for payloads."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from msgspec.structs import replace
 

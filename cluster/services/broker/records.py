@@ -1,7 +1,5 @@
 """Stores and reads Celery's task states, chords and bindings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from itertools import chain

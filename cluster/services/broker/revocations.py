@@ -7,8 +7,6 @@ a chord.
 The leader makes the notices, so the caller does not need the right to see payloads.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode, b64encode

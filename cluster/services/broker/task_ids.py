@@ -1,7 +1,5 @@
 """Lets a request name a job by the id of its Celery task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Compares the arguments in a job's payload with search terms such as `order=42`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -70,7 +68,7 @@ def has_arguments(
         return True
     try:
         arguments = _arguments_of(_decode(payload.decode() or "null"), contract, parameters)
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         return None
     missing = [*terms]
     wanted = {value for term in terms for value in term.values}

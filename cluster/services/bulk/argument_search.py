@@ -1,8 +1,6 @@
 """Finds jobs by their arguments. Payloads have no index, so each request scans a bounded part of
 the list of jobs, and says how far it got."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 from typing import Annotated, Literal
 

@@ -4,8 +4,6 @@ A request with a filter handles a limited number of jobs and reports whether mor
 does not block the node for long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

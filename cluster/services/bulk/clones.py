@@ -4,8 +4,6 @@ Cloning leaves the original unchanged, so it still matches the filter. The clien
 cursor to continue with the next jobs.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts

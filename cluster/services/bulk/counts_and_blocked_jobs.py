@@ -1,7 +1,5 @@
 """Counts the jobs that match a filter, and shows why ready jobs are blocked."""
 
-from __future__ import annotations
-
 from heapq import nlargest
 
 import msgspec

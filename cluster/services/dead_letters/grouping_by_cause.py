@@ -4,8 +4,6 @@ Dead letters form one group if they have the same task, error type and message. 
 the message are ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import OrderedDict

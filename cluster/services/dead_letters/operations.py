@@ -1,7 +1,5 @@
 """Lists, groups, replays and purges dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import msgspec

@@ -1,8 +1,6 @@
 """Submits the child jobs that durable functions start with `ctx.call`. They pass the same checks as
 any submission, under the tenant of the calling job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ A worker retries a step by itself, without the dispatcher. If the next try must 
 dispatcher's gates, the leader therefore answers that the function has to suspend first.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TypeVar
 
@@ -101,5 +99,5 @@ def _decode(move: wire.Move, kind: type[T]) -> T | None:
         return None
     try:
         return decoders.decode(move.value, type=kind)
-    except (DecodeError, UnicodeError):
+    except DecodeError, UnicodeError:
         return None

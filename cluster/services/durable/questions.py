@@ -4,8 +4,6 @@ A question can be seen and answered by operators of its queue, by keys that were
 `answers`, and without an API key by anyone who has its link.
 """
 
-from __future__ import annotations
-
 import hmac
 import secrets
 from typing import Annotated, Any

@@ -4,8 +4,6 @@ A worker counts the tries of a step by itself. If a try has failed above a lower
 open breaker, the leader saves the try without counting it, and says so in its answer.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from msgspec import UNSET, DecodeError, Struct, UnsetType, json
@@ -49,7 +47,7 @@ def step_error(move: wire.Move) -> StepError:
     """Returns the error of a failed try. It is empty if the worker has sent another value."""
     try:
         return decoders.decode(b"{}" if move.value is UNSET else move.value, type=StepError)
-    except (DecodeError, UnicodeError):
+    except DecodeError, UnicodeError:
         return StepError()
 
 

@@ -1,7 +1,5 @@
 """Answers the moves with which the steps of durable functions ask for a rate's token."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from operator import itemgetter

@@ -3,8 +3,6 @@
 A worker reports each operation of a function, such as a finished step or a wait, as a *move*.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack

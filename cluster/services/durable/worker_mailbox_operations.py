@@ -1,7 +1,5 @@
 """Converts the mailbox operations that workers report for durable functions into log records."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec import UNSET

@@ -4,8 +4,6 @@ A parent stays together with its children, and a job stays until its copies are 
 erasure could not find the children and the copies otherwise.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping

@@ -1,7 +1,5 @@
 """Carries out an erasure, and lists past erasures."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import islice
 

@@ -3,8 +3,6 @@
 Jobs move from the state to the history, so each search reads the two in that order.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 from itertools import islice

@@ -1,7 +1,5 @@
 """Records the addresses of erased work's large files, which workers then delete."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Container, Iterable
 from itertools import islice
@@ -55,7 +53,7 @@ async def still_in_use(node: NodeParts, addresses: Collection[str]) -> list[NotE
     try:
         async with node.full_scan_lock:
             used = await used_files(node.raft, decrypt, {*map(file_id_of, addresses)})
-    except (StateScanError, OSError):
+    except StateScanError, OSError:
         return []  # The files stay pending, and the worker repeats this check.
     return [NotErased(a, "file", "shared", IN_USE) for a in addresses if file_id_of(a) in used]
 

@@ -1,7 +1,5 @@
 """Finds the work that selected jobs have submitted, and the schedules that match a filter."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import suppress
 

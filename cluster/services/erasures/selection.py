@@ -1,7 +1,5 @@
 """Finds the jobs and workflows that an erasure names, and then their children, by generations."""
 
-from __future__ import annotations
-
 import copy
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ An erasure of a few generations is fastest with filtered scans of the jobs. Afte
 indexes all jobs. Work that is submitted during the erasure joins the index before each lookup.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
 from functools import cached_property

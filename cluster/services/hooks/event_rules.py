@@ -1,7 +1,5 @@
 """Stores the rules that start a job whenever a matching event is sent, and applies them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Delivers events to the steps of workflows, to durable functions and to rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from cluster.actors.node_parts import NodeParts

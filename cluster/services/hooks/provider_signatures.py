@@ -1,8 +1,6 @@
 """Verifies the signature of each webhook provider, and extracts the delivery's id and event name.
 This module does no I/O, and the caller passes in the time."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """Validates, stores and submits the jobs that rules and hooks start."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Mapping, Sequence
@@ -287,5 +285,5 @@ def shown_job(row: Hook | Rule) -> tuple[dict[str, Any], TriggeredJobOptions]:
     try:
         definition, options = decode_triggered_job(row)
         return lenient_json(definition), options
-    except (ProblemError, ValueError, RecursionError):
+    except ProblemError, ValueError, RecursionError:
         return {}, TriggeredJobOptions()

@@ -3,8 +3,6 @@
 The user cannot change what a sender sends, so JSON is repaired where its meaning is clear.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

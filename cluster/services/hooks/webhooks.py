@@ -1,7 +1,5 @@
 """Stores inbound webhooks, and starts one job for each delivery."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

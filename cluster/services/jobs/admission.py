@@ -1,8 +1,6 @@
 """Admission control: decides whether a queue accepts more jobs from the caller. Single jobs,
 batches and schedule runs all use this check."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial

@@ -1,8 +1,6 @@
 """Builds the commands that follow a submission in the log and attach keys and notes (description
 and metadata) to its jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import cast
 

@@ -3,8 +3,6 @@
 Valid jobs are accepted even if other jobs in the request are invalid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice

@@ -1,7 +1,5 @@
 """The decoded forms of a batch of job requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Divides a bulk action into log entries that do not hold up other requests for long."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cluster.actors.chore_scheduler import next_slice

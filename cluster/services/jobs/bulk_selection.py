@@ -1,7 +1,5 @@
 """The jobs that a bulk action selects, and its result for each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import repeat
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Decides whether the current release can read a result that another version has cached."""
 
-from __future__ import annotations
-
 from cluster.actors.applications.call_comparison import in_common_form, is_narrower
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Moves one client through the chunks of one job, and decides where the client has missed some."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.workers.stream_chunks import (
     RETENTION_S,

@@ -12,8 +12,6 @@ contradicts the request, or that needs a queue which the submitter may not use, 
 exception is a follow-up job whose limit key the cluster cannot read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

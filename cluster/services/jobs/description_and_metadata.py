@@ -1,8 +1,6 @@
 """Converts a job's notes (its description and metadata) to their stored form, and parses the
 filters that search them."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence

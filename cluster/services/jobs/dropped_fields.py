@@ -4,8 +4,6 @@ A caller without the SDK may go on sending such a field after a rollback. Its jo
 for the current release, so no worker can notice the loss.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from itertools import islice

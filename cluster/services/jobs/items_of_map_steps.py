@@ -1,7 +1,5 @@
 """Lists the jobs of a map step's items, in the order of the items."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cluster.actors.history.cluster_reads import HistoryRead, read_history

@@ -4,8 +4,6 @@ The state machine forgets finished jobs, so the leader looks up their outcomes i
 includes them in the command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ an option in `SPEC_OPTIONS` works for all of them. `quorate/wire/parsing/job_fie
 request fields. Names lose or gain the prefix of the caller's tenant here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from operator import attrgetter

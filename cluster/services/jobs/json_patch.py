@@ -5,8 +5,6 @@ spelling: the digits of numbers, references to secrets, and the marks in its whi
 the objects and arrays on a path are taken apart, and every other value keeps its bytes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, TypeAlias
@@ -98,7 +96,7 @@ def _canonical(value: Value) -> bytes:
     """Returns JSON that does not depend on whitespace, escapes or the order of fields."""
     try:
         return msgspec.json.encode(msgspec.json.decode(msgspec.json.encode(value)), order="sorted")
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise _MisfitError("the values there cannot be compared") from None
 
 

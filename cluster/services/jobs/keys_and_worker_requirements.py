@@ -1,8 +1,6 @@
 """Reads a job's keys (for limits and fairness) and its worker requirements (resources, labels and
 release) from a request. Most jobs have neither."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
 

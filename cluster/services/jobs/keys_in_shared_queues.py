@@ -12,8 +12,6 @@ tenant has a private form. All tenants share a holder that has no tag.
 The leader handles the requests for one key in turn, so that each sees the previous one's holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Reads a job's limit keys again when a request gives the job another payload."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

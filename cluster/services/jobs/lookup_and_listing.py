@@ -4,8 +4,6 @@ A retried dead letter is in both places: live in the state and failed in the his
 takes precedence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from itertools import chain

@@ -6,8 +6,6 @@ place in each open call, so any leader can resume the stream. It names calls by 
 never by a job id, so a client reads only what the caller has chosen to stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

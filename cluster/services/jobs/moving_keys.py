@@ -4,8 +4,6 @@ Call these checks in the same turn of the event loop as the proposal. A request 
 cell before the change began, and the change sees only the jobs that were proposed by then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Checks job outputs against the size and nesting limits, however the result is reported."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts

@@ -4,8 +4,6 @@ Once a task's defaults are filled into a request, its fields no longer show wher
 The type of the value carries that fact from `with_defaults` to `JobSpec.has_own_retries`.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any, TypeVar, cast
 

@@ -1,7 +1,5 @@
 """Changes a job that has not started yet."""
 
-from __future__ import annotations
-
 from msgspec import UNSET
 from msgspec.structs import replace
 

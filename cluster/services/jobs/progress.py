@@ -1,7 +1,5 @@
 """Collects the changes of a job's state, progress, log and chunks for one client."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

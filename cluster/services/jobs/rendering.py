@@ -4,8 +4,6 @@ Payloads were validated as JSON on submission. Outputs come from workers, so the
 they are embedded in a response.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

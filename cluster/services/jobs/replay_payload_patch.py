@@ -1,8 +1,6 @@
 """Replays dead letters whose changes differ from job to job, because a JSON merge patch (RFC 7396)
 or a JSON Patch applies to each payload, or because limit keys follow from the new payload."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Mapping, Sequence

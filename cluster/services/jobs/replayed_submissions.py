@@ -1,8 +1,6 @@
 """Answers a submission that a job repeats in a replay with the work that has its keys, even if the
 end of that work has freed them. Nothing is proposed, so no job can end between check and answer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cluster.machine import views

@@ -4,8 +4,6 @@ Everything that depends on the clock is computed here, so the log holds absolute
 module does not propose anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from datetime import datetime
 from typing import cast

@@ -1,7 +1,5 @@
 """Confines a bulk action to the jobs that its dry run has counted and the user has not excluded."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol, Self
 
 from cluster.actors.node_parts import NodeParts

@@ -4,8 +4,6 @@ A job of a sharded task lives in the cell of its value, and the other jobs of it
 in `home`. The task's declaration and the request decide, and never the sender.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple, Self

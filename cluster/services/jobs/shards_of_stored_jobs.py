@@ -4,8 +4,6 @@ A stored job finishes in its cell, together with the jobs that it calls. So thes
 values, and look at the cell only where a job is created or becomes sharded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import UNSET

@@ -1,7 +1,5 @@
 """Lists jobs, and submits, shows, waits for or cancels a single job."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

@@ -1,8 +1,6 @@
 """Reads the saved steps of a durable function, to describe what it waits for and to find the point
 from which a retry or clone runs again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ its key would be lost without an error. The check is not part of the state machi
 changes only the response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

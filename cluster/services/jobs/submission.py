@@ -1,7 +1,5 @@
 """Submits jobs with their idempotency keys, and proposes commands for many jobs in parts."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ A request with a contract was built from the task's own code, so it gets no warn
 leave a request with warnings to the ordinary route.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence, Set

@@ -5,8 +5,6 @@ job whose parent has been erased or has expired. The metadata itself would outli
 The id of the first ancestor is stored with the fingerprints, for an erasure by id.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import blake2b

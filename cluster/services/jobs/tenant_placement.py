@@ -3,8 +3,6 @@
 A job goes to the tenant's queue of the name that the request gives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, TypeVar, cast
 

@@ -3,8 +3,6 @@
 `unique_key_scoping` describes the forms, and is the reference.
 """
 
-from __future__ import annotations
-
 from itertools import repeat
 from operator import add
 

@@ -14,8 +14,6 @@ The task name is stored with the key. A key that an earlier release stored may h
 still applies to the task of its job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import force_setattr, replace

@@ -1,7 +1,5 @@
 """Turns requests into budgets, and shows what a key value has spent."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import TypedDict
 

@@ -3,8 +3,6 @@
 `cluster.machine.limits.declared_limits` explains how they are enforced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 

@@ -3,8 +3,6 @@
 A limit on a key applies to each of its values separately, and a limit on one value overrides it.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, TypedDict, Unpack
 

@@ -1,7 +1,5 @@
 """Refuses the limits that would look like one limit, and would apply in each shard separately."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Says which version ran an attempt, and why no version runs a job."""
 
-from __future__ import annotations
-
 from cluster.actors.applications.footprint import Footprint
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.applications.stuck_steps import advice_for_step

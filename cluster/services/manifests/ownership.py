@@ -1,7 +1,5 @@
 """Keeps requests from replacing or deleting the definitions that an application declares."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.applications.tables import OwnedKind
 from cluster.services.access.tenant_name_prefixes import without_tenant

@@ -1,7 +1,5 @@
 """Finds the tasks that a stored version of an application has declared as sharded."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Reads the manifest that a version has stored."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from cluster.actors.node_parts import NodeParts

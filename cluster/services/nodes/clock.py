@@ -1,7 +1,5 @@
 """Shows a node's time and clock skew, and corrects the cluster's time."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.services.base.consistency import confirm_leadership

@@ -1,7 +1,5 @@
 """Shows the cluster's status, transfers the leadership, and raises the feature level."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cluster.actors.maintenance.feature_level_upgrader import UpgradeRefused

@@ -1,7 +1,5 @@
 """The cluster's counts of jobs and workers, and this node's Prometheus metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

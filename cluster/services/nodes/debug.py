@@ -4,8 +4,6 @@ The node responds itself, even without a leader, and while it starts, drains or 
 The response has no payloads, and the secrets from the settings are masked in all its text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

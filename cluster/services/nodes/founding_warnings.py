@@ -4,8 +4,6 @@ A split founds a second cluster on purpose, and its nodes keep the settings `joi
 which they copied the old cell. Consensus cannot tell that from a mistake, but the state can.
 """
 
-from __future__ import annotations
-
 from cluster.consensus.members.founding_guard import IGNORED_JOIN, STRANGER
 from cluster.consensus.read_only_views import founding_warnings
 from cluster.machine.cell_split_table import splits

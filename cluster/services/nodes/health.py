@@ -1,7 +1,5 @@
 """Says whether this node is ready, and collects its warnings."""
 
-from __future__ import annotations
-
 from cluster.actors.health.checks import CHECKS, LEADER_CONTACT
 from cluster.actors.maintenance.missing_leader_logging import describe_connected_voters
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Reports the gaps in a node's job history, and reads chunks of it for peers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """This cluster's identity and generation, as callers see them."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Shows the leader's load-shedding stage, and lets an operator override it."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.policy.load_shedding import STAGES

@@ -5,8 +5,6 @@ Before an import, `find_successor` finds the newer job to which a lost job yield
 `remaining_conflict` describes what the import could not put right.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Takes back the work that a failover lost."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from contextlib import suppress
 from hashlib import sha256
@@ -135,7 +133,7 @@ def _decode(text: str) -> tuple[Source, ImportLost]:
         return decoders.decode_msgpack(
             b64decode(text), type=tuple[Source, ImportLost | ImportSignals]
         )
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         problem = "the data cannot be read: run `quorate cluster lost` with the nodes' release"
         raise ProblemError("validation", problem, pointer="/data") from None
 

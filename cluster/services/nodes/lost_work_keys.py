@@ -4,8 +4,6 @@ The order of arrival decides which tenant has the usual form: see `keys_in_share
 order may differ after a failover, so a lost key may now lead to another tenant's work.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NamedTuple

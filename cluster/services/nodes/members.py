@@ -4,8 +4,6 @@ A new member starts as a learner and becomes a voter automatically once it has c
 membership change is refused until the first is committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

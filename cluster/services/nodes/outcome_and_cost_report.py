@@ -3,8 +3,6 @@
 The report is built from aggregates in this node's history, without reading individual jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable

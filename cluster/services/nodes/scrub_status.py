@@ -1,7 +1,5 @@
 """Shows up to which erasure each member's disk is clean."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 from cluster.actors.node_parts import NodeParts

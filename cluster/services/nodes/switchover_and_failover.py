@@ -1,7 +1,5 @@
 """Moves a cluster between regions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

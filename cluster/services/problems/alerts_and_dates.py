@@ -1,7 +1,5 @@
 """Finds the alerts that are firing, and the pipelines with late dates."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Finds the applications whose definitions are not those that their owners may expect."""
 
-from __future__ import annotations
-
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import cells

@@ -1,7 +1,5 @@
 """Finds the schedules whose holiday calendar has ended or is about to end."""
 
-from __future__ import annotations
-
 from datetime import date, timedelta
 
 from cluster.actors.node_parts import NodeParts

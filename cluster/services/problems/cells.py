@@ -1,7 +1,5 @@
 """Finds the other cells that are silent, or that start no jobs after a restore."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.services.problems.finding import Finding, Findings
 

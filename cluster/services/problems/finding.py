@@ -1,7 +1,5 @@
 """A problem as the survey finds it, and its conversion for one caller."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping

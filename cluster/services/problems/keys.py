@@ -1,7 +1,5 @@
 """Finds the API keys that are in use and about to expire, or that have ended but are presented."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Every kind of problem, with its text and fix, the most urgent first."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from cluster.services.access.role_permissions import (

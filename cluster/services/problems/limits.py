@@ -1,7 +1,5 @@
 """Finds the quotas, queue limits and circuit breakers that refuse or hold back work."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Lists the problems that the caller may see, in pages."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from itertools import islice
 from operator import attrgetter

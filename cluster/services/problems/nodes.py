@@ -1,7 +1,5 @@
 """Finds the problems of the cluster's nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cluster.actors.health.checks import CHECKS, DIGEST

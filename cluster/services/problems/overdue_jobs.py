@@ -1,7 +1,5 @@
 """Lists the overdue jobs, with one entry for each queue and task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Names the commands that lift the pauses of a task in a queue."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Finds the deployed applications whose workers are not what the deploy has recorded."""
 
-from __future__ import annotations
-
 from cluster.actors.applications.live_versions import active_workers
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.applications.standing import current_versions

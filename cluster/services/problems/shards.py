@@ -1,7 +1,5 @@
 """Finds the unfinished jobs whose value belongs to another cell."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Runs all sources of problems, and shares the result between callers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import chain

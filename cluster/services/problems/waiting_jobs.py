@@ -1,7 +1,5 @@
 """Finds the jobs that do not start. Each group of jobs appears under its most specific reason."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial

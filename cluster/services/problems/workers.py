@@ -1,8 +1,6 @@
 """Finds frozen, crashing and resting workers. However many they are, a pool has one entry of each
 kind, and a task has one entry for the workers that rest from it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial

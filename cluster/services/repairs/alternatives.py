@@ -1,7 +1,5 @@
 """Finds the other repairs of a job that its preview names. Each is planned before it is offered."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reads what a job's attempts have left: their use of the public id, and the last error."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.machine.jobs import lifecycle

@@ -1,7 +1,5 @@
 """Confirms the preview of a request that clones jobs."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.submission import IdempotencyKey, earlier_result

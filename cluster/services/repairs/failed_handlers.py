@@ -4,8 +4,6 @@ The handler's step may have had its effect although it has failed, whatever its 
 step was a refund, the retry would skip the charge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

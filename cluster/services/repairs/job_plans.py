@@ -1,7 +1,5 @@
 """Decides the repair of one dead letter or stopped function. Nothing here changes the state."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Plans, confirms and carries out the repair of the jobs that one request has selected."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Selects the jobs that a bulk retry may repair, and reports each job's result."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cluster.actors.node_parts import NodeParts
@@ -58,7 +56,7 @@ async def repairable_by_ids(node: NodeParts, ids: Sequence[str | int]) -> BulkSe
         if (queue := views.queue_of(node.raft.state, job_id)) is None:
             try:
                 await find_job(node, job_id)
-            except (ProblemError, HistoryError):
+            except ProblemError, HistoryError:
                 hidden.add(job_id)
         elif not PRINCIPAL.get().sees(queue):
             hidden.add(job_id)

@@ -1,7 +1,5 @@
 """Describes what a `Trim` does to each step, call and random value of a durable function."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace

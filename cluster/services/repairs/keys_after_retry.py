@@ -3,8 +3,6 @@
 Only the API can do that, because the names of steps may be encrypted.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.actors.node_parts import NodeParts

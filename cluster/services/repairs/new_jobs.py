@@ -1,7 +1,5 @@
 """Describes recorded work that new jobs repeat, as after a clone, a rerun or a backfill."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
@@ -120,7 +118,7 @@ class NewJobs:
             return
         try:
             view = await find_job(self._node, job_id)
-        except (ProblemError, HistoryError):
+        except ProblemError, HistoryError:
             self._reads_left -= 1
             self.add_unknown(row)
         else:
@@ -223,7 +221,7 @@ class NewJobs:
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 function = None if is_stepless else await find_step_journal(self._node, view)
-        except (ProblemError, HistoryError, TimeoutError):
+        except ProblemError, HistoryError, TimeoutError:
             self._give_up_reading()
             self._add_unread(row)
             return

@@ -1,7 +1,5 @@
 """Collects the rows of a preview, and derives its counts, warnings and digest."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Reads a step journal as a worker does: which steps and calls it has, and which keys they get."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -227,5 +225,5 @@ class RecordedWork:
     def _note(self, record: Record) -> Note:
         try:
             return decoders.decode(value_of(self._node, record), type=Note)
-        except (msgspec.DecodeError, UnicodeError):  # Any worker may save a record of this name.
+        except msgspec.DecodeError, UnicodeError:  # Any worker may save a record of this name.
             return Note()

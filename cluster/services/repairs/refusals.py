@@ -1,7 +1,5 @@
 """Explains why the retry of a durable function was refused, and which command works."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from shlex import quote
 

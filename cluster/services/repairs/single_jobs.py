@@ -1,7 +1,5 @@
 """Retries or clones a single job."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Selects the steps that the retry or rerun of a workflow repeats, and changes nothing."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.machine.durable.repair_decisions import ClearedSteps, RetriedSteps

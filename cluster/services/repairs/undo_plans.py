@@ -1,7 +1,5 @@
 """Decides and describes how the cancelled durable functions go on that `quorate undo` restores."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Lists the bulk operations that can be undone, and undoes them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Refuses a repair whose job would wait for ever, because the code lacks its task or its queue."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cluster.actors.applications.footprint import ANY_QUEUE, Footprint

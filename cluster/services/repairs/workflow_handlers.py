@@ -1,7 +1,5 @@
 """Finds the steps that followed a workflow's failure, and the work that they may have undone."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Decides and describes the retry, rerun or backfill of workflows."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Records what a date was built from, repeats stale dates, and skips late ones."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts

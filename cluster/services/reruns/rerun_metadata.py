@@ -1,7 +1,5 @@
 """Carries a run's metadata and parent over to the graph with which the run is rerun."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

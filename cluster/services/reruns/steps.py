@@ -1,7 +1,5 @@
 """Reruns steps of workflows, and marks steps as completed or skipped."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from difflib import get_close_matches
 from functools import partial

@@ -3,8 +3,6 @@
 When a calendar changes, the leader replans every schedule that uses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from functools import partial

@@ -1,8 +1,6 @@
 """Converts a schedule's follow-up jobs and requirements (keys, locks, resources) from the request
 to the command."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

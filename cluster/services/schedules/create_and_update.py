@@ -5,8 +5,6 @@ update is a compare-and-set on the version that it was computed from, and is ret
 conflict.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import nullcontext

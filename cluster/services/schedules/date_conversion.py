@@ -1,7 +1,5 @@
 """Converts between dates in the API, such as `2026-12-25`, and stored days since 1970."""
 
-from __future__ import annotations
-
 from datetime import date
 
 from cluster.services.base.errors import ProblemError

@@ -10,8 +10,6 @@ The request that changes a declaration does this at once. `TaskDefaultsSyncer` f
 after a change of leader, and catches schedules that were stored or restored at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterator

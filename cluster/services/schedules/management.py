@@ -1,7 +1,5 @@
 """Creates, lists, pauses and deletes schedules, and prepares their changes."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

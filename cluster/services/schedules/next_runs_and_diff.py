@@ -1,7 +1,5 @@
 """Shows a schedule's next runs, previews a new schedule, and diffs a change."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Describes the partial interval of a triggered run, and protects the date that it overwrites."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts

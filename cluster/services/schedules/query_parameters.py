@@ -1,7 +1,5 @@
 """The parameters with which callers list schedules and their runs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

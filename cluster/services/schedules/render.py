@@ -1,7 +1,5 @@
 """Converts stored schedules and their plans into API responses, using the fields of a request."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, Literal
 

@@ -3,8 +3,6 @@
 Both merge the replicated state (unfinished jobs) with this node's history, newest first.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from heapq import nlargest
 from typing import NamedTuple

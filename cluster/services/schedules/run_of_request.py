@@ -1,7 +1,5 @@
 """Finds the date of a schedule for which a job sends a request."""
 
-from __future__ import annotations
-
 from cluster.machine.published_event_table import EventOrigin
 from cluster.machine.schedules.ledger import TRIGGERED, Interval
 from cluster.machine.schedules.lineage import overwritten_by

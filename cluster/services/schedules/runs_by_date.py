@@ -4,8 +4,6 @@ The schedule's plan divides the time that the ledger does not cover. For a sched
 history may still have the runs of that time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
@@ -209,9 +207,7 @@ class LedgerReader:
                     break
         return found[::-1]
 
-    async def newest_first(
-        self, period: RunPeriod, before_ms: int
-    ) -> AsyncGenerator[Interval, None]:
+    async def newest_first(self, period: RunPeriod, before_ms: int) -> AsyncGenerator[Interval]:
         """Yields the intervals and triggered runs of a period, one for each nominal time."""
 
         def is_wanted(each: Interval) -> bool:
@@ -241,7 +237,7 @@ class LedgerReader:
             if is_wanted(run):
                 yield run
 
-    async def _intervals(self, times: range, near: range) -> AsyncGenerator[Interval, None]:
+    async def _intervals(self, times: range, near: range) -> AsyncGenerator[Interval]:
         """Yields the recorded intervals in `near`, and the others in `times`, newest first."""
         ledger, now_ms = self.ledger, self._node.planner.now_ms
         ledger.intervals += await self._slicer.run(self._pending.not_yet_recorded(now_ms))

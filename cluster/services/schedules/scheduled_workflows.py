@@ -4,8 +4,6 @@ The steps are validated and stored with the schedule, so that the state machine 
 itself. When a template or a task's declaration changes, `inherited_task_options` builds them again.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from functools import partial

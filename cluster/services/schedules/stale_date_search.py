@@ -1,7 +1,5 @@
 """Finds the dates that `rerun --stale` repeats."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from graphlib import CycleError, TopologicalSorter
 

@@ -4,8 +4,6 @@ A leader duty. It compares the schedules with the declarations when it starts an
 changed, so the next leader finishes what this one has begun.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Manual runs of a schedule: triggering a run now, and backfilling a time range."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

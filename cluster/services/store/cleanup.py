@@ -1,7 +1,5 @@
 """Tells workers and clients which files in the external store for large values may be deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from urllib.parse import unquote
 

@@ -8,8 +8,6 @@ After a failover, names also have a hash of that failover. Any older file may be
 which the cluster does not know until it is imported, so it stays for as long as an import can come.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 each queue, the worker that declared last wins, unless an application owns the task's options there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A tenant pauses and limits its own jobs. A key without a tenant does so for ever
 those of one tenant: `red.charge`, unless some task has that whole name.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from cluster.actors.node_parts import NodeParts

@@ -1,7 +1,5 @@
 """Reads the content of a template version, and fills its parameters in to make a request."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -4,8 +4,6 @@ A tenant that uses a shared template sees only its active version, not drafts or
 versions.
 """
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch

@@ -1,7 +1,5 @@
 """Activates a version of a template, and shares a template with other tenants."""
 
-from __future__ import annotations
-
 from msgspec.structs import asdict
 
 from cluster.actors.node_parts import NodeParts

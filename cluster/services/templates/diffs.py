@@ -1,7 +1,5 @@
 """Diffs template versions, and compares stored templates with a client's copies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Annotated, Any
 

@@ -4,8 +4,6 @@ Jobs are migrated in batches, starting with those that run next. Each job change
 repeating the request continues with the remaining jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Stores, lists, tags and deletes templates, and fills them in."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Applies the rules of repairs to the dead letters that a template's rollback replays."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.jobs.commands import Remade
 from cluster.machine.jobs.dead_letters import RetryJobs

@@ -1,7 +1,5 @@
 """Validates the content of a template version."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.actors.node_parts import NodeParts

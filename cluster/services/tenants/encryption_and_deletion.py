@@ -1,7 +1,5 @@
 """Enables payload encryption for a tenant, and deletes a tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from secrets import token_bytes

@@ -1,7 +1,5 @@
 """Sets the quotas of tenants, and shows their current usage."""
 
-from __future__ import annotations
-
 from msgspec import UNSET, UnsetType
 
 from cluster.actors.node_parts import NodeParts

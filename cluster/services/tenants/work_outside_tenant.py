@@ -1,7 +1,5 @@
 """Finds the unfinished work outside a tenant whose payload is encrypted with that tenant's key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 

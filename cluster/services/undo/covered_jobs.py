@@ -1,7 +1,5 @@
 """Describes the jobs that a bulk operation has covered, for the list of undoable operations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Creates the undo record for a bulk operation before the operation starts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Describes the concurrency limit that holds a job back, for `why`."""
 
-from __future__ import annotations
-
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck
 from cluster.machine.state import State
 

@@ -1,7 +1,5 @@
 """Explains a workflow run by the jobs of its unfinished steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cluster.actors.node_parts import NodeParts

@@ -3,8 +3,6 @@
 It checks the same gates as the dispatcher, and reports what would open each closed gate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Literal

@@ -3,8 +3,6 @@
 It asks the gates that the dispatcher asks, so it works only on the leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -1,9 +1,6 @@
 """Turns the capabilities in a worker's registration into labels (see `capability_labels`)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from cluster.machine.workers.capability_labels import CELERY_LABEL, PREFIX, VALUE, version_label
 from cluster.services.access.principals import PRINCIPAL
@@ -12,10 +9,8 @@ from cluster.services.base.errors import ProblemError
 from cluster.services.workers.reports import BadFrame
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.frames import ALL_REPORTS, BROKER, ENCRYPTED, LACKS_SANDBOX, SECRETS, STORED
-
-if TYPE_CHECKING:
-    from quorate.wire.frames.from_worker import Offer
-    from quorate.wire.workers import WorkerRequest
+lazy from quorate.wire.frames.from_worker import Offer
+lazy from quorate.wire.workers import WorkerRequest
 
 
 def stream_worker_labels(offer: Offer) -> dict[str, str]:

@@ -1,7 +1,5 @@
 """Lists, shows, drains and deregisters workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import chain

@@ -1,7 +1,5 @@
 """Registers the workers that poll for jobs, and commits their results."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 

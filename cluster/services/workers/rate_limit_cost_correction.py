@@ -1,7 +1,5 @@
 """Replaces a running job's estimated rate-limit costs with the actual ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 
@@ -52,7 +50,7 @@ def propose_costs(
             continue
         try:
             proposals.append((item.job_id, node.proposer.propose(command)))
-        except (NotLeader, Overloaded):
+        except NotLeader, Overloaded:
             refused.append(item.job_id)
 
     def on_done(_: object) -> None:

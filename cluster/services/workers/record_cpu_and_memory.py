@@ -1,8 +1,6 @@
 """Records the CPU time and memory that workers report for attempts. A measurement enters the log
 before the attempt's result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from cluster.actors.errors import NotLeader, Overloaded
@@ -56,7 +54,7 @@ def propose_measurements(node: NodeParts, worker_id: int, items: Sequence[Measur
     proposal = _MeasurementProposal(node.raft, worker_id, items)
     try:
         node.registry.completions.add_before_reports(proposal.build, len(items))
-    except (NotLeader, Overloaded):
+    except NotLeader, Overloaded:
         return
 
 

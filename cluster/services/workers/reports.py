@@ -1,7 +1,5 @@
 """The results that workers report, and the limits on their logs and error messages."""
 
-from __future__ import annotations
-
 from cluster.actors.workers.connection_types import AttemptError
 from quorate.wire.frames.from_worker import (
     LABEL_CHARACTERS_MAX,

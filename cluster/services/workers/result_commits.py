@@ -5,8 +5,6 @@ acknowledgement. Successes, the common case, need no task or future of their own
 the worker's earlier successes while the leader has not logged those yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

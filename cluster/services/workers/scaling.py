@@ -1,7 +1,5 @@
 """Reports how many workers each pool needs, and drains workers to scale a pool in."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

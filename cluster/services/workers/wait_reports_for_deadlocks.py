@@ -1,7 +1,5 @@
 """Records what a running job waits for, and rejects a wait that would never end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 

@@ -8,8 +8,6 @@ may apply the default. Responses state the effective rule, so that a client can 
 The rule matters only if a step waits for a failure. Other definitions are left as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

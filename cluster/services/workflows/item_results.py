@@ -3,8 +3,6 @@
 Either way, a reader gets one result for each completed item, or an error.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

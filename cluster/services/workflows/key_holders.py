@@ -3,8 +3,6 @@
 Unlike the key of a job, the stored key of a workflow does not include a name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cluster.machine.applications.assigned_contracts import lane_application

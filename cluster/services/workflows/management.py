@@ -1,7 +1,5 @@
 """Submits, shows, cancels, retries, pauses and resumes workflows."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -5,8 +5,6 @@ that with `new_only`, and a template or a manifest shows it. For the runs of sch
 machine decides: see `wait_steps`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

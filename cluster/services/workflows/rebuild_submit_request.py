@@ -6,8 +6,6 @@ with a feature that this module does not know is therefore reported as not conve
 submitted with changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -71,7 +69,7 @@ def rebuild_request(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
         rebuilt_plans = run_to_end(
             build_step_plans(decoded, Settings(payload_max_bytes=PAYLOAD_BYTES_MAX))
         )
-    except (ProblemError, msgspec.MsgspecError):
+    except ProblemError, msgspec.MsgspecError:
         return None
     return request if _comparable(rebuilt_plans, lambda text: text) == plans else None
 

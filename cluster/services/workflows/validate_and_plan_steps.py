@@ -1,7 +1,5 @@
 """Validates a workflow request and converts it into topologically sorted `StepPlan`s."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter

@@ -1,7 +1,5 @@
 """Decides whose events the `wait_for` steps of a workflow receive, if its sender has no tenant."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts

@@ -4,9 +4,7 @@ The job's contract gives each argument its name. Code does not fit if it would r
 values, drop one, read one as another class, or pass one to a parameter of another name.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import Raw, json
 
@@ -28,10 +26,8 @@ from .dropped_fields import dropped_fields
 from .hidden_rules import is_from_validator
 from .sender_classes import with_sender_classes
 from .sender_shapes import ANY_KEY, MAPPING, parameter_shapes
-
-if TYPE_CHECKING:
-    from ..tasks import Task
-    from .function_signatures import Signature
+lazy from ..tasks import Task
+lazy from .function_signatures import Signature
 
 REBOUND = "the payload would be bound to other parameters than it was written for"
 

@@ -1,18 +1,14 @@
 """Limit keys that name an argument, so that the cluster can read them from any caller's payload."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...clients.custom_codecs import is_pydantic_model
 from ...clients.payloads import encode_payload
 from ...clients.values import type_structure as types
 from ...errors import TaskDefinitionError
-
-if TYPE_CHECKING:
-    from ..tasks import Task
+lazy from ..tasks import Task
 
 NO_KEYS = (type(None), dict, list, tuple, set, frozenset)
 

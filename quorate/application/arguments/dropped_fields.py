@@ -1,7 +1,5 @@
 """Finds the fields of a payload that are missing from the value that was decoded from it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

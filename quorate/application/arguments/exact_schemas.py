@@ -1,8 +1,6 @@
 """Generates schemas of the JSON that travels, with the facts that a contract's digest leaves out:
 aliases, the numbers of enums, required fields beside a union, and the output of serializers."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from ...clients.custom_codecs import is_pydantic_model

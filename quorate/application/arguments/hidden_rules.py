@@ -4,8 +4,6 @@ The plan has only the new code. If that code refuses a payload by a rule that it
 other code with the same schema refuses it too, unless one of the two converts its input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ Equal code must give equal schemas in every process. So a schema has no defaults
 from a clock or the environment, no names of modules, and nothing in the order of a set.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, Literal, get_args
 

@@ -8,8 +8,6 @@ The submitter marks which form an object has (see `parsing.encoded_attributes`).
 unmarked object, the worker tries the form of its own function first.
 """
 
-from __future__ import annotations
-
 import inspect
 import typing
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 All JSON here is decoded: it consists of dicts, lists and scalars.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from contextlib import suppress

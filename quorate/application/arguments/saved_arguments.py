@@ -1,7 +1,5 @@
 """Reads and writes the record in which a job saves its arguments; see `fixed_arguments.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec
@@ -64,7 +62,7 @@ async def fixed_payload(
             return payload
     try:
         fixed = fixer.fix(payload, past, is_valid=is_valid)
-    except (PayloadInvalid, msgspec.DecodeError):
+    except PayloadInvalid, msgspec.DecodeError:
         return fit(payload)  # The executor reports the error.
     # The cluster ends a cancelled job that saves work before it has declared its clean-up.
     if fixed.urgent is not None and not past.is_cancelled:

@@ -5,8 +5,6 @@ module adds the missing markers. If the receiver's union has lost the class, the
 Nor does it fit if the receiver has given its number or position to another member of the class.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from enum import Enum, Flag
 from typing import Any

@@ -8,8 +8,6 @@ If JSON identifies the members of a class by number, the keys with `@` list thei
 An enum that does not count from 1 has a further row at the end, `#position,name:number,...`.
 """
 
-from __future__ import annotations
-
 import typing
 from base64 import urlsafe_b64encode
 from collections.abc import Collection, Iterable, Mapping
@@ -189,7 +187,7 @@ def parameter_shapes(text: str, name: str) -> list[Shape]:
         for head, *pairs in (row for row in rows if row[0].startswith(NUMBERS)):
             members = (each.split(":") for each in pairs)
             shapes[head[1:]].numbers = {member: int(number) for member, number in members}
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return []
     return shapes["0"].part(name) or []
 

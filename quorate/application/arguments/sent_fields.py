@@ -4,8 +4,6 @@ A payload may spell a field by its name or by any alias, but saved arguments hav
 `saved_key`. All JSON here is decoded, and `value` is what binding has made of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -31,7 +29,7 @@ def part_at(sent: Any, path: JsonPath) -> Any:
     try:
         for key in path:
             sent = sent[key]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return UNSET
     return sent
 

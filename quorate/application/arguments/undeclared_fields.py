@@ -4,10 +4,8 @@ It compares Python values, because the JSON of a model may have keys that only i
 Payloads from other senders are not checked: a webhook's body has fields that no task needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import UNSET, json
 
@@ -18,9 +16,7 @@ from ...clients.values.comparison import SCALARS, step_to
 from ...clients.values.type_structure import has_input_rule
 from ...errors import PayloadInvalid
 from .dropped_fields import container_type, field_type, fields_by_key, is_migrated
-
-if TYPE_CHECKING:
-    from .function_signatures import Signature
+lazy from .function_signatures import Signature
 
 
 def refuse_undeclared(

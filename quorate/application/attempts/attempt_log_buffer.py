@@ -1,18 +1,14 @@
 """The log of one attempt, and the logger that writes to it."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import deque
 from collections.abc import MutableMapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...clients.texts.log_masking import record_message, record_traceback
 from ...wire.parsing.text_encodings import TRUNCATION_NOTICE
-
-if TYPE_CHECKING:
-    from ..context import Context
+lazy from ..context import Context
 
 LOG_BYTES_MAX = 16 * 1024  # per attempt: the durable log keeps the end, where the failure is
 CUT_LINE_CHARS_MAX = 256  # A shorter rest of a cut line is dropped too.

@@ -1,7 +1,5 @@
 """Describes a failed attempt: the message, type and traceback of its exception."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -4,8 +4,6 @@ The child is a copy of the worker. If it returned from the task's function, it w
 second worker with the same connections and jobs. So it exits at that point.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

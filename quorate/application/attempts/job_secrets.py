@@ -4,19 +4,15 @@ Programs read that data and would continue with a masked value, so the data is r
 for people, such as logs and errors, is masked (see secret_masking.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import json
 
 from ...clients.payloads import encode_result
 from ...clients.texts.secret_masking import CredentialMask, SecretMask
 from ...errors import PayloadInvalid
-
-if TYPE_CHECKING:
-    from ..context import Context
+lazy from ..context import Context
 
 
 class JobSecrets:

@@ -6,8 +6,6 @@ unconfigured `logging` behaves. A wrapper of `Logger.callHandlers` would mislead
 search the stack for their caller. A record factory masks secrets before any filter sees them.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The cluster sees only the name of an error's class, and most clients use one cla
 So the worker examines the error and its causes, by their attributes and without knowing any client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from http import HTTPStatus

@@ -4,16 +4,12 @@ Such code may have left its loop early, so its return counts as `ThreadStopped`.
 of `Context` record what they reveal. Quorate's own code reads the private members instead.
 """
 
-from __future__ import annotations
-
 import threading
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from ...clients.current_job import CURRENT
 from ..durable.step_threads import STEP
-
-if TYPE_CHECKING:
-    from ..context import Context
+lazy from ..context import Context
 
 
 def has_seen_stop() -> bool:

@@ -4,22 +4,18 @@ All changes that Quorate makes to asyncio are in this module. They are installed
 async task with a context runs, and pass every call from other code through unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context as Variables
 from contextvars import copy_context
 from functools import cache, partial, wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import ref
 
 from .step_threads import STEP
 from .task_scope import SCOPE, Branch, TaskScope, Timer, owner
-
-if TYPE_CHECKING:
-    from ..context import Context
+lazy from ..context import Context
 
 WAITING_METHODS: dict[type, tuple[str, ...]] = {
     asyncio.Event: ("wait",),

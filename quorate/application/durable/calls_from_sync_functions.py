@@ -4,8 +4,6 @@ Each call runs as a coroutine on the event loop, as it does for an `async def`. 
 waits for it, and meanwhile runs the step's function, as if it had called that directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys
@@ -16,17 +14,15 @@ from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from ...clients.current_job import CURRENT
 from ...errors import NonRetryable
 from .step_threads import REINTERRUPT_SECONDS, StepStopped, run_in_thread
 from .unawaited_calls import UnawaitedCalls
-
-if TYPE_CHECKING:
-    from ...clients.sync import LoopThread
-    from ..context import Context
-    from .interruptible_thread_call import ThreadCall
+lazy from ...clients.sync import LoopThread
+lazy from ..context import Context
+lazy from .interruptible_thread_call import ThreadCall
 
 T = TypeVar("T")
 Order = Callable[[], None]

@@ -1,9 +1,6 @@
 """Passes on the events and messages that reached a cancelled wait, which must consume nothing."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,11 +10,9 @@ from .recorded_cancels_and_timeouts import SavedInterruption
 from .sleeps_and_waits import SECONDS_MIN
 from .step_journal import OLDER_MESSAGE
 from .step_store_interface import DurableRequest
-
-if TYPE_CHECKING:
-    from ...wire.durable import Kind, StepView
-    from .function_attempt import Function
-    from .open_call import OpenCall
+lazy from ...wire.durable import Kind, StepView
+lazy from .function_attempt import Function
+lazy from .open_call import OpenCall
 
 
 class CancelledWaits:

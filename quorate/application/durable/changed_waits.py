@@ -5,11 +5,9 @@ accepts it, as after a cancellation (cancelled_waits.py). A wait that the code s
 opened again. Its timeout counts from when it was first opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -18,11 +16,9 @@ from ...wire.question_answer_validation import find_schema_violation
 from . import step_names as names
 from .sleeps_and_waits import SECONDS_MIN
 from .step_store_interface import DurableRequest
-
-if TYPE_CHECKING:
-    from ...wire.durable import StepView
-    from .function_attempt import Function
-    from .open_call import OpenCall
+lazy from ...wire.durable import StepView
+lazy from .function_attempt import Function
+lazy from .open_call import OpenCall
 
 TOLERANCE_SECONDS = 5.0  # Deadlines that differ by less count as the same.
 CONSUMERS = ("event", "message")

@@ -5,8 +5,6 @@ A value that JSON represents exactly is saved as it is. Every other value become
 driver of a fixed list. Classes of the user are filled without running their `__init__`.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import json

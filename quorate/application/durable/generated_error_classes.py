@@ -4,8 +4,6 @@ Such a class cannot be imported by its name, and may exist several times: botoco
 `client.exceptions.NoSuchKey` for each session. The restored error inherits from all of them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
 from typing import Any

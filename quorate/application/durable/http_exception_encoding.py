@@ -4,17 +4,13 @@ They are restored as objects of the same library. Credentials are left out: the 
 request headers but a few harmless ones, request bodies, cookies, and passwords in URLs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .unsaved_error_fields import Place, Unsavable, mark_missing
-
-if TYPE_CHECKING:
-    from .exception_field_encoding import FieldEncoder
+lazy from .exception_field_encoding import FieldEncoder
 
 REDACTED = "[redacted]"
 HARMLESS_REQUEST_HEADERS = frozenset((

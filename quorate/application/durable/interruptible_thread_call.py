@@ -4,8 +4,6 @@ Python cannot stop a thread, but it can raise an exception in one. The exception
 next bytecode instruction, so a long call into C is not interrupted.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import threading

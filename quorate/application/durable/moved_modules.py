@@ -5,8 +5,6 @@ move an exception or a public record type to another module, add the old module 
 only serve for reading, and cannot be imported.
 """
 
-from __future__ import annotations
-
 # Both columns omit the prefix `quorate.`.
 _MOVES = {
     "application.hooks": "application.lifecycle_hooks",

@@ -1,7 +1,5 @@
 """One durable call, from its start until it returns or raises. The package describes its states."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, Literal
 

@@ -1,6 +1,5 @@
 """Calls that return values. Made by tests/quorate/make_sync_types.py."""
 
-from __future__ import annotations
 import asyncio
 import inspect
 import typing

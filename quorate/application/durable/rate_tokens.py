@@ -5,19 +5,14 @@ step after a sleep or a wait for anything but a child job. A replayed step has h
 suspension does not change which steps count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import nullcontext
-from typing import TYPE_CHECKING
 
 from .clean_up_blocks import chain, is_cleaning_up, stack
 from .step_store_interface import DurableRequest
-
-if TYPE_CHECKING:
-    from .function_attempt import Function
-    from .open_call import OpenCall
+lazy from .function_attempt import Function
+lazy from .open_call import OpenCall
 
 
 class OwedToken:

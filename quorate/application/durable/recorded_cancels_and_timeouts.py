@@ -10,10 +10,8 @@ saves a result or leaves its worker. So if the `TimeoutError` of an `asyncio.tim
 attempt at once, the retry of the job runs the step again, as one expects of a retry.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec import Raw
@@ -32,10 +30,8 @@ from ...wire.durable_values import (
 from .step_names import begins_with
 from .step_store_interface import DurableRequest
 from .task_scope import TIMERS_MAX, TimerId
-
-if TYPE_CHECKING:
-    from .function_attempt import Function
-    from .open_call import OpenCall
+lazy from .function_attempt import Function
+lazy from .open_call import OpenCall
 
 
 class KeyParts(msgspec.Struct, array_like=True, frozen=True):

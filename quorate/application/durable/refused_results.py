@@ -10,12 +10,10 @@ saved work that its code does not reach, and also stops. The exception is a work
 application has no name. It skips such work, and so repeats a step whose result is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from types import NoneType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import Raw, json
 from msgspec.structs import replace
@@ -37,10 +35,8 @@ from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
 from . import step_names as names
 from .step_result_encoding import StepRefused, result_decoder
 from .step_store_interface import DurableRequest
-
-if TYPE_CHECKING:
-    from .function_attempt import Function
-    from .open_call import OpenCall
+lazy from .function_attempt import Function
+lazy from .open_call import OpenCall
 
 ANNOTATION_CHARS_MAX = 300
 COLLECTIONS = (list, tuple, set, frozenset)
@@ -75,7 +71,7 @@ def refusal_of(
     try:
         plain = payloads.encode_result(value)
         text, lost = codec.preserve(value, plain)
-    except (TypeError, ValueError, QuorateError):
+    except TypeError, ValueError, QuorateError:
         return lost_result(producer, error), b""
     if lost is None:  # The cluster has refused the JSON.
         return lost_result(producer, error), b""

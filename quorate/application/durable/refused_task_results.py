@@ -5,11 +5,9 @@ attempt does not call the function. It completes the job with that JSON if the r
 reads it (see refused_results.py), and otherwise stops again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import NoneType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Raw, json
 from msgspec.structs import replace
@@ -25,11 +23,9 @@ from . import step_names as names
 from .refused_results import Producer
 from .step_result_encoding import StepRefused
 from .step_store_interface import DurableRequest, Store
-
-if TYPE_CHECKING:
-    from ..context import Context
-    from ..tasks import Task
-    from .function_attempt import Function
+lazy from ..context import Context
+lazy from ..tasks import Task
+lazy from .function_attempt import Function
 
 KEY = names.read(TASK_RESULT)
 REFUSAL_NAME = [TASK_RESULT, REFUSED_RESULT]

@@ -4,8 +4,6 @@ The function always gets the restored copy, also in the attempt in which the ste
 an `except` block could take one branch before a restart and another one after it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from types import MemberDescriptorType, SimpleNamespace
@@ -266,7 +264,7 @@ class _RestoredFields:
         for name, value in self.slots.items():
             try:
                 BaseException.__setattr__(error, name, value)
-            except (AttributeError, TypeError):
+            except AttributeError, TypeError:
                 read_only.append(name)
         return error, read_only
 

@@ -9,11 +9,9 @@ Only a replay needs these records, so an attempt saves them in one write when it
 completing its job. A killed worker saves none. A type with a predecessor is saved before its call.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Raw, Struct, convert, json
 
@@ -34,9 +32,7 @@ from ..arguments.sender_shapes import (
 )
 from . import step_names as names
 from .recorded_cancels_and_timeouts import SavedInterruption
-
-if TYPE_CHECKING:
-    from .function_attempt import Function
+lazy from .function_attempt import Function
 
 VALUE = "value"  # the only parameter of these contracts
 RECORDS_MAX = 20  # With more records, a job records only the first call of each type.

@@ -4,17 +4,12 @@ The replay holds back the function's other calls meanwhile. The code must not no
 timeouts around those calls do not expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from .clean_up_blocks import chain
 from .task_scope import SLEEP_CALLBACK, Branch, Timer
-
-if TYPE_CHECKING:
-    from .function_attempt import Function
-    from .open_call import OpenCall
+lazy from .function_attempt import Function
+lazy from .open_call import OpenCall
 
 ORDER_SECONDS = 5.0  # Then later results come first, as a release may have removed the call.
 REACH_SECONDS = 60.0  # Then the call counts as skipped.

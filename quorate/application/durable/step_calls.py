@@ -7,8 +7,6 @@ A checkpoint would outlast the rollback of a scope. So it is refused there, unle
 declared with `steps_commit`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
@@ -19,15 +17,13 @@ from contextlib import (
     ExitStack,
 )
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from ...errors import NonRetryable
 from ..attempts.seen_stop import end_step_call, is_thread_interrupted
 from .calls_from_sync_functions import in_thread
 from .step_threads import STEP
-
-if TYPE_CHECKING:
-    from ..context import Context
+lazy from ..context import Context
 
 Call = Callable[[], Any]
 AsyncCall = Callable[[], Awaitable[Any]]

@@ -5,20 +5,15 @@ But a retry from a step renews the keys of the job. So a try that has read its k
 saves a *key use*, which that retry keeps. A step that succeeds at once saves nothing.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from ...wire.durable_values import KEY_USED
 from .recorded_cancels_and_timeouts import KeyParts, SavedInterruption
 from .step_journal import UNDO_END, undo_key
-
-if TYPE_CHECKING:
-    from .step_journal import StepJournal
-    from .step_store_interface import DurableRequest
+lazy from .step_journal import StepJournal
+lazy from .step_store_interface import DurableRequest
 
 
 def idempotency_key(journal: StepJournal, job_id: str, key: bytes) -> str:

@@ -1,7 +1,5 @@
 """Step names. A saved step is found by its name, never by its position in the code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

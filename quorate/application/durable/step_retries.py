@@ -1,7 +1,5 @@
 """Retries of one step. Each step counts its own failures, and saves each before the next try."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

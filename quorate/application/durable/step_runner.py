@@ -1,13 +1,11 @@
 """Runs the tries of a step, saves its outcome, and tracks the threads of cancelled steps."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -35,10 +33,8 @@ from .step_result_encoding import StepRefused, encode_step_result
 from .step_retries import Options, StepRetries
 from .step_store_interface import DurableRequest, NullStepStorage, confirm_ownership
 from .step_threads import REINTERRUPT_SECONDS, STEP, StepThreads
-
-if TYPE_CHECKING:
-    from .function_attempt import Function
-    from .open_call import OpenCall
+lazy from .function_attempt import Function
+lazy from .open_call import OpenCall
 
 CUT_OFF_SECONDS = 5.0  # that a completed function waits for threads whose steps it has cut off
 POLL_SECONDS = 0.1

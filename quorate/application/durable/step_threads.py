@@ -4,8 +4,6 @@ Cancelling the coroutine that awaits a thread does not end the thread. So each t
 track of its threads: the step is not tried again, and the attempt does not end, while one runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """`SyncContext`, the context that a plain (not async) function receives."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from ..context import Context

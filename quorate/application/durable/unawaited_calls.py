@@ -1,18 +1,14 @@
 """Detects durable calls that were never awaited, so that the job fails instead of skipping them."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys
 from collections.abc import Coroutine
 from inspect import CORO_CREATED
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import NonRetryable
-
-if TYPE_CHECKING:
-    from ..context import Context
+lazy from ..context import Context
 
 PRUNE_AT = 32  # calls that are tracked before the started ones are pruned
 

@@ -1,7 +1,5 @@
 """Fields of a step's error that could not be saved. Reading one raises `FieldNotSaved`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,21 +1,17 @@
 """`quorate audit`: list, export and verify the audit trail."""
 
-from __future__ import annotations
-
 import argparse
 from argparse import Namespace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...wire import decoders
 from ...wire.parsing.text_encodings import read_text
 from ..command_helpers import Printer, add_client_command, fetch_first, table_printer
 from ..options import Subparsers, UsageError, add_subcommand, with_client
 from ..output import print_done
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...clients.resources.access import AuditEntry
+lazy from ...clients.client import Client
+lazy from ...clients.resources.access import AuditEntry
 
 COLUMNS = ("number", "at", "by", "action", "target", "after")
 

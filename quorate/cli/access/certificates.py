@@ -3,8 +3,6 @@
 It always uses EC P-256 and SHA-256, which every TLS library supports.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import secrets
@@ -115,7 +113,7 @@ def read_authority(certificate_pem: bytes, key_pem: bytes) -> Pair:
     certificate = read_certificate(certificate_pem)
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise UsageError("ca.key is not an unencrypted private key in PEM format") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not is_authority(certificate):
         raise UsageError(
@@ -165,7 +163,7 @@ def _build_alternative_names(nodes: Sequence[str], names: Sequence[str]) -> list
         except ValueError:
             try:
                 found.append(x509.DNSName(host.encode("idna").decode("ascii")))
-            except (UnicodeError, ValueError):
+            except UnicodeError, ValueError:
                 raise UsageError(f"{host!r} is neither a host name nor an IP address") from None
     return found
 

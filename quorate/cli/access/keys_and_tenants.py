@@ -1,7 +1,5 @@
 """`quorate access`: enable access control, and manage API keys and tenants."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os
@@ -9,7 +7,6 @@ import stat
 import sys
 from argparse import Namespace
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from ...wire.api_keys import ROLES
 from ..command_helpers import (
@@ -23,10 +20,8 @@ from ..command_helpers import (
 from ..options import Subparsers, UsageError, add_subcommand, parse_size_flag, seconds, with_client
 from ..output import complain, json_choice, print_done, print_item
 from . import login
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...clients.resources.access import NewKey
+lazy from ...clients.client import Client
+lazy from ...clients.resources.access import NewKey
 
 COLUMNS = (
     "id",

@@ -1,13 +1,11 @@
 """`quorate access login` and `sign-on`: get API keys through single sign-on (OpenID Connect)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 from ...wire.parsing.url_credential_masking import strip_userinfo
@@ -20,10 +18,8 @@ from ..command_helpers import (
     to_dicts,
 )
 from ..options import Subparsers, UsageError, add_subcommand, seconds, standard_input, with_client
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...clients.resources.access import Grant
+lazy from ...clients.client import Client
+lazy from ...clients.resources.access import Grant
 
 COLUMNS = ("name", "issuer", "client_id", "grants", "session_seconds")
 WAIT_SECONDS = 300.0

@@ -1,20 +1,15 @@
 """`quorate secrets`: manage secrets, the stored values that payloads refer to by name."""
 
-from __future__ import annotations
-
 import getpass
 import sys
 from argparse import Namespace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ...wire.parsing.text_encodings import decode_secret
 from ..generated_crud_commands import add_delete, add_list
 from ..options import Subparsers, UsageError, add_subcommand, with_client
 from ..output import print_done
-
-if TYPE_CHECKING:
-    from ...wire.secrets import SecretView
+lazy from ...wire.secrets import SecretView
 
 FOR = "the tasks that may use the secret, separated by commas; '*' for all, '' for none"
 COLUMNS = ("name", "tasks", "changed_at")

@@ -3,24 +3,20 @@
 No node needs the authority's private key. Anyone who has that key can impersonate any node.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shlex
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from cryptography import x509
 
 from ...errors import QuorateError
 from ...utils.atomic_files import create_synced_file, make_synced_folder
 from ..options import Subparsers, UsageError, add_subcommand, option
 from ..output import print_done, print_item
-
-if TYPE_CHECKING:
-    from cryptography import x509
-
-    from .certificates import Pair
+lazy from .certificates import Pair
 
 CA_CRT, CA_KEY = "ca.crt", "ca.key"
 CA_DAYS = 3650

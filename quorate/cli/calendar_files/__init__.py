@@ -7,8 +7,6 @@ Each format's reader produces `Event`s. `CalendarOptions` selects the events tha
 and `ImportedDates` holds the resulting dates. An unreadable file raises `CalendarRefused`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import date

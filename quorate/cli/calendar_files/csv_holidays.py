@@ -1,8 +1,6 @@
 """Reads holidays from CSV files with any separator, with or without a header, including the formats
 of Outlook and Google Calendar."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

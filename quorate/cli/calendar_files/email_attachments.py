@@ -1,7 +1,5 @@
 """Extracts the calendar attachments of a saved email (.eml)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from email import message_from_bytes, policy

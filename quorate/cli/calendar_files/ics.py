@@ -4,22 +4,18 @@ Libraries expand recurring, moved and cancelled events. This module decides whic
 event covers.
 """
 
-from __future__ import annotations
-
 import quopri
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
+lazy from icalendar import Component
 
 from . import CalendarOptions, CalendarRefused, Event, decode_calendar, one_line
 from .csv_holidays import days_between
-
-if TYPE_CHECKING:
-    from icalendar import Component
 
 INSTALL = "pip install 'quorate-scheduler[calendars]'"
 YEARS_AHEAD = 3  # for events that repeat without an end, including the current year

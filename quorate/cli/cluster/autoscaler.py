@@ -4,8 +4,6 @@ It scales up at once, and scales down only after a cooldown. Workers that are to
 first, and the command receives their names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -17,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,9 +26,7 @@ from ...wire.parsing.pool_minimum_schedule import PoolMinimums
 from ...wire.scaling import PoolView
 from ..options import UsageError
 from ..output import complain
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 LOCK_TTL_SECONDS = 30.0  # A standby takes over this long after the active autoscaler dies.
 LOCK_RENEWALS = 3  # per TTL

@@ -1,7 +1,5 @@
 """`quorate cells`: add cells, place tenants in them, and divide a shard key among them."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -9,7 +7,7 @@ import time
 from argparse import Namespace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ...wire.parsing.text_encodings import read_text
@@ -25,11 +23,9 @@ from ..command_helpers import (
 )
 from ..options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
 from ..output import complain, print_rows, wants_json
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...wire.cells import CellView, SplitView
-    from ...wire.shards import ShardMapView
+lazy from ...clients.client import Client
+lazy from ...wire.cells import CellView, SplitView
+lazy from ...wire.shards import ShardMapView
 
 POLL_SECONDS = 0.25
 COLUMNS = ("name", "status", "tenants", "pending", "running", "dead", "workers", "leader")

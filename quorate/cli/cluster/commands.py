@@ -1,13 +1,11 @@
 """`quorate cluster`: status, membership, leadership, overload and clock of the cluster."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import Conflict, HistoryAtRisk, QuorateError
 from .. import backup
@@ -28,10 +26,8 @@ from ..output import (
     wants_json,
 )
 from . import keygen, scrub, standby_region
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...clients.response_types import ClockCorrectionView
+lazy from ...clients.client import Client
+lazy from ...clients.response_types import ClockCorrectionView
 
 MEMBER_COLUMNS = ("id", "standing", "role", "connected", "match_index", "http")
 LEADER_SECONDS = 2.0

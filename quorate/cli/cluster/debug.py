@@ -1,7 +1,5 @@
 """`quorate debug`: collects diagnostics from the nodes."""
 
-from __future__ import annotations
-
 import argparse
 import time
 

@@ -1,17 +1,12 @@
 """`quorate forecast`: predicts when queues will be empty, and whether schedules and workflows will
 finish in time."""
 
-from __future__ import annotations
-
 import argparse
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
 
 from ..options import UsageError, command, option, with_client
 from ..output import print_json, wants_json
-
-if TYPE_CHECKING:
-    from ...wire.forecast import ForecastAnswer, QueueForecast, RunForecast
+lazy from ...wire.forecast import ForecastAnswer, QueueForecast, RunForecast
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -1,7 +1,5 @@
 """`quorate cluster keygen`: writes the secret files that a cluster lacks. It needs no node."""
 
-from __future__ import annotations
-
 import secrets
 from argparse import Namespace
 from pathlib import Path

@@ -1,22 +1,18 @@
 """`quorate cluster lost`: lists the work that a failover lost, and recovers it."""
 
-from __future__ import annotations
-
 import json
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import AccessDenied, QuorateError
 from ...run_installed_module import module_command_line
 from ..options import Subparsers, add_subcommand, option, with_client
 from ..output import complain, print_done, print_records, wants_json
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 View = dict[str, Any]
 

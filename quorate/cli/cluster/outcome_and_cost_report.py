@@ -1,8 +1,6 @@
 """`quorate report`: shows the success rates, durations, worker time and cost of the jobs of the
 last day, week or month."""
 
-from __future__ import annotations
-
 import argparse
 from typing import get_args
 

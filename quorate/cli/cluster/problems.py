@@ -1,19 +1,14 @@
 """`quorate problems`: what needs attention, and how to fix it."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from ...errors import Unavailable
 from ..cell_scopes import covered_cells, run_in_cells
 from ..options import command, with_client
 from ..output import print_json, print_remark, printable, wants_json
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...wire.problems import ProblemView
+lazy from ...clients.client import Client
+lazy from ...wire.problems import ProblemView
 
 
 def add(parser: argparse.ArgumentParser) -> None:

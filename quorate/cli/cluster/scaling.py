@@ -1,17 +1,12 @@
 """`quorate scaling`: shows how many workers each pool needs, or runs the autoscaler."""
 
-from __future__ import annotations
-
 import argparse
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from ..command_helpers import to_dicts
 from ..options import UsageError, add_subcommand, command, option, seconds, with_client
 from ..output import print_rows
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 COLUMNS = (
     "pool", "wanted_workers", "workers", "wanted_slots", "present_slots", "busy_slots", "why",

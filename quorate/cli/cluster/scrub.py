@@ -1,10 +1,7 @@
 """`quorate cluster scrub`: shows whether erased data has left the disks, or waits for that."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from ..cell_scopes import Scope, contacted_cell, covered_cells, in_cell, run_with_scope
 from ..command_helpers import to_dicts
@@ -19,10 +16,8 @@ from ..options import (
     with_client,
 )
 from ..output import complain, print_json, print_rows, wants_json
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...wire.scrubs import ScrubStatus
+lazy from ...clients.client import Client
+lazy from ...wire.scrubs import ScrubStatus
 
 NOT_COVERED = (
     "Unlisted large files, such as a deleted tenant's, stay until a worker's sweep.\n"

@@ -1,17 +1,13 @@
 """`quorate cluster switchover`, `failover` and `lease`: commands for a standby region."""
 
-from __future__ import annotations
-
 from argparse import Namespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import Unavailable
 from ..command_helpers import Printer, add_client_command, text_printer
 from ..options import Subparsers, UsageError, option, seconds
 from . import lost_work
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 View = dict[str, Any]
 

@@ -1,7 +1,5 @@
 """`quorate stats`: counts of jobs by status and queue."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 

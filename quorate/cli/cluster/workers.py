@@ -1,18 +1,14 @@
 """`quorate workers`: list and drain workers."""
 
-from __future__ import annotations
-
 from argparse import Namespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...clients.connection.url_paths import path_of
 from ...wire.parsing.app_release_label import RELEASE_LABEL
 from ..command_helpers import Printer, add_client_command, fetch_all, table_printer, text_printer
 from ..options import Subparsers, UsageError
 from ..output import complain, format_count, print_rows, wants_json
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 COLUMNS = (
     *("worker_id", "name", "status", "release", "slots", "running", "cpu", "memory"),

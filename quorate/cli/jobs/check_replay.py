@@ -1,7 +1,5 @@
 """`quorate jobs check-replay`: replays unfinished durable functions against new code."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from collections import Counter

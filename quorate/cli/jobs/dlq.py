@@ -1,11 +1,9 @@
 """`quorate dlq`: inspect, replay and purge dead letters, the jobs that failed permanently."""
 
-from __future__ import annotations
-
 import argparse
 from argparse import Namespace
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...clients.connection.url_paths import path_of
 from ..command_helpers import Printer, add_client_command, fetch_first, item_printer, table_printer
@@ -27,9 +25,7 @@ from .saved_steps import (
     failed_steps_of,
     print_not_retried,
 )
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 MERGE = """fields to change in each payload, as JSON: '{"card": "visa"}'"""
 PAYLOAD = "a new payload for each job, as JSON; it replaces the whole old payload"

@@ -1,7 +1,5 @@
 """Flags shared by `submit` and `jobs change`: keys, resources, worker labels and metadata."""
 
-from __future__ import annotations
-
 import argparse
 from functools import partial
 from typing import Any

@@ -1,10 +1,8 @@
 """`quorate jobs steps` and `quorate jobs retry --from`: the saved steps of a durable function."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...wire.durable import SavedStep, name_text
 from ..command_helpers import Printer, add_client_command, run_for_each, to_dicts
@@ -13,9 +11,7 @@ from ..output import complain, print_change, print_rows, wants_json
 from ..repairs import preview_field, queue_change, repair, show_refusal
 from . import check_replay
 from .job_options import release_from_args
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 COLUMNS = ("name", "kind", "status", "took", "when", "attempt", "result")
 NAMES_SHOWN_MAX = 20

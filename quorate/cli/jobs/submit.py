@@ -1,22 +1,17 @@
 """`quorate submit NAME`: submits one job or many identical jobs, and optionally waits for them."""
 
-from __future__ import annotations
-
 import argparse
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 from .. import payload_secret_references
 from ..options import UsageError, command, option, parse_json_arg, seconds, with_client
 from ..output import complain, print_done, print_json, wants_json, whole_output
 from .job_options import add_needs_options, add_notes_options, needs_from_args, notes_from_args
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from ...clients.client import Client
-    from ...clients.job_request_builder import JobRequest
-    from ...clients.response_types import JobView
+lazy from ...clients.client import Client
+lazy from ...clients.job_request_builder import JobRequest
+lazy from ...clients.response_types import JobView
 
 SLICE_JOBS = 5_000  # Jobs per batch, which bounds memory for any --count.
 WAIT_JOBS_MAX = 100_000

@@ -4,8 +4,6 @@ Ports are chosen first, so that a conflict leaves nothing half started. This is 
 manager: a killed child is reported but not restarted, and a child that fails stops the cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

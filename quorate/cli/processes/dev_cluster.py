@@ -4,8 +4,6 @@ The children write to pipes, so that each line can be printed with its process's
 processes of `child_processes.py` write to files instead.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Ends this process when its parent exits, even if the parent was killed."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal
@@ -16,7 +14,7 @@ def signal_on_parent_exit(parent: int, sent: signal.Signals) -> None:
     """Arranges for this process to receive the signal `sent` when `parent` exits."""
     try:
         ctypes.CDLL(None).prctl(PARENT_DEATH_SIGNAL, sent)
-    except (AttributeError, OSError):  # Not Linux.
+    except AttributeError, OSError:  # Not Linux.
         threading.Thread(target=_poll_parent, args=(parent, sent), daemon=True).start()
     if os.getppid() != parent:
         os._exit(1)

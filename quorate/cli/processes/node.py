@@ -3,8 +3,6 @@
 The server is a separate program that replaces this one through exec, and keeps the process id.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

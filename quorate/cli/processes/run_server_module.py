@@ -4,8 +4,6 @@ The module may run for long next to a live node. It therefore runs at low CPU pr
 when its parent process does.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import signal

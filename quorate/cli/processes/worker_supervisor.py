@@ -7,8 +7,6 @@ On request, the supervisor also restarts a worker that died unexpectedly: from a
 library, `os._exit` or the out-of-memory killer.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

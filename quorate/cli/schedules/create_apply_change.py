@@ -1,10 +1,8 @@
 """`quorate schedules create | apply | change`: define schedules from flags or a file."""
 
-from __future__ import annotations
-
 import argparse
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...clients.connection.url_paths import path_of
 from ...clients.failure_rule import with_workflow_rule
@@ -13,9 +11,7 @@ from ..options import Subparsers, UsageError, add_subcommand, option, with_clien
 from ..output import complain, print_done
 from . import flags as schedule_flags
 from .definition_file import read_schedules
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 TARGET_FIELDS = {"name", "workflow", "template"}
 TRIGGERS = ("schedule", "every_seconds", "at", "any_of")

@@ -4,8 +4,6 @@ The file is validated as a whole. A key that would be ignored, or a misspelt tab
 before anything is applied.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from ...clients.durations import to_rfc3339, to_seconds

@@ -1,8 +1,6 @@
 """The flags that define a schedule, and their conversion to the fields of the API. A TOML or JSON
 file uses the API's field names directly."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,11 +1,9 @@
 """`quorate templates`: run, inspect, roll back, tag, share and delete stored templates."""
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from argparse import Namespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...wire import decoders
 from ..command_helpers import (
@@ -29,13 +27,10 @@ from ..output import (
 from ..repairs import add_repair_options, repair
 from . import file_sync
 from .file_sync import diff_lines
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...clients.handle import Handle
-    from ...clients.resources.workflows import Run
-    from ...wire.templates import ActivatedTemplate, TemplateView
-
+lazy from ...clients.client import Client
+lazy from ...clients.handle import Handle
+lazy from ...clients.resources.workflows import Run
+lazy from ...wire.templates import ActivatedTemplate, TemplateView
 
 COLUMNS = ("name", "kind", "active_version", "parameters", "tags", "description")
 HISTORY = ("at", "version", "active", "tags", "by", "reason")

@@ -1,7 +1,5 @@
 """`quorate templates plan | apply | import | export`: sync templates with files, such as in Git."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json
@@ -9,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -23,11 +21,8 @@ from ..command_helpers import run_for_each
 from ..options import Subparsers, UsageError, add_subcommand, option, with_client
 from ..output import complain, print_done, print_json, wants_json
 from ..toml_json_yaml_reader import YAML, read_document
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from ...wire.schedules import FieldChange
-
+lazy from ...clients.client import Client
+lazy from ...wire.schedules import FieldChange
 
 SCOPE = "templates"
 DIFFERS = 3

@@ -8,8 +8,6 @@ An address may come to lead to another cluster. If the known cluster is gone, as
 when a developer empties a node, the new one is adopted. Two clusters are never used side by side.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import random

@@ -5,8 +5,6 @@ is held during I/O. Sockets and TLS contexts are looked up when they are needed,
 cooperative after gevent has patched the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

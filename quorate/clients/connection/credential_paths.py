@@ -3,8 +3,6 @@
 A client is created again after a fork, when a daemon may have changed its working directory.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,25 +5,20 @@ file is read again when it changes, so a key can be rotated without a restart. I
 set, `@cell` is appended to the key, which directs its requests to that cell.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from yarl import URL
+lazy import aiohttp
 
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ...wire.parsing.text_encodings import read_text
 from .credential_paths import path_in_variable
 from .tls import TlsFiles
-
-if TYPE_CHECKING:
-    import aiohttp
 
 KEY_HEADER = "X-Quorate-Key"
 POLL_SECONDS = 1.0  # The minimum time between two checks of the key file.

@@ -5,8 +5,6 @@ its user will not wait and it occupies a server thread. The wait for a slow answ
 limit: see `Transport.request`.
 """
 
-from __future__ import annotations
-
 import sys
 
 from ..current_job import CURRENT

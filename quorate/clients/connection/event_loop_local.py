@@ -3,8 +3,6 @@
 Connections, tasks and futures belong to a loop, so each loop gets its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Generic, TypeVar

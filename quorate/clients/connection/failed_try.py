@@ -1,7 +1,5 @@
 """The outcome of a try that a request may repeat."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ...errors import QuorateError

@@ -5,8 +5,6 @@ session. One is opened only to a node that has just responded to the session. Af
 malformed response, the response counts as lost, and the session sends the next requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
@@ -192,7 +190,7 @@ class FastConnectionPool:
         except NotPlainError:
             self._avoid(node)
             raise
-        except (AnswerLostError, AbandonedError, TimeoutError):
+        except AnswerLostError, AbandonedError, TimeoutError:
             self._leave(node, connection)
             raise
         finally:

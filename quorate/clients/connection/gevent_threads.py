@@ -1,7 +1,5 @@
 """What an event loop needs to run in a thread of the operating system under gevent."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import concurrent.futures

@@ -4,8 +4,6 @@ A node that is frozen or has no leader still accepts connections, so connecting 
 address works. An address at which a request has failed therefore moves to the end of the list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 Host = tuple[str, int]  # A name and a port.

@@ -4,8 +4,6 @@ The blocking connections and the asyncio connections both use this module. It co
 reverse proxies send, and raises ValueError for anything else.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The executor in which the blocking client's event loop resolves host names."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

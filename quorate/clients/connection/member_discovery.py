@@ -5,8 +5,6 @@ machines are replaced. The async client polls in a task. The blocking client pol
 thread, which no call ever waits for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

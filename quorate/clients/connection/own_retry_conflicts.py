@@ -1,7 +1,5 @@
 """Handles a conflict that a retried request has with its own earlier, successful attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 

@@ -4,8 +4,6 @@ Importing aiohttp takes a third of a short program's time. So the rest of the cl
 module only for its first request on an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
@@ -55,7 +53,7 @@ class LoopConnections:
         self.get = session_get(self.session)
         self._fast_pool = FastConnectionPool(credentials, rotation)
         self.discovery: DiscoveryTask | None = None  # It is closed with the connections.
-        self._loop_watch: AsyncGenerator[None, None] | None = None
+        self._loop_watch: AsyncGenerator[None] | None = None
         self._forget: Callable[[], None] = lambda: None
 
     def close_with_loop(self, forget: Callable[[], None]) -> None:
@@ -151,7 +149,7 @@ async def read_cluster_body(answer: aiohttp.ClientResponse) -> bytes:
     return bytes(view)
 
 
-async def _watch_loop(reference: weakref.ref[LoopConnections]) -> AsyncGenerator[None, None]:
+async def _watch_loop(reference: weakref.ref[LoopConnections]) -> AsyncGenerator[None]:
     try:
         yield
     finally:

@@ -1,7 +1,5 @@
 """Makes an aiohttp session follow a `HostRotation`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -57,7 +55,7 @@ class RotatingConnector(aiohttp.TCPConnector):
     ) -> aiohttp.ClientResponse:
         try:
             response = await handler(request)
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             self._rotation.failed(_host_of(request), self._address_of.get(request))
             raise
         if response.status in UNAVAILABLE:

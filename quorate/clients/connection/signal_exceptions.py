@@ -1,7 +1,5 @@
 """Tells the caller's own interruption from a network error of the same class."""
 
-from __future__ import annotations
-
 import errno
 import re
 import signal

@@ -1,7 +1,5 @@
 """How a connection reports that a response is late, without giving up on it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Protocol, TypeVar

@@ -4,8 +4,6 @@ The leader names the candidates in its responses to submissions, and followers p
 A response without the header, or a failure, sends the client back to the leader.
 """
 
-from __future__ import annotations
-
 import os
 from hashlib import blake2s
 from typing import NamedTuple

@@ -9,19 +9,15 @@ Code that a blocking call can reach must therefore not use asyncio directly. Whe
 first awaits `switch_to_loop()`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import types
 from collections.abc import Callable, Generator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from ...wire.fork_safety import late_import
-
-if TYPE_CHECKING:
-    from ..sync import BlockingRunner
+lazy from ..sync import BlockingRunner
 
 T = TypeVar("T")
 
@@ -62,7 +58,7 @@ async def call_blocking(function: Callable[[], T]) -> T:
 
 
 @types.coroutine
-def switch_to_loop() -> Generator[None, None, None]:
+def switch_to_loop() -> Generator[None]:
     """Moves the rest of a blocking call to the client's background event loop."""
     if is_blocking():
         yield

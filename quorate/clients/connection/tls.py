@@ -4,8 +4,6 @@ They apply to no other connection of the process. The files are read again when 
 certificates can be renewed without a restart.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Builds URL paths such as `/v1/queues/mail/pause` from names that users chose."""
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from ...errors import ValidationError

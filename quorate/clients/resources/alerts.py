@@ -1,7 +1,5 @@
 """`client.alerts` and `client.channels`: alert rules, incidents and notification channels."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Literal
 

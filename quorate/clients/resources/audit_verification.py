@@ -1,7 +1,5 @@
 """Checks an audit trail: whether an entry is missing, or was changed after it was written."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

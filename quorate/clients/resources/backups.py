@@ -1,14 +1,13 @@
 """`client.backups`: downloads backups and Raft logs from a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import tarfile
 
 import aiohttp
 import msgspec
@@ -26,9 +25,6 @@ from ..transport import (
     error_from_response,
 )
 from ..upload_file_to_url import require_url_scheme, upload
-
-if TYPE_CHECKING:
-    import tarfile
 
 CHUNK_BYTES = 1 << 20
 SILENCE_SECONDS = 120.0  # a large state takes a while before its first byte
@@ -129,7 +125,7 @@ class Backups:
             try:
                 async with self._transport.session().get(node + LOG, params=params) as response:
                     log_start_ms[node] = float(response.headers.get(LOG_FROM_HEADER, "inf"))
-            except (aiohttp.ClientError, TimeoutError, OSError):
+            except aiohttp.ClientError, TimeoutError, OSError:
                 log_start_ms[node] = float(
                     "inf"
                 )  # The download tries it again and reports the error.

@@ -1,7 +1,5 @@
 """`client.calendars`: named sets of days, such as holidays, that schedules refer to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
 from typing import Any

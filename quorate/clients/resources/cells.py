@@ -1,7 +1,5 @@
 """/v1/cells and /v1/placements: the clusters that share an address, and where tenants live."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ...wire.base import Items

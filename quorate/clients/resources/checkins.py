@@ -1,7 +1,5 @@
 """`client.checkins`: heartbeat monitors for work that runs outside the cluster."""
 
-from __future__ import annotations
-
 from ...wire.checkins import CheckinRequest, CheckinView
 from .base import CrudResource
 

@@ -1,7 +1,5 @@
 """`client.clock`: inspects and corrects the cluster's time."""
 
-from __future__ import annotations
-
 from ...wire.clock import ClockCorrectionRequest, ClockCorrectionView, ClockView
 from ..transport import Consistency
 from .base import Resource

@@ -4,8 +4,6 @@ Each node is queried directly, so this works without a leader. Nodes that do not
 in the manifest. The nodes themselves leave out payloads and secrets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

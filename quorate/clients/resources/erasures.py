@@ -1,7 +1,5 @@
 """The method `erase` of `client.jobs` and `client.workflows`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 

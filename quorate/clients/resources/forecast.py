@@ -1,7 +1,5 @@
 """`client.forecasts`: predicts when queues drain and whether scheduled runs finish in time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from ...wire.forecast import ForecastAnswer, ForecastPool, QueueForecast, RunForecast

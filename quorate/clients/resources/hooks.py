@@ -1,7 +1,5 @@
 """`client.hooks`: incoming webhooks that start jobs."""
 
-from __future__ import annotations
-
 from ...wire.hooks import HookRequest, HookView
 from .base import CrudResource
 

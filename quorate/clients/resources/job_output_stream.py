@@ -1,10 +1,8 @@
 """Reads the stream of values that a running job sends with `ctx.send`, each once and in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -14,11 +12,9 @@ from ..current_job import waiting_for_others
 from ..response_types import JobView
 from ..stranded_waits import awaiting, job_lacks_worker
 from .job_progress_stream import EventCursor, stream_events
-
-if TYPE_CHECKING:
-    from ...wire.durable import Name
-    from ..handle import Handle
-    from ..transport import Transport
+lazy from ...wire.durable import Name
+lazy from ..handle import Handle
+lazy from ..transport import Transport
 
 R = TypeVar("R")
 

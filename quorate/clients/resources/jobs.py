@@ -1,7 +1,5 @@
 """`client.jobs` and `client.dlq`: jobs and the dead-letter queue."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypedDict, Unpack

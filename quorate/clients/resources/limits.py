@@ -1,8 +1,6 @@
 """`client.limits`: concurrency limits, rate limits and circuit breakers per key, such as
 customer."""
 
-from __future__ import annotations
-
 from typing import Literal
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """`client.overload`: load shedding on the leader."""
 
-from __future__ import annotations
-
 from ...wire.load_shedding import OverloadRequest, OverloadView
 from ..transport import Consistency
 from .base import Resource

@@ -1,7 +1,5 @@
 """/v1/cluster/members: adding, removing and replacing nodes of a running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from ...errors import Conflict, HistoryAtRisk, NotCaughtUp, NotFound, ResultTimeout

@@ -1,7 +1,5 @@
 """/v1/stats/report: success, durations, worker time and cost of the last day, week or month."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ...wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span

@@ -1,7 +1,5 @@
 """`client.problems`: what needs attention in the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ...wire.base import Page

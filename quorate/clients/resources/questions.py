@@ -1,7 +1,5 @@
 """`client.questions`: questions that durable functions ask people, such as approvals."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 

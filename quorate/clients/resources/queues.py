@@ -1,7 +1,5 @@
 """`client.queues` and `client.task_names`: inspect, pause and limit queues and tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, TypeVar
 

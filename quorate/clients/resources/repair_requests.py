@@ -1,7 +1,5 @@
 """What the SDK's methods for repairs share: their request fields, and their warnings."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import Any, Protocol, TypeVar

@@ -1,7 +1,5 @@
 """/v1/scaling: how many workers each pool needs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ...wire.scaling import PoolView, ScalingAnswer

@@ -1,7 +1,5 @@
 """/v1/secrets: values that payloads refer to with `quorate.Secret`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import UNSET

@@ -1,10 +1,8 @@
 """`client.templates`: versioned, parameterised definitions of jobs, schedules and workflows."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -38,10 +36,7 @@ from ..response_types import read
 from .base import CrudResource
 from .repair_requests import warned
 from .workflows import Run
-
-if TYPE_CHECKING:
-    from ..client import Client
-
+lazy from ..client import Client
 
 CREATED = 201
 

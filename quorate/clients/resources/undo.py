@@ -1,7 +1,5 @@
 """`client.undo`: reverts a bulk operation, such as a purge, within an hour."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace

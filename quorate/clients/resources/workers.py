@@ -1,7 +1,5 @@
 """`client.workers`: the workers that are registered with the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`client.events`: named events that workflow steps and durable functions wait for."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -5,8 +5,6 @@ reject those, so `escape_surrogates` escapes them: "\\udce9" becomes six charact
 `secret_masking.SecretMask` hides secrets, and `log_masking` applies the masks to logging.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Formats the result of a log replay, for `quorate bisect` and for the test kit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

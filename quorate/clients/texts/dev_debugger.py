@@ -1,8 +1,6 @@
 """Lets `breakpoint()` in a job prompt in the terminal of `quorate dev`, whose workers have no
 standard input and write to a pipe."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Masks the secrets of jobs in everything that this process logs, including libraries' logs."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 from contextlib import suppress

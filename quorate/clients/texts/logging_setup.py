@@ -1,7 +1,5 @@
 """Configures Python's logging for a worker, as plain text or as one JSON object per line."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

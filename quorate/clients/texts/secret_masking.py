@@ -4,8 +4,6 @@ Proxy passwords and presigned URLs would otherwise end up in errors and logs, wh
 read.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode
@@ -244,7 +242,7 @@ def _json_strings_in(secret: str) -> Iterator[tuple[str, str]]:
         return
     try:
         stack: list[tuple[str, Any]] = [("", msgspec.json.decode(secret))]
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return
     while stack:
         field, value = stack.pop()

@@ -4,8 +4,6 @@
 Descriptions name types and places but no values, which may be confidential.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -104,7 +102,7 @@ def _is_data(value: Any) -> bool:
     """Returns False for a lock, a connection or another object that could never be sent."""
     try:
         to_builtins(value, enc_hook=to_plain)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return False
     return True
 

@@ -4,8 +4,6 @@ Two types can have the same JSON by accident: bytes travel as base64, which is a
 So a value may arrive as another type only if `_CONVERSIONS` lists the pair.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress

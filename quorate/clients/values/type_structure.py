@@ -3,8 +3,6 @@
 This is the one module that reads how those libraries describe their fields: see `Field`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import typing
@@ -166,7 +164,7 @@ def fields_of(kind: Any) -> dict[str, Field]:
         return pydantic_fields_of(cls)
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         hints = {}
     if dataclasses.is_dataclass(cls):
         declared = {field.name: field.default for field in dataclasses.fields(cls)}

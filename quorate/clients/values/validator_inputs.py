@@ -5,8 +5,6 @@ the sender adds a marker from which the receiver restores the value. If no marke
 counts as changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial

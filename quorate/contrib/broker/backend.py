@@ -5,8 +5,6 @@ new job for each retry. The leader copies a result to the job's output. If the r
 make room, the backend reads the result from the job's history instead.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

@@ -15,8 +15,6 @@ An API key for single queues cannot store the last run. The unique key is then d
 clock, and is all that stops a duplicate. The job's metadata says who has sent it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import logging

@@ -1,7 +1,5 @@
 """Describes where a beat entry goes and what it sends, so that processes can compare their runs."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

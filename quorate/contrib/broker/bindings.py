@@ -1,8 +1,6 @@
 """Keeps the bindings of queues in the cluster, so that a sender can route through an exchange to
 queues that only the workers have declared."""
 
-from __future__ import annotations
-
 import re
 import time
 from typing import NamedTuple

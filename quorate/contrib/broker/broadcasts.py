@@ -4,8 +4,6 @@ Each exchange is a topic on the leader. A queue for such messages is an `Inbox` 
 declared it, which a long poll on the background event loop fills.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -5,8 +5,6 @@ again, its failure is removed from them. Celery then counts the member anew, and
 Other backends keep no outcomes, so the worker can only warn.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple

@@ -8,11 +8,9 @@ then keeps the body from being sent twice.
 A failed chord leaves a record of its members, so that the replay of a dead letter can complete it.
 """
 
-from __future__ import annotations
-
 import logging
 import uuid
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from celery import states
@@ -26,9 +24,7 @@ from quorate.wire.parsing.job_fields import YEAR_SECONDS
 
 from .cluster import Refused, as_json, label
 from .messages import extract, sent_once
-
-if TYPE_CHECKING:
-    from .backend import Backend
+lazy from .backend import Backend
 
 logger = logging.getLogger("quorate.broker")
 

@@ -1,7 +1,5 @@
 """The connection to a cluster: parses the URL, sends requests, and raises Kombu's errors."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator, Mapping

@@ -8,15 +8,13 @@ Celery has no signal in the worker's main process for the end of a task. `Delive
 wraps the callbacks of the task's `Request`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
@@ -46,9 +44,7 @@ from .messages import PLAIN_MESSAGE, from_payload, wait_until_sent
 from .revocations import recently_revoked
 from .unknown_tasks import report_unknown_tasks
 from .worker_hooks import DELIVERIES
-
-if TYPE_CHECKING:
-    from .transport import Channel
+lazy from .transport import Channel
 
 logger = logging.getLogger("quorate.broker")
 

@@ -1,7 +1,5 @@
 """Converts Kombu's messages to the payloads of jobs and back, and submits them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading
@@ -230,6 +228,6 @@ def _delay_until(eta: Any) -> dict[str, float]:
     ETA is left to the worker."""
     try:
         seconds = (maybe_make_aware(maybe_iso8601(eta)) - datetime.now(UTC)).total_seconds()
-    except (AttributeError, TypeError, ValueError, OverflowError):
+    except AttributeError, TypeError, ValueError, OverflowError:
         return {}
     return {"delay_seconds": min(seconds, 10 * YEAR_SECONDS)} if seconds > 0 else {}

@@ -5,8 +5,6 @@ leaves out the steps that need them, as if it had been started with `--without-m
 flags.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

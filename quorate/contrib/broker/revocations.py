@@ -10,8 +10,6 @@ more things:
   `cluster.services.broker.revocations`.
 """
 
-from __future__ import annotations
-
 import logging
 import uuid
 from collections.abc import Iterator

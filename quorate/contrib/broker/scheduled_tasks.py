@@ -1,7 +1,5 @@
 """Extends `inspect scheduled` and `query_task` with the tasks whose ETA the cluster waits for."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice

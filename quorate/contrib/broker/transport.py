@@ -4,15 +4,13 @@ A message becomes a job in each durable queue that it is routed to. Everything e
 Celery's events, the messages for private queues, such as replies, and those of fanout exchanges.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -29,9 +27,7 @@ from .broadcasts import QUEUED, Broadcasts, Inbox
 from .cluster import Address, Cluster, ConnectionFailed, Refused, split_key, with_key
 from .messages import Message, Publication
 from .worker_hooks import DELIVERIES, DRIVER, EVENT_EXCHANGES, worker_of
-
-if TYPE_CHECKING:
-    from .deliveries import JobConsumer
+lazy from .deliveries import JobConsumer
 
 TRANSIENT = 1  # AMQP's delivery mode
 TURN_SECONDS = 0.005  # After this time of deliveries, the worker's other work gets its turn.

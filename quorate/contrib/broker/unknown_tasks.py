@@ -3,8 +3,6 @@
 The cluster sends a worker only the tasks that it knows, so Celery never gets to report the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container

@@ -1,17 +1,13 @@
 """Connects the transport to Celery's worker through signals. Other brokers are not affected."""
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
 from celery import signals
 
 from .cluster import Cluster
-
-if TYPE_CHECKING:
-    from .deliveries import Delivery
+lazy from .deliveries import Delivery
 
 DRIVER = "quorate"
 DEFAULT_STRATEGY = "celery.worker.strategy:default"

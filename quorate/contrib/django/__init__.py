@@ -10,8 +10,6 @@ admin.
 lazily, because Django imports this package before its applications are ready.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

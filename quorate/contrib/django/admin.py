@@ -3,8 +3,6 @@
 Jobs are read from the cluster page by page. The templates escape their content.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

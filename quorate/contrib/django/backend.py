@@ -1,8 +1,6 @@
 """The backend for `django.tasks`, which submits each enqueued task as a Quorate job. It can defer a
 submission until the caller's transactions have committed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime

@@ -1,8 +1,6 @@
 """Imports Django's tasks API from `django.tasks` (Django 6.0 and later), or from its backport
 `django-tasks`, where some names differ."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any

@@ -1,7 +1,5 @@
 """Converts a Quorate job to Django's `TaskResult`."""
 
-from __future__ import annotations
-
 import builtins
 import re
 from collections.abc import Sequence

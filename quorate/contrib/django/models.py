@@ -1,7 +1,5 @@
 """An unmanaged `Job` model, which the admin and permissions need. Jobs have no database table."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -1,12 +1,10 @@
 """The `OPTIONS` of a task backend, and the `job_options` decorator for a single task."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import Any, TypeVar, Unpack
 
 from msgspec import Struct
 
@@ -15,9 +13,7 @@ from ...clients.job_request_builder import SubmitOptions
 from ...errors import TaskDefinitionError
 from ...extend import check_task
 from ...wire.applications import APPLICATION_NAME, APPLICATION_NAME_RULE
-
-if TYPE_CHECKING:
-    from ...extend import TaskOptions
+lazy from ...extend import TaskOptions
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -1,7 +1,5 @@
 """Runs a management command in a child process, and restarts it when the project's code changes."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

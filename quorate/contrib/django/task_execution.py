@@ -1,7 +1,5 @@
 """Runs one of Django's tasks for a worker, with its context and signals."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,8 +1,6 @@
 """The job payload for a Django task, the mapping of task names, ids and priorities, and the
 discovery of the modules that declare tasks."""
 
-from __future__ import annotations
-
 import logging
 import re
 import sys

@@ -3,8 +3,6 @@
 Submissions use the ordinary client with its retries, so the gaps are those that users would see.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The `backup` and `dr` drills, which restore a backup and compare it with the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

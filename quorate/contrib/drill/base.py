@@ -1,7 +1,5 @@
 """The base class of drills, with the steps that several drills share."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

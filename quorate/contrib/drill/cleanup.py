@@ -1,7 +1,5 @@
 """Removes everything that a drill has put into its queue."""
 
-from __future__ import annotations
-
 import contextlib
 
 from ...clients.client import Client

@@ -1,21 +1,17 @@
 """The command line of `quorate drill`."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from ...extend import Subcommands, UsageError, option, print_done, seconds, with_client
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
-    from .drill_context import Options
-    from .report import DrillReport
+lazy from ...clients.client import Client
+lazy from .drill_context import Options
+lazy from .report import DrillReport
 
 RETRY_SECONDS = 130.0  # The client must outlast the failure that is rehearsed.
 DRILLS = (

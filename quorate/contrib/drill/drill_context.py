@@ -1,7 +1,5 @@
 """The context of a running drill: its client, options, queue, folder and report."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

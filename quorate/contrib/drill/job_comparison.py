@@ -1,8 +1,6 @@
 """Compares two readings of the same jobs, field by field. It works on the API's JSON, so fields
 that later releases add are compared automatically."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any

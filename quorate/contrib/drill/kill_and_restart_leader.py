@@ -4,8 +4,6 @@ A node depends on these commands, so they must outlive the drill and its termina
 SIGINT and SIGHUP, and write to a file instead of a pipe that could close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The failover drill: transfers leadership, or kills the leader with the operator's command."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence

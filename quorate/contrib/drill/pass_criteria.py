@@ -1,8 +1,6 @@
 """The pass criteria of drills. Each function is pure, and returns a `Criterion` with the expected
 value, the observed value and the verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise
 from typing import Any

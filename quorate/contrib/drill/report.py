@@ -1,7 +1,5 @@
 """The report of a drill, as Markdown and as JSON."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 It uses free loopback ports and the drill's folder, and inherits none of this process's settings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

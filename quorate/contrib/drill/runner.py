@@ -4,8 +4,6 @@ After a failed or aborted step, the remaining steps are skipped. The failback st
 always run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import tempfile

@@ -7,8 +7,6 @@ ends when the job is cancelled or expires. The leftovers of a killed drill can s
 through the expired job's dead letter or the drill's schedule.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import getpass
@@ -55,7 +53,7 @@ async def submit_marker_job(client: Client, drill: str, queue: str, minutes: flo
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # A container whose user has no name.
+    except KeyError, OSError:  # A container whose user has no name.
         return "unknown"
 
 

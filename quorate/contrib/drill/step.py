@@ -1,7 +1,5 @@
 """The `DrillStep` type from which drills are built, and `DrillError`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Submits a drill's test jobs, and reads the cluster's job counts and samples of its jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

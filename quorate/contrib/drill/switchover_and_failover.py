@@ -1,7 +1,5 @@
 """The drills for a standby region: a planned switchover, and a forced failover."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Each event is one line and one write, so processes can share the file. Times com
 clock, which is common to all processes of a machine and is never set.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass

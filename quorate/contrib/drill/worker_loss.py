@@ -1,7 +1,5 @@
 """The worker-loss drill: kills a worker while it is running jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

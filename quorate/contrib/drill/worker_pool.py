@@ -1,7 +1,5 @@
 """The drill's worker pool: local processes that serve only the drill's queue."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Checks that a worker can use the external engines for which it is configured."""
 
-from __future__ import annotations
-
 from ...executors import ContainerRules, Engines
 
 

@@ -8,8 +8,6 @@ starts the next incarnation. The start and the outcome are saved as steps of a d
 users see them among the job's steps.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from datetime import datetime

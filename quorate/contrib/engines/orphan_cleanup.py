@@ -5,8 +5,6 @@ another worker reattaches. Only work that is known to be obsolete is removed, be
 also serve other clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

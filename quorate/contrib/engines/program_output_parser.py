@@ -5,8 +5,6 @@ attempt reads the last lines again without showing them. That restores the end o
 any result that the program has already reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The HTTP client that the Kubernetes and Ray engines share."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping

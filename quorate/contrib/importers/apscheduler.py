@@ -1,7 +1,5 @@
 """APScheduler 3 jobs, from a scheduler object, a job store table or the file of `export_jobs`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta

@@ -5,8 +5,6 @@ combine. Each reader therefore expands its fields by the rules of its own source
 `build_cron_expression` writes an expression that selects exactly those values.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from datetime import datetime

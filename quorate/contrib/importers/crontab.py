@@ -4,8 +4,6 @@ The syntax is that of Debian's cron and Cronie, with the additions of the BSDs. 
 schedule of the task `command`.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Dkron jobs, as its API returns them from `/v1/jobs`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

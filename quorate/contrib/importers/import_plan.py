@@ -1,8 +1,6 @@
 """The result of reading a source to import: planned schedules and refused entries, each with its
 line."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any

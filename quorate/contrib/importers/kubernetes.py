@@ -4,8 +4,6 @@ A CronJob becomes a schedule of the task `kubernetes`, which runs its pod templa
 `on_worker`, or if it names no image, its command runs directly on a worker instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Uniform access to values of Python schedulers: live objects, pickles and JSON exports."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Mapping
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo

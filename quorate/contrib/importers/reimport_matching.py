@@ -5,8 +5,6 @@ command, by its comment, and by its time if the command is similar. If that is a
 becomes a new schedule and the old one is paused, so that the two never both run.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Each call in the pickle becomes a `UnbuiltObject`, which records the callable's 
 state.
 """
 
-from __future__ import annotations
-
 import pickletools
 from typing import Any
 

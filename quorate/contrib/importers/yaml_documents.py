@@ -1,7 +1,5 @@
 """Reads YAML and JSON, and keeps the line numbers that messages need."""
 
-from __future__ import annotations
-
 import json
 import json.decoder
 import json.scanner

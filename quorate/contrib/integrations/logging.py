@@ -1,7 +1,5 @@
 """Adds the current job's fields to the records of `logging` and structlog, in any kind of task."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, MutableMapping
 from typing import Any

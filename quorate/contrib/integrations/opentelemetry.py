@@ -4,13 +4,11 @@ and measures attempt durations, following the semantic conventions for messaging
     quorate.integrations.opentelemetry.instrument()
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from opentelemetry import metrics, trace
 from opentelemetry.context import Context as Parent
@@ -21,10 +19,8 @@ from ... import __version__
 from ...application.context import Context
 from ...extend import Outcome, Watcher, mask_secrets, watch
 from . import opentelemetry_baggage
-
-if TYPE_CHECKING:
-    from ...application.tasks import Task
-    from ...clients.job_request_builder import JobRequest
+lazy from ...application.tasks import Task
+lazy from ...clients.job_request_builder import JobRequest
 
 NAME = "quorate"
 BAD: tuple[Outcome, ...] = ("failed", "retried")

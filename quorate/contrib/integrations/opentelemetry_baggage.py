@@ -4,8 +4,6 @@ The entries travel in the job's metadata. An assignment has no metadata, so the 
 before each attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence

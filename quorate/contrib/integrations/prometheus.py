@@ -3,19 +3,15 @@
 The nodes serve cluster-wide metrics at /metrics. This module covers what only the worker knows.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any, get_args
 
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram, start_http_server
 from prometheus_client.core import GaugeMetricFamily
 
 from ...extend import Outcome, Watcher, watch
-
-if TYPE_CHECKING:
-    from ...worker import Worker
+lazy from ...worker import Worker
 
 BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 60, 300, 1800)
 LONG_BUCKETS = (15, 20, 30, 120, 600, 3600, 7200, 14_400)

@@ -4,14 +4,12 @@ records each attempt as a span in the trace of the request that submitted the jo
     sentry_sdk.init(..., integrations=[QuorateIntegration()])
 """
 
-from __future__ import annotations
-
 import inspect
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import sentry_sdk
 from sentry_sdk.crons import capture_checkin
@@ -23,12 +21,10 @@ from ... import ThreadStopped
 from ...application.context import Context, current
 from ...errors import QuorateError, RetryLater
 from ...extend import Outcome, Watcher, app_of, has_seen_stop, mask_secrets, watch
-
-if TYPE_CHECKING:
-    from ...application.app import Scheduler
-    from ...application.tasks import Task
-    from ...clients.job_request_builder import JobRequest
-    from ...wire.jobs import JobView, TimelineEvent
+lazy from ...application.app import Scheduler
+lazy from ...application.tasks import Task
+lazy from ...clients.job_request_builder import JobRequest
+lazy from ...wire.jobs import JobView, TimelineEvent
 
 F = TypeVar("F", bound=Callable[..., Any])
 ORIGIN = "auto.queue.quorate"

@@ -4,8 +4,6 @@ An assistant chooses a tool by its description alone. Each description therefore
 the tool answers, and which tool to use next. The names are operation ids of the OpenAPI document.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

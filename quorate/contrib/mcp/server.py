@@ -5,19 +5,15 @@ tools in `mcp_tools`; `--all` lists the rest of the API as well. Tools that chan
 `--write`. The cluster checks the permissions of the API key on every call.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from ...extend import UsageError, command, option, with_client
 from .mcp_tools import ARGUMENTS, INSTRUCTIONS, NOT_OFFERED, TOOLS, Tool
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 JSON = "application/json"
 COMPONENTS, DEFINITIONS = "#/components/schemas/", "#/$defs/"

@@ -5,8 +5,6 @@ commit, a `Relay` submits it to the cluster exactly once, and in order for jobs 
 `row_claims.py` states these invariants and lists the states of a row.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

@@ -1,13 +1,11 @@
 """Implements `task.after_commit()`: jobs wait in memory until a transaction of Django or SQLAlchemy
 has committed. Unlike the outbox, this needs no table and no relay, but a crash can lose a job."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...clients.handle import Handle
 from ...clients.job_request_builder import JobRequest
@@ -15,9 +13,7 @@ from ...clients.sync import SyncHandle
 from ...errors import QuorateError
 from .held_jobs import HeldJobs
 from .placeholder_handles import uncommitted_handle, without_loop_thread
-
-if TYPE_CHECKING:
-    from ...application.app import Scheduler
+lazy from ...application.app import Scheduler
 
 TAKES = "after_commit() takes a SQLAlchemy session or the alias of a Django database"
 BLOCKED_SECONDS_MAX = 10

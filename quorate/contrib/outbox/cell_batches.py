@@ -4,8 +4,6 @@ Each part is a batch of its own, whose name has the number of its cell. The tabl
 division, and every resend reaches the cell that knows the batch, even after the map has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 
@@ -33,7 +31,7 @@ _decode = decoders.decoder(_Job).decode
 def _job_of(row: OutboxRow) -> _Job:
     try:
         job = _decode(row.job)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return _Job()  # The cluster will refuse it.
     if (tenant := tenant_of(row.job)) and "." not in (job.queue or ""):
         job.queue = f"{tenant}.{job.queue or 'default'}"

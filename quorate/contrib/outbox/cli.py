@@ -1,18 +1,14 @@
 """`quorate outbox`: create the outbox table, run a relay, and inspect or retry its jobs."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...extend import Subcommands, UsageError, complain, option, print_done, print_rows
 from ...wire.parsing.env_value_cleanup import strip_quotes
-
-if TYPE_CHECKING:
-    from .database_drivers import Database
-    from .row_claims import RowClaimer
+lazy from .database_drivers import Database
+lazy from .row_claims import RowClaimer
 
 ADDRESS = "QUORATE_OUTBOX"  # Also read by `quorate worker --outbox`.
 COLUMNS = ("id", "name", "queue", "status", "age_seconds", "error")

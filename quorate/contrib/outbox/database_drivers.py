@@ -1,7 +1,5 @@
 """Opens the database of a relay from its address, with the driver that is installed."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

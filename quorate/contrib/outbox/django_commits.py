@@ -5,8 +5,6 @@ rollback of a manual savepoint, and runs them after a commit that the database h
 rollback. Django has no signals for transactions, so a watcher wraps methods of the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A session chooses a database by the mapped class or table of a statement. The ou
 class, so without help its rows would go to the default bind or to a read replica.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ Invariant: held jobs are accepted by the cluster, or are rolled back explicitly,
 of an error in the log.
 """
 
-from __future__ import annotations
-
 import logging
 import operator
 import os
@@ -13,14 +11,12 @@ import sys
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from ...clients.job_request_builder import JobRequest
 from ...errors import BatchRefused, QuorateError, Unavailable
 from ...extend import submission_headers, with_job_tenant
-
-if TYPE_CHECKING:
-    from ...application.app import Scheduler
+lazy from ...application.app import Scheduler
 
 logger = logging.getLogger("quorate.outbox")
 SUBMITTING_PACKAGES = ("quorate.", "django.tasks.", "django_tasks.")

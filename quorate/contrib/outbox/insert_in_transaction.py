@@ -5,8 +5,6 @@ The driver is recognised by the package of the connection's class, so that none 
 imported.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re

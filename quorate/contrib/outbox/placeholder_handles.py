@@ -1,16 +1,12 @@
 """The placeholder handles of jobs that wait for a transaction's commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, TypeVar, cast
+from typing import Any, ClassVar, NoReturn, TypeVar, cast
 
 from ...clients.handle import Handle
 from ...clients.sync import LoopThread, SyncHandle
 from ...errors import QuorateError
-
-if TYPE_CHECKING:
-    from ...clients.client import Client
+lazy from ...clients.client import Client
 
 R = TypeVar("R")
 

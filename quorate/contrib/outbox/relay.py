@@ -4,8 +4,6 @@ Any number of relays may serve one database. A batch's name is its idempotency k
 dies at any point, another can safely resend its batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import re
@@ -14,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar, cast
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -35,11 +33,8 @@ from .relay_connection import Locked
 from .row_claims import ClaimedBatch, OutboxRow, Outcome, RowClaimer, logger, ordering_key_of
 from .row_contracts import with_contract_field
 from .row_tenants import headers_of, tenant_of, without_tenant_field
-
-if TYPE_CHECKING:
-    from ...application.app import Scheduler
-    from .cell_batches import CellBatches
-
+lazy from ...application.app import Scheduler
+lazy from .cell_batches import CellBatches
 
 T = TypeVar("T")
 

@@ -8,8 +8,6 @@ On PostgreSQL every setting is local to a transaction and no statement is prepar
 in transaction mode, the server connection belongs to the application again after each commit.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sqlite3
@@ -18,12 +16,10 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from math import ceil, inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .table import MYSQL, POSTGRESQL, SQLITE, DatabaseError, convert_error
-
-if TYPE_CHECKING:
-    from .database_drivers import Database
+lazy from .database_drivers import Database
 
 LOCK_SECONDS = 2.0
 STATEMENT_SECONDS = 8.0

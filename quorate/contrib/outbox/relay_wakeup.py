@@ -1,7 +1,5 @@
 """Wakes the relays of this process when it writes a job, so that they poll for its commit soon."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 _wakers: dict[object, Callable[[], object]] = {}

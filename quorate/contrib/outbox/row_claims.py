@@ -11,8 +11,6 @@ All methods block and belong to one thread. Three invariants hold with any numbe
   keys.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time
@@ -97,7 +95,7 @@ def ordering_key_of(job: str) -> OrderingKey:
     it."""
     try:
         fields = _decode(job)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         fields = _Fields()
     key = ""
     if fields.unique_key is not None:

@@ -3,8 +3,6 @@
 The table then needs no column for it. Each character holds two bits.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import msgspec

@@ -4,8 +4,6 @@ The header is the first field of the row's JSON, and the relay moves it into its
 that does not know the field sends it to the cluster, which refuses the job.
 """
 
-from __future__ import annotations
-
 import re
 
 from ...extend import submission_headers

@@ -1,13 +1,11 @@
 """Holds jobs until a SQLAlchemy session has committed."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from traceback import walk_stack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, Pool, Table, event, insert, inspect
@@ -26,9 +24,7 @@ from .held_jobs import (
     Send,
     submit_committed,
 )
-
-if TYPE_CHECKING:
-    from ...application.app import Scheduler
+lazy from ...application.app import Scheduler
 
 WATCHER = "_quorate_watcher"  # an attribute of the session, because sessions may copy their `info`
 NOT_COMMITTED = Loss(

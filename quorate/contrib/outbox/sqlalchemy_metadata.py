@@ -3,8 +3,6 @@
 Without it, Alembic would drop the table as unknown, together with its waiting jobs.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakSet
 

@@ -1,7 +1,5 @@
 """Submits jobs to the outbox of a database instead of directly to the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,17 +4,12 @@ A row is a job that was written in a transaction of the application. `row_claims
 states that the column `batch` can hold.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from ...errors import QuorateError
-
-if TYPE_CHECKING:
-    from .database_drivers import Database
+lazy from .database_drivers import Database
 
 TABLE = "quorate_outbox"
 REFUSED = "refused"  # comes after the names of all batches, which are hexadecimal

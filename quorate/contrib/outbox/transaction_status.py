@@ -3,8 +3,6 @@
 `link` is the driver's own connection, such as one of psycopg or aiosqlite.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

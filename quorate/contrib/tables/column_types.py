@@ -5,8 +5,6 @@ a value that a column of that kind cannot hold exactly, because a database would
 error.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -131,7 +129,7 @@ def decimal_size(values: Iterable[Any]) -> tuple[int, int]:
     for value in values:
         try:
             number = _number(value)
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             continue
         if number.is_finite() and number:
             before, after = max(before, number.adjusted() + 1), max(after, _decimal_places(number))

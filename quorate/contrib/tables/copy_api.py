@@ -1,7 +1,5 @@
 """The public functions: they check the arguments, open source and target, and run a load."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence

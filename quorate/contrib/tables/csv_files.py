@@ -4,8 +4,6 @@ This module detects the delimiter and the header. A file that is broken, or that
 be read in two ways, is refused with the number of the line and the option that resolves it.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

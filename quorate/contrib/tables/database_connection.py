@@ -5,8 +5,6 @@ double quotes. Each subclass of `SqlConnection` holds what differs: its types an
 many rows.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Files as sources and targets. A target file appears atomically once all rows are written."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

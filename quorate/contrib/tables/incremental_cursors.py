@@ -3,8 +3,6 @@
 This module stores cursors as text that keeps their types, and does arithmetic on their values.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Sequence
@@ -125,5 +123,5 @@ def progress_fraction(first: Any, now: Any, last: Any) -> float | None:
         if isinstance(now, str):
             first, now, last = map(datetime.fromisoformat, (first, now, last))
         return float((now - first) / (last - first))
-    except (TypeError, ValueError, ArithmeticError):
+    except TypeError, ValueError, ArithmeticError:
         return None

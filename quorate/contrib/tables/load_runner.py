@@ -1,7 +1,5 @@
 """Runs one load: moves batches from a reader to a target, and reports progress and warnings."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

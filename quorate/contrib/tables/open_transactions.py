@@ -7,8 +7,6 @@ reads up to that value. Every later transaction gets greater values.
 The queries read only what PostgreSQL shows to every role.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Opens Parquet files as one DuckDB relation, unless that would change or drop a value."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from glob import escape
 from urllib.parse import unquote

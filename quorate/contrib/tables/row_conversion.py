@@ -3,8 +3,6 @@
 A row that fails is rejected with a reason, and the other rows continue.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple

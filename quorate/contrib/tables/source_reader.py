@@ -1,7 +1,5 @@
 """Reads the rows of a source in cursor order, starting where the previous load stopped."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple

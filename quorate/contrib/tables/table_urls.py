@@ -1,7 +1,5 @@
 """Parses addresses such as `sqlite:///shop.db#orders`, and opens their databases."""
 
-from __future__ import annotations
-
 import time
 from importlib import import_module
 from importlib.util import find_spec

@@ -5,8 +5,6 @@ The newest load holds the table. An older load that is still running finds anoth
 `quorate_loads` when it writes its next batch, and stops.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence

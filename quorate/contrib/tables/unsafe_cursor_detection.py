@@ -5,8 +5,6 @@ last. Where this is known to be false, the load is refused. With a key, reading 
 harmless, so the load instead logs a warning and starts further back.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

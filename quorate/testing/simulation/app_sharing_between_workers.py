@@ -4,8 +4,6 @@ Real workers each have their own client. Here a shared object must not die with 
 happened to use it first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from functools import partial

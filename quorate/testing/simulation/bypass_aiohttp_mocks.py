@@ -1,8 +1,6 @@
 """Lets clients and workers reach simulated nodes while a library such as aioresponses mocks the
 requests of every aiohttp session."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import aiohttp

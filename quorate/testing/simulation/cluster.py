@@ -1,7 +1,5 @@
 """The simulated cluster, on which every simulation of whole nodes runs its workload."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -9,9 +7,10 @@ from contextvars import Context
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, Generic
+from typing import Any, Generic
 
 from cluster.settings import Settings
+lazy from cluster.machine.effects import Effects
 
 from .deterministic_threads import SteppedThreadPool, ThreadScheduler
 from .node import LazyStorage, MemoryHistory, S, SimulatedNode
@@ -20,11 +19,7 @@ from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, SimulatedProcess
 from .skip_replication_without_faults import FastCommitRaftGroup
 from .worker import SimulatedWorker
-
-if TYPE_CHECKING:
-    from cluster.machine.effects import Effects
-
-    from ...application.app import Scheduler
+lazy from ...application.app import Scheduler
 
 NODE_SETTINGS: dict[str, Any] = {"loop_stall_warn_ms": 0, "drain_seconds": 0.0}
 NODE_AWAY_S = (1.0, 30.0)

@@ -1,7 +1,5 @@
 """One member's view of the simulated log, behind the interface of `cluster.consensus`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import deque

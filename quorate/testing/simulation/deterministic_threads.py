@@ -5,21 +5,17 @@ functions may therefore block, call their context and submit jobs without changi
 events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
 from ...utils.minimal_thread_pool import Future, ThreadPool
 from .process_task_tracking import PROCESS, SimulatedProcess
-
-if TYPE_CHECKING:
-    from .patch_running_loop import SimulatedLoop
+lazy from .patch_running_loop import SimulatedLoop
 
 T = TypeVar("T")
 POLL_S = 1.0  # The real time between two checks of a thread that has not yielded.

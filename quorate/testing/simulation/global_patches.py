@@ -4,8 +4,6 @@ The patches apply only to the simulation's threads, because earlier tests may ha
 threads running.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import random
@@ -13,7 +11,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...application.durable import calls_from_sync_functions
 from ...application.telemetry_observers import WATCHERS
@@ -27,9 +25,7 @@ from .monkeypatching import patch_attribute
 from .network import NO_NETWORK, NoNetwork
 from .patched_time import patch_clock_functions
 from .threading_patches import patch_threading
-
-if TYPE_CHECKING:
-    from .node_clock import WorldClock
+lazy from .node_clock import WorldClock
 
 NO_NODE_MESSAGE = (
     "a simulation has no node at {}. Only the Scheduler that was passed to simulated() "

@@ -1,7 +1,5 @@
 """Temporarily replaces attributes of modules and classes."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The in-memory network of a simulation. No connection leaves this process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import errno
@@ -9,12 +7,10 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .process_task_tracking import PROCESS, SimulatedProcess
-
-if TYPE_CHECKING:
-    from .patch_running_loop import SimulatedLoop
+lazy from .patch_running_loop import SimulatedLoop
 
 PORTS_FROM = 40_000
 RETRANSMIT_S = 0.2

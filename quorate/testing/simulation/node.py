@@ -1,12 +1,10 @@
 """The real node as a simulated process, and the storage that survives its crashes."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.clock import Clock, GuardedClock
@@ -27,9 +25,7 @@ from .process_task_tracking import SEES_SKIPPED_TIME, SimulatedProcess
 from .replicated_log import SimRaftGroup
 from .skip_replication_without_faults import LazyConsensus, LazyState
 from .waits_for_code import WaitsForCode
-
-if TYPE_CHECKING:
-    from .cluster import Cluster
+lazy from .cluster import Cluster
 
 S = TypeVar("S", bound="Storage")
 

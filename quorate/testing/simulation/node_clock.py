@@ -1,12 +1,8 @@
 """The clocks of simulated nodes. A wall clock can be set wrong, but a monotonic clock cannot."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from .patch_running_loop import SimulatedLoop
+lazy from .patch_running_loop import SimulatedLoop
 
 EPOCH_MS = 1_750_000_000_000  # An arbitrary start time. Nothing may depend on it.
 

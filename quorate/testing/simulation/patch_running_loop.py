@@ -6,8 +6,6 @@ time. Heartbeats, polls and long requests see only awake time, because they woul
 nothing has changed. An idle year therefore costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq
@@ -16,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from ...application.context import CURRENT
@@ -29,9 +27,7 @@ from .process_task_tracking import (
     create_process_task,
     inherit_process,
 )
-
-if TYPE_CHECKING:
-    from .deterministic_threads import SteppedThreadPool
+lazy from .deterministic_threads import SteppedThreadPool
 
 # Time is not skipped while a timer is this near, because a response may depend on it.
 NEAR_S = 0.02

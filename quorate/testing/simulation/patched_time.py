@@ -1,8 +1,6 @@
 """Patches `time`, `datetime.now` and names imported from them, so that simulated code reads virtual
 time. Other threads of the process still see real time."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import sys
@@ -11,13 +9,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, tzinfo
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .monkeypatching import patch_attribute
-
-if TYPE_CHECKING:
-    from .deterministic_threads import ThreadScheduler
-    from .node_clock import WorldClock
+lazy from .deterministic_threads import ThreadScheduler
+lazy from .node_clock import WorldClock
 
 # Only these standard modules import clock functions by name. Test runners are not patched.
 OWN_NAMES = ("threading", "queue")

@@ -1,8 +1,6 @@
 """Tracks the asyncio tasks and callbacks of each simulated process, so that killing a process ends
 all of its work and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

@@ -6,17 +6,12 @@ committed entries. Any prefix of the old leader's uncommitted tail may survive. 
 commits nothing. Consensus itself is tested elsewhere, on the real code.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING
 
 from cluster.consensus import ProposalCallback, ProposalOutcome, Role
-
-if TYPE_CHECKING:
-    from quorate.testing.simulation.consensus import SimConsensus
+lazy from quorate.testing.simulation.consensus import SimConsensus
 
 
 @dataclass(slots=True, eq=False)

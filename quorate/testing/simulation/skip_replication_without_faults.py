@@ -5,19 +5,15 @@ function of the log, so the delay cannot be observed. While no fault is near, an
 soon as it is proposed: the clock advances by the commit latency, but no timer is needed.
 """
 
-from __future__ import annotations
-
 from random import Random
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from cluster.consensus import Role
 from cluster.raft_state import RaftState
 
 from .consensus import SimConsensus
 from .replicated_log import SimRaftGroup
-
-if TYPE_CHECKING:
-    from .patch_running_loop import VirtualClock
+lazy from .patch_running_loop import VirtualClock
 
 REPLAYED_MAX = 100  # A follower that lags by more entries copies another node's state instead.
 AFTER_FAULT_S = 30.0  # How long commits stay realistic after a fault.

@@ -1,7 +1,5 @@
 """Detects a stalled simulation, and reports what it waits for instead of hanging."""
 
-from __future__ import annotations
-
 import asyncio
 import linecache
 import signal
@@ -11,15 +9,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
 from . import Stuck
 from .patch_running_loop import BUSY_LOOP_MESSAGE
-
-if TYPE_CHECKING:
-    from .deterministic_threads import ThreadScheduler
-    from .patch_running_loop import SimulatedLoop
+lazy from .deterministic_threads import ThreadScheduler
+lazy from .patch_running_loop import SimulatedLoop
 
 WAIT_S = 10.0  # The real time for which a thread may be idle.
 WORK_S = 30.0  # The CPU time for which a thread may compute. Wall time would depend on the load.
@@ -105,7 +101,7 @@ class StallDetector:
         """Raises Stuck if this detector ended the block. Adds `note()` to any other exception."""
         try:
             yield
-        except (asyncio.CancelledError, ThreadStopped):
+        except asyncio.CancelledError, ThreadStopped:
             if not self.why:
                 raise
             why, self.why = self.why, ""

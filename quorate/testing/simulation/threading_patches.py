@@ -1,8 +1,6 @@
 """Patches threading, so that threads which user code starts in a simulation take turns with the
 event loop and wait in virtual time."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextvars
 import selectors
@@ -14,7 +12,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from threading import Condition, Thread
 from types import MethodType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from ...application.durable import interruptible_thread_call as calls
@@ -23,9 +21,7 @@ from ...utils.minimal_thread_pool import JobThread
 from .deterministic_threads import TurnLock
 from .monkeypatching import patch_attribute
 from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, SimulatedProcess, call_in_process
-
-if TYPE_CHECKING:
-    from .deterministic_threads import ThreadScheduler
+lazy from .deterministic_threads import ThreadScheduler
 
 BLOCKED_S = 10.0  # The real time for which the event loop may block on a thread.
 Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], SimulatedProcess | None]

@@ -1,8 +1,6 @@
 """`World`, through which a test controls a simulation's time and faults, and reads its finished
 jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections import Counter, deque
@@ -11,12 +9,13 @@ from contextlib import ExitStack, asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from cluster.machine.jobs import lifecycle
 from quorate.wire.parsing.encoded_attributes import key_without_task
+lazy from cluster.machine.effects import Effects, Finished
 
 from ...clients.durations import Duration, to_seconds
 from ...wire.parsing.encoded_attributes import split_traceparent
@@ -27,12 +26,8 @@ from .node import LazyStorage, SimulatedNode
 from .node_clock import WorldClock
 from .patch_running_loop import SimulatedLoop, enter_virtual_time, leave_virtual_time
 from .stall_detection import StallDetector
-
-if TYPE_CHECKING:
-    from cluster.machine.effects import Effects, Finished
-
-    from ...application.app import Scheduler
-    from ...clients.resources.calendars import Days
+lazy from ...application.app import Scheduler
+lazy from ...clients.resources.calendars import Days
 
 EVENTS_SHOWN = 20  # How many lines of the event log a failure shows.
 BEGIN_S = END_S = 120.0

@@ -4,8 +4,6 @@ It never sleeps and uses no threads or sockets, so runs are deterministic. A dea
 raises an error instead of hanging.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

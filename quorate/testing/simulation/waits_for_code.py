@@ -5,9 +5,7 @@ Three duties poll for jobs that no worker may run, and act after a wait: `releas
 simulation makes these checks itself, but only while they may find something.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cluster.actors.applications.stopped_functions import next_try_ms
 from cluster.actors.applications.stored_work import ready_job_ids, withheld_lanes
@@ -17,9 +15,7 @@ from cluster.services.applications.keeper import ApplicationKeeper
 
 from .node_clock import NodeClock
 from .patch_running_loop import LEAP_S_MIN, NEVER
-
-if TYPE_CHECKING:
-    from .node import SimulatedNode
+lazy from .node import SimulatedNode
 
 CHECK_MS = 5_000
 

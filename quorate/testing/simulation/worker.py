@@ -1,12 +1,10 @@
 """Runs the real worker inside a simulation, without its watchdog, subprocesses and containers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterable
 from contextvars import Context as Variables
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from ...application.tasks import Task
 from ...errors import WorkerRefused
@@ -18,10 +16,8 @@ from ...worker.runner import Runner
 from .deterministic_threads import SteppedThreadPool, ThreadScheduler
 from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME
-
-if TYPE_CHECKING:
-    from ...application.app import Scheduler
-    from .process_task_tracking import SimulatedProcess
+lazy from ...application.app import Scheduler
+lazy from .process_task_tracking import SimulatedProcess
 
 
 class NoWatchdog:

@@ -3,8 +3,6 @@
 By default s3fs reads ten parts of 50 MiB at once and copies each, which is too much for a node.
 """
 
-from __future__ import annotations
-
 import secrets
 import stat
 from contextlib import suppress
@@ -75,7 +73,7 @@ def rename_over_sftp(files: Any, part: str, target: str) -> None:
     """Overwriting needs an OpenSSH extension, so this falls back to deleting the target first."""
     try:
         files.mv(part, target)
-    except (PermissionError, FileNotFoundError, TimeoutError, ConnectionError):
+    except PermissionError, FileNotFoundError, TimeoutError, ConnectionError:
         raise  # The second rename would fail too, after the target was deleted.
     except OSError:
         if files.exists(target):

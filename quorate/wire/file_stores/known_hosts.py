@@ -4,8 +4,6 @@ paramiko's own reader fails on a file with a `@cert-authority` or `@revoked` lin
 the first of two keys that a host has during a rotation.
 """
 
-from __future__ import annotations
-
 import base64
 import hmac
 import os

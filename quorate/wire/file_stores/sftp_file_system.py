@@ -1,7 +1,5 @@
 """fsspec's SFTP file system, with a check of the server's host key before the login."""
 
-from __future__ import annotations
-
 import re
 import weakref
 from functools import partial

@@ -10,8 +10,6 @@ long as the store shows that it is responding.
 Whoever opens a file system owns its connection, and closes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -8,8 +8,6 @@ sides ignore unknown types. A newer type is sent only to a peer that lists the c
 `speaks`.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 # Only nodes of release 0.7.0 read these two labels. Later nodes treat every worker like this.

@@ -1,7 +1,5 @@
 """The frames that the leader sends to a worker."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from msgspec import Struct

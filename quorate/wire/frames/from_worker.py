@@ -3,8 +3,6 @@
 For speed, the Python worker encodes results as tuples with the same field order, not as structs.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, get_args
 
 from msgspec import Meta, Raw, Struct, field

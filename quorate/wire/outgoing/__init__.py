@@ -8,8 +8,6 @@ neither the client nor the server.
 may succeed; after `NotAllowed` it cannot.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import sys

@@ -3,8 +3,6 @@
 The rules check addresses and never host names, because a name can resolve differently each time.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from ipaddress import (
@@ -91,7 +89,7 @@ def parse_ip_literal(host: str) -> str | None:
         pass
     try:
         return socket.inet_ntoa(socket.inet_aton(host))  # 2130706433, 0x7f.1 and the like
-    except (OSError, UnicodeEncodeError):
+    except OSError, UnicodeEncodeError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Sends e-mail by SMTP, through the same rules on addresses as other requests."""
 
-from __future__ import annotations
-
 import smtplib
 import socket
 import ssl

@@ -1,6 +1,4 @@
 """The worker label for the release (version) of the user's code, which jobs can require."""
 
-from __future__ import annotations
-
 RELEASE_LABEL = "quorate.release"  # the label
 ANY, SAME = "any", "same"  # The special values of a job's `release` option.

@@ -1,7 +1,5 @@
 """Parses boolean settings, with the same words everywhere."""
 
-from __future__ import annotations
-
 ON = ("true", "yes", "on", "1", "y", "t", "enable", "enabled")
 FALSE_WORDS = ("false", "no", "off", "0", "n", "f", "disable", "disabled")
 

@@ -1,7 +1,5 @@
 """Parses budgets such as `100000/d`."""
 
-from __future__ import annotations
-
 import re
 from typing import Literal, cast
 

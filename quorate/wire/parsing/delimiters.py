@@ -1,7 +1,5 @@
 """Chooses the delimiter of a CSV file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 DELIMITERS = ",;\t|"

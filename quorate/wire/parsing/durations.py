@@ -1,7 +1,5 @@
 """Parses durations: plain seconds, 90s, 5 minutes, 1h30m or PT15M."""
 
-from __future__ import annotations
-
 import re
 
 _UNITS = {

@@ -4,8 +4,6 @@ Released logs, histories and workers depend on these bytes, so they never change
 may spell them out. Store a new attribute in a named field instead of adding an encoding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import repeat
 from operator import contains

@@ -4,8 +4,6 @@
 Windows.
 """
 
-from __future__ import annotations
-
 
 def strip_quotes(text: str) -> str:
     """Strips whitespace and one enclosing pair of quotes. The quotes in `"a b" "c"` are kept."""

@@ -1,7 +1,5 @@
 """Searches many byte strings for markers quickly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 LONG_BYTES = 4096

@@ -4,8 +4,6 @@ The node uses them to decode requests and for its OpenAPI document. The SDK uses
 task's options when the task is declared. Unknown fields are rejected, so that typos are noticed.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Annotated, Any, Literal
 

@@ -4,8 +4,6 @@ JSON escapes characters such as emoji as surrogate pairs. Truncating a string ca
 for which the decoder reports only that the input is truncated.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any
@@ -25,7 +23,7 @@ def find_lone_surrogate(raw: bytes) -> list[str] | None:
         return None
     try:
         return _path_to_surrogate(json.loads(raw))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

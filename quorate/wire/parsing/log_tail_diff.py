@@ -1,8 +1,6 @@
 """Finds the new part of a text that grows at the end and is trimmed at the start, like a job
 log."""
 
-from __future__ import annotations
-
 import re
 from zlib import crc32
 

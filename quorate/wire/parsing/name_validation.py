@@ -1,7 +1,5 @@
 """Validates user-chosen names, so that they contain no invisible characters."""
 
-from __future__ import annotations
-
 import re
 
 # Zero-width joiners are allowed only where they are visible: in composed emoji, Persian or Hindi.

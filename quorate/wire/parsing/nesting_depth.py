@@ -1,8 +1,6 @@
 """Limits the nesting depth of payloads and outputs. One value that is too deep for a client's JSON
 decoder would make a whole list of jobs unreadable."""
 
-from __future__ import annotations
-
 import msgspec
 
 NESTED_MAX = 500

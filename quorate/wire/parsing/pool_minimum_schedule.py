@@ -1,7 +1,5 @@
 """Parses the minimum size of a worker pool by time of day, such as "mon-fri 08:00-18:00=5"."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -98,7 +96,7 @@ def _zone(name: str) -> tzinfo:
 
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):  # An unknown name is a KeyError, a folder an OSError.
+    except KeyError, ValueError, OSError:  # An unknown name is a KeyError, a folder an OSError.
         raise ValueError(
             f"there is no time zone {name!r:.100}: use a name such as Europe/Berlin"
         ) from None

@@ -1,7 +1,5 @@
 """Parses rates such as `10/s`, for the node and for the SDK's declared limits."""
 
-from __future__ import annotations
-
 import re
 
 from .size_limits import COUNT_MAX

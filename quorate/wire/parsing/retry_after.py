@@ -1,7 +1,5 @@
 """Parses the `Retry-After` header, for the client and for the `http` task."""
 
-from __future__ import annotations
-
 import math
 import time
 

@@ -1,7 +1,5 @@
 """The types and limits of a schedule's options. `cluster/policy/timing` interprets them."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Raw, Struct, field

@@ -10,8 +10,6 @@ so the marker is never stored. The node does that for HTTP clients. The Python c
 it sends a request, and then sends VERBATIM in the header.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec
@@ -82,7 +80,7 @@ def resolved_request(body: bytes, marker: str) -> bytes:
     body = as_text_references(body)
     try:
         return _resolved(body.strip(), marker, DEPTH_MAX)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         lines = body.split(b"\n")
         return (
             body

@@ -1,7 +1,5 @@
 """Limits of jobs that the client, the worker, the API and the state machine share."""
 
-from __future__ import annotations
-
 CHECKPOINT_BYTES_MAX = 16 * 1024
 COUNT_MAX = (1 << 31) - 1
 # After a restore, the attempts of the restored jobs have higher numbers than this.

@@ -1,7 +1,5 @@
 """Parses sizes: plain bytes, 256KiB, 64 MB or 2Gi."""
 
-from __future__ import annotations
-
 import re
 
 _POWERS = "kmgt"

@@ -19,8 +19,6 @@ encoder writes the explicit spelling, so decoding and encoding can never create 
 quoted text back into a text reference. `restore_secret_escapes` repairs that.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

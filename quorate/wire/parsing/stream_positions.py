@@ -5,8 +5,6 @@ of the job's streamed calls, and is still following call 3, after chunk 20 of it
 A cluster that was restored from a backup appends its incarnation, as in `p2.7r4096`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,8 +1,6 @@
 """Substitutes secrets into URLs. A URL is split into its parts first, so that no part of a password
 can be mistaken for the host, which error messages show."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import NamedTuple, Self

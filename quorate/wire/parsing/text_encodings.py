@@ -4,8 +4,6 @@ The standard library recognizes UTF-8, UTF-16 and UTF-32. Any other encoding mus
 a guessed code page garbles text silently.
 """
 
-from __future__ import annotations
-
 import json
 from encodings import normalize_encoding
 from encodings.aliases import aliases

@@ -1,7 +1,5 @@
 """Parses a past timestamp that may be given as just a time of day, such as `14:02`."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

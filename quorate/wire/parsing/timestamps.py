@@ -1,7 +1,5 @@
 """Parses timestamps in RFC 3339, optionally followed by a time zone name in brackets."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime
 
@@ -43,7 +41,7 @@ def _in_zone(timestamp: datetime, name: str, text: str) -> datetime:
 
     try:
         zone = ZoneInfo(name)
-    except (KeyError, ValueError, OSError):  # not found is a KeyError, a folder is an OSError
+    except KeyError, ValueError, OSError:  # not found is a KeyError, a folder is an OSError
         raise ValueError(
             f"the timestamp {text!r} is invalid: there is no time zone {name!r}"
         ) from None

@@ -1,8 +1,6 @@
 """Derives trace and span ids from the cluster, the job and the attempt, so that every process
 computes the same ids."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 

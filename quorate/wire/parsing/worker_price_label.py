@@ -3,8 +3,6 @@
 Money is counted in integer millionths of a currency unit, so sums are the same on every node.
 """
 
-from __future__ import annotations
-
 import re
 
 PRICE_LABEL = "price"

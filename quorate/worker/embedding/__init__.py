@@ -5,8 +5,6 @@ them in reverse order. Of the processes that share a data folder, only one hosts
 (see supervisor.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures.thread
 import contextlib
@@ -26,11 +24,9 @@ from .. import DEFAULT_GRACE_SECONDS, ResultsUndelivered, Worker
 from .data_folder import DataFolder, Status
 from .health import certificate_failure
 from .supervisor import Supervisor
-
-if TYPE_CHECKING:
-    from ...application.app import Scheduler
-    from ...clients.client import Client
-    from ...node import Node, Settings
+lazy from ...application.app import Scheduler
+lazy from ...clients.client import Client
+lazy from ...node import Node, Settings
 
 log = logging.getLogger("quorate.embedded")
 

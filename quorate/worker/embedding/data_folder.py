@@ -4,15 +4,13 @@ The process that holds the folder's lock hosts the node, and writes its status t
 others. The operating system releases the lock when that process exits in any way.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random
 import socket
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -21,9 +19,7 @@ from ...clients.connection.addresses import _usable_url
 from ...wire import decoders
 from ...wire.fork_safety import fork_lock
 from ...wire.parent_only_descriptors import PARENT_ONLY_LOCKS
-
-if TYPE_CHECKING:
-    from ...node import Settings
+lazy from ...node import Settings
 
 LOCK_FILE, ADDRESS_FILE = "embedded.lock", "embedded.json"
 RETRY_FILE = "embedded.retry"  # Each process that retries a failed node holds a shared lock on it.
@@ -234,5 +230,5 @@ class DataFolder:
     def _written_status(self) -> Status | None:
         try:
             return decoders.decode((self.folder / ADDRESS_FILE).read_bytes(), type=Status)
-        except (OSError, msgspec.DecodeError):  # not written yet, or cut short by a power loss
+        except OSError, msgspec.DecodeError:  # not written yet, or cut short by a power loss
             return None

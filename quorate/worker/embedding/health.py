@@ -1,14 +1,10 @@
 """Finds out why a node that runs cannot serve its application."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-if TYPE_CHECKING:
-    from ...node import Node
+lazy from ...node import Node
 
 HANDSHAKE_SECONDS = 2.0
 LEADERLESS_SECONDS = 10.0  # On a busy machine, the first handshakes of a healthy node can time out.

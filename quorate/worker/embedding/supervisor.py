@@ -5,22 +5,17 @@ that status. If the node stops or cannot start, its supervisor publishes the rea
 lock. Any other process may then try at once, and this one tries again after a backoff.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from .data_folder import DataFolder, Status
 from .health import refusal_by_peers
-
-if TYPE_CHECKING:
-    from ...node import Node
+lazy from ...node import Node
 
 log = logging.getLogger("quorate.embedded")
 

@@ -1,7 +1,5 @@
 """Tests that an alert sends one notification when it fires and one when it is resolved."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

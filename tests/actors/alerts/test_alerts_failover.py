@@ -1,7 +1,5 @@
 """Tests that an alert's notifications are not duplicated or lost when the leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Alerts on run times and failure rates that are unusual, and on lost workers."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that notifications arrive once and in order, even if receivers fail or are slow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

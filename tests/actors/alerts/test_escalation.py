@@ -1,7 +1,5 @@
 """Tests that an unacknowledged incident escalates once, even if the leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress

@@ -1,7 +1,5 @@
 """Tests that each state transition of an incident notifies once, even if it is proposed twice."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

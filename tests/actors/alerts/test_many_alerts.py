@@ -1,7 +1,5 @@
 """Tests that many alerts share their measurements, and that open incidents are capped per alert."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the values that alerts measure."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

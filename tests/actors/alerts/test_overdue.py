@@ -1,7 +1,5 @@
 """Tests the notice and the alert condition for jobs that run far longer than usual."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Tests that a cluster restored from a backup sends no notifications until they are resumed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

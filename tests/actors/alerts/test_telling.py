@@ -1,7 +1,5 @@
 """Tests that simultaneous incidents share one message, and that each firing gets a resolution."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests that Standard Webhooks libraries and custom receivers can verify webhook signatures."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

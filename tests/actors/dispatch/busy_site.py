@@ -1,7 +1,5 @@
 """The real dispatcher with workers that run their jobs by themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """Seeded histories that mix all options of the order. The reference judges each start."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A dispatcher with workers and jobs, for tests of limits and placement."""
 
-from __future__ import annotations
-
 from actor_rig import SPEC, FakeSink, Rig
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A leader with a free worker, for tests of immediate dispatch."""
 
-from __future__ import annotations
-
 import asyncio
 
 from actor_rig import SPEC, FakeSink, Rig

@@ -4,8 +4,6 @@ To record `limit_mixes_baseline.json`, run this file with the sources of 0.5.0 a
 `tests/actors` in PYTHONPATH. It prints the work of each random mix.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

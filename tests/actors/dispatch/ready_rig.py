@@ -1,7 +1,5 @@
 """Takes jobs from ready queues with the real matcher, but without a log or an event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 

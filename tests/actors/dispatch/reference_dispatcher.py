@@ -4,8 +4,6 @@ Where the manual leaves a choice, it returns every allowed answer. It shares onl
 the accounts (`FairShares`) with the real dispatcher.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from math import inf

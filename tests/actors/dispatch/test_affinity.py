@@ -1,7 +1,5 @@
 """Tests sticky queues: jobs with the same key go to the same worker while it has free slots."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Tests that the right worker is chosen for a job, at a cost that idle workers do not raise."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

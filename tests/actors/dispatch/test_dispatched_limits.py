@@ -1,7 +1,5 @@
 """Tests that the dispatcher enforces limits without delaying or forgetting any job."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

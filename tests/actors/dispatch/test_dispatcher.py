@@ -1,7 +1,5 @@
 """Tests that the dispatcher shares jobs fairly, tracks credit exactly and loses no job."""
 
-from __future__ import annotations
-
 import asyncio
 
 from actor_rig import SPEC, FakeSink, Rig, virtual

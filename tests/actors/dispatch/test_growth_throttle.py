@@ -1,7 +1,5 @@
 """Tests that a full node starts new jobs only as fast as its failed jobs leave the memory."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests that reserving limit headroom for a group of jobs equals reserving it job by job."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

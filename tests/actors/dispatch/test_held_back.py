@@ -1,7 +1,5 @@
 """Tests that a circuit breaker spares a service during a ten-minute outage and no job fails."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

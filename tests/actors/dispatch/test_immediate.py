@@ -1,7 +1,5 @@
 """Tests immediate dispatch: one entry creates and assigns a job, and no job or credit is lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

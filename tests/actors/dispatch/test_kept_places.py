@@ -1,7 +1,5 @@
 """Tests that a job gets a slot and all its limits together, and what that costs other jobs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

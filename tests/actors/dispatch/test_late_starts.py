@@ -1,7 +1,5 @@
 """Tests that briefly delayed starts do not lower the throughput of a rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

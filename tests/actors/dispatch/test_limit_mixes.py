@@ -1,7 +1,5 @@
 """Tests random mixes of pools, limits and backlogs for starvation and for lost work."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from statistics import mean

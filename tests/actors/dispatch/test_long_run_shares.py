@@ -1,7 +1,5 @@
 """Tests the shares of starts over many jobs, on workers that run their jobs by themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

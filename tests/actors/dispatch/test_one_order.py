@@ -1,7 +1,5 @@
 """Tests that one order holds for all jobs, whatever they require, and what that order costs."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Tests that the cost of an operation on one queue does not depend on the other queues."""
 
-from __future__ import annotations
-
 from ready_rig import Taker
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues

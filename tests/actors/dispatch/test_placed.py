@@ -1,7 +1,5 @@
 """Tests that jobs with placement requirements run on matching workers and do not starve."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

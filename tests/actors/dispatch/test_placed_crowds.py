@@ -1,8 +1,6 @@
 """Tests placement of many jobs with different requirements: no job waits while a matching worker is
 free, and jobs that wait for an absent worker cost nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Tests that short jobs go to preemptible workers, and that no job waits while a slot is free."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

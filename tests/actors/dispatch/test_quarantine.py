@@ -1,7 +1,5 @@
 """Tests poison job quarantine: only the job that crashes workers becomes a dead letter."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

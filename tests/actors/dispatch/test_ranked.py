@@ -1,7 +1,5 @@
 """Tests queues that are ordered by priority aging or by deadline, next to ordinary queues."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

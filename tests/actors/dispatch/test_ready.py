@@ -1,7 +1,5 @@
 """Tests the order and contents of the ready queues, fed by the effects of a real state machine."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

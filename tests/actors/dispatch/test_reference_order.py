@@ -1,7 +1,5 @@
 """Compares the dispatcher with the reference, in histories that mix all options of the order."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

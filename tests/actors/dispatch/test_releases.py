@@ -1,7 +1,5 @@
 """Tests that jobs pinned to a release wait for a worker of that release, but not forever."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

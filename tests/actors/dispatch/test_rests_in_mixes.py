@@ -1,7 +1,5 @@
 """Rests and retries work together with limits, keys, priorities and kept places."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests that jobs restored by an undo regain their position in the queue and within their key."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests fair sharing: no key or tenant waits behind the backlog of another."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests that single-job submissions share an assignment, and that clients share log entries."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@
 The reference is a leader that creates a row for each job that it takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that queues share busy workers in proportion to their weights."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests how a node fetches missing history: from which members, how fast, and if none has it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that the history records all finished jobs, and all schedule events except launches."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock

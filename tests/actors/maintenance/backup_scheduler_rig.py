@@ -1,7 +1,5 @@
 """Test rig: a backup scheduler with its own backup folder and a minimal fake node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Tests automatic backups: which cluster owns a backup folder, and slow or failing stores."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that failing backups are reported at startup, in a metric and as a warning."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

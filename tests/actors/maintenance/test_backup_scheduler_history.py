@@ -1,7 +1,5 @@
 """Tests that a leader with gaps in its history does not replace a more complete backup."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests automatic backups during and after faults of clocks, folders and snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests the log archive after all nodes crashed before they had flushed its last second."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast

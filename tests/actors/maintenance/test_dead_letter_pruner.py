@@ -1,7 +1,5 @@
 """Tests that dead letters are limited per queue, and that dropped ones are counted and logged."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

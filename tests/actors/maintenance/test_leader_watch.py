@@ -1,7 +1,5 @@
 """Tests that a node without a leader logs a warning that names the unreachable voters."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the stream of applied log entries that a rehearsal replays outside the cluster."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any, cast

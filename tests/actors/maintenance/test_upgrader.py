@@ -1,7 +1,5 @@
 """Tests that the feature level rises once all members support it and the rollback delay ends."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

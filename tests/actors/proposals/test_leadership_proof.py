@@ -1,7 +1,5 @@
 """Tests the proof that a node was still the leader while it computed a response."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests group commit: which commands share an entry, and that each gets its own result."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that single jobs are merged into one command, and that each gets its own id or error."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the schedule launch fast path: one entry advances time, launches a run and assigns it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

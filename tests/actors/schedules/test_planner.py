@@ -1,7 +1,5 @@
 """Tests the planner, which lists a schedule's occurrences for the API without blocking."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

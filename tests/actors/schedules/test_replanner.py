@@ -1,7 +1,5 @@
 """Tests that schedules are replanned once when tzdata, croniter or a calendar changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from actor_rig import Rig, virtual

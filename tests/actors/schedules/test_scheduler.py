@@ -1,7 +1,5 @@
 """Tests that the scheduler launches every occurrence exactly once, including late ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

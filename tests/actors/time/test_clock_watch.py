@@ -1,7 +1,5 @@
 """Tests how a node compares its clock with its peers' clocks, and what it logs and reports."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Tests the timekeeper: an idle cluster writes nothing, and timers fire despite clock jumps."""
 
-from __future__ import annotations
-
 import asyncio
 
 from actor_rig import LATENCY_S, Rig, virtual

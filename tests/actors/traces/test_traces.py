@@ -1,7 +1,5 @@
 """Tests the export of jobs as OpenTelemetry traces, which the spans of tasks can join."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Fleets with a broken worker or with bad inputs, in virtual time. They use only the public API, so
 they also run on earlier releases."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import Counter

@@ -4,8 +4,6 @@ To record `healthy_fleets_baseline.json`, run this file with the sources of 0.6.
 `tests/actors` in PYTHONPATH. It prints the outcomes of each trouble and seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """A broken worker costs no jobs. Real workers and nodes run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import Counter

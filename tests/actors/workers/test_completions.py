@@ -1,7 +1,5 @@
 """Tests that queued completions share a command, and that each worker gets its own result."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that counting the jobs that wait for workers does not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 
 from bench.micro.leader import Leader

@@ -1,7 +1,5 @@
 """Tests the failure detector: when a worker counts as lost, and how overdue attempts end."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Rests cost healthy fleets little work, compared with 0.6.0, which had none."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the sessions of polling workers: which attempts they keep, lose and hand back."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests when a worker rests from a task, and which worker a retry prefers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Failed jobs and steps leave a broken worker. Real workers and nodes run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

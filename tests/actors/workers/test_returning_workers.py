@@ -1,7 +1,5 @@
 """Tests how the leader waits for workers that reconnect, as after an election."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

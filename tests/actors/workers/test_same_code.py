@@ -1,7 +1,5 @@
 """Tests how unlabelled worker pools with overlapping tasks are merged, and what that costs."""
 
-from __future__ import annotations
-
 from cluster.insight.scaling.worker_pools import UnlabelledPools
 
 

@@ -1,7 +1,5 @@
 """Tests that failing workers are deprioritised for a while, and blocked workers get no jobs."""
 
-from __future__ import annotations
-
 import asyncio
 
 from actor_rig import FakeSink, Rig, virtual

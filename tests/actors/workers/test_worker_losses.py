@@ -1,7 +1,5 @@
 """Tests which of the failure detector's losses count as a frozen worker, or as a crash."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

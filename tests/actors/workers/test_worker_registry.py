@@ -1,7 +1,5 @@
 """Tests the worker registry: registration, reconciling running attempts, and applying results."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

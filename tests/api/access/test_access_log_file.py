@@ -1,7 +1,5 @@
 """The file of the access log under rotation, and on a full or hanging disk."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Tests API keys: enabling access control, permissions, expiry, revocation and rotation."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

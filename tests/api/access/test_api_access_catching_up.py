@@ -1,7 +1,5 @@
 """A request that began before its node had applied `access init` is authorized again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

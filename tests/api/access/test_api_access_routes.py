@@ -1,7 +1,5 @@
 """Tests every route of the OpenAPI document with every role, a wrong key and no key."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path

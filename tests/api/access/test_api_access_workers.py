@@ -1,7 +1,5 @@
 """Tests that workers authenticate when they connect, and can finish jobs after a key expires."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a cluster with `access_key_file` always requires a key, and tests recovery keys."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 All issuers are servers that the tests run on loopback.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that a leader adds the key in `worker_key_file` once, and never revives it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """API keys show their last use, and a revoked or expired key is reported while it is presented."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

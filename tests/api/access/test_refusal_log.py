@@ -1,7 +1,5 @@
 """Requests that get 401 or 403 reach the node's log at a bounded rate."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

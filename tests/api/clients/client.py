@@ -1,7 +1,5 @@
 """A program that uses the client that openapi-python-client generates from /openapi.json."""
 
-from __future__ import annotations
-
 import sys
 
 from httpx import Timeout

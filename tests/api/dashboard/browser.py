@@ -4,8 +4,6 @@ TEST_BROWSER=firefox, it is Debian's Firefox.
 With SCREENSHOTS=docs/img in the environment the tests renew the pictures of the manual. The picture
 of the grid comes from a nightly test."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

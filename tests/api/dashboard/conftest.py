@@ -1,18 +1,13 @@
 """One browser for all tests of the dashboard, and one node for the tests of a module."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from itertools import count
-from typing import TYPE_CHECKING
 
 import pytest_asyncio
+lazy from dashboard_desk import Desk
 
 from quorate import Client
 from quorate.testing import local_node
-
-if TYPE_CHECKING:
-    from dashboard_desk import Desk
 
 DESK_NUMBERS = count(100)  # All have three digits, so that no name is a part of another.
 

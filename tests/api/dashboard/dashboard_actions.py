@@ -3,8 +3,6 @@
 A case prepares its own subject, has the `Scene` perform the action, and then asks the API what has
 happened. The tests decide what goes wrong meanwhile, and which values are typed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

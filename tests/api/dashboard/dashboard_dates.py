@@ -1,8 +1,6 @@
 """A pipeline whose last dates are stale, partial, skipped and late. It needs no worker, because its
 steps are marked."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 

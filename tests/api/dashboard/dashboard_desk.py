@@ -1,7 +1,5 @@
 """An operator's desk: a page and an admin's client, on a node that many tests share."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable

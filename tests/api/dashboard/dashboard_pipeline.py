@@ -1,8 +1,6 @@
 """A nightly pipeline of 20 steps. Each step that runs appends a line to a ledger file, which is
 independent of what the cluster reports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

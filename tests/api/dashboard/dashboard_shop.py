@@ -1,8 +1,6 @@
 """A sample shop that gives the dashboard something to show: jobs that succeed, jobs that fail for
 three different reasons, and a task that no worker offers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

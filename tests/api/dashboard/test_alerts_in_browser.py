@@ -1,7 +1,5 @@
 """Tests creating channels and alerts and downloading a report, in a real browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

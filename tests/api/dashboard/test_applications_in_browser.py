@@ -1,7 +1,5 @@
 """Tests the versions of a named application in a real browser: a canary, its rollback and a pin."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Tests that a new user can fix and replay the failures of a bad deploy in a few clicks."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

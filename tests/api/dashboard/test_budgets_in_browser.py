@@ -1,7 +1,5 @@
 """The dashboard shows what is left of a budget, and overrides it for one value."""
 
-from __future__ import annotations
-
 import pytest
 from browser import IN_SHARED_BROWSER, browsing
 

@@ -2,8 +2,6 @@
 
 All tests share one node, and each has its own queue."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests finding a Celery task by its id, and how its arguments are shown, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 from browser import IN_SHARED_BROWSER, browsing, expect
 

@@ -1,7 +1,5 @@
 """Tests how the Schedules screen shows check-ins and time zones, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 from browser import IN_SHARED_BROWSER, browsing
 

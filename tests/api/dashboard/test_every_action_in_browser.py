@@ -1,8 +1,6 @@
 """Goes through every action and every form of the dashboard, with the cases of
 dashboard_actions.py. test_shared_parts.py checks that no action lacks a case."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterable

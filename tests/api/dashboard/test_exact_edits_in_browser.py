@@ -1,7 +1,5 @@
 """The dashboard sends what its forms show, and changes nothing else."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The forms that submit a job and that create or edit a schedule, in a real browser."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

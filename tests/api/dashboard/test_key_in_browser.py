@@ -1,7 +1,5 @@
 """Tests signing in to the dashboard with a tenant's API key or by single sign-on."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The overview and the grid show late dates, and settle them, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 from browser import IN_SHARED_BROWSER, browsing, expect
 from dashboard_dates import LATE, PARTIAL, STALE, STEPS, fill

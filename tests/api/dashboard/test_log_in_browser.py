@@ -1,7 +1,5 @@
 """Tests a job's log in a real browser: terminal formatting, search, and a leader failover."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

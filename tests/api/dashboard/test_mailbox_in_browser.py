@@ -1,7 +1,5 @@
 """The page of a job shows its mailbox, and sends messages to it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

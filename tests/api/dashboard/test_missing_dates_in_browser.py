@@ -1,7 +1,5 @@
 """The grid shows the dates that have not run, in a real browser."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests finding jobs by metadata and cancelling all matches, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 from browser import IN_SHARED_BROWSER, browsing, expect
 

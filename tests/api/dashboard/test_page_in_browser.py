@@ -1,7 +1,5 @@
 """Tests the dashboard in a real browser: main tasks, keyboard use, XSS and leader failover."""
 
-from __future__ import annotations
-
 import re
 import signal
 from pathlib import Path

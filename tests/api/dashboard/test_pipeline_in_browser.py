@@ -1,7 +1,5 @@
 """A scheduled pipeline in a real browser: the grid, backfill, rerun, marks and the Gantt chart."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections import Counter, defaultdict

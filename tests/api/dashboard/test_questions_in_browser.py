@@ -1,7 +1,5 @@
 """Tests answering the questions of durable functions in the dashboard and through a link."""
 
-from __future__ import annotations
-
 from datetime import UTC, date, datetime
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """The repairs of docs/use/repairs.md, made in the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests the search by argument, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 from browser import IN_SHARED_BROWSER, browsing, expect
 

@@ -1,7 +1,5 @@
 """The dashboard says who is signed in, what the key may not see, and what does not answer."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks that no screen of the dashboard bypasses the parts that all screens share."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

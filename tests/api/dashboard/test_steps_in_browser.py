@@ -1,7 +1,5 @@
 """Tests the steps of a durable function on its job's page, in a real browser."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests filling in, comparing and rolling back templates, in a real browser."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from typing import Any

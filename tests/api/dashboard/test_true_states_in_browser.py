@@ -2,8 +2,6 @@
 
 All tests share one node, and each has its own names."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

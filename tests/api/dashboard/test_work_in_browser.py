@@ -1,7 +1,5 @@
 """Tests job actions, a worker's current jobs, and workflow graphs, in a real browser."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from browser import IN_SHARED_BROWSER, browsing

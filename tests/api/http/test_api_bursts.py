@@ -1,7 +1,5 @@
 """Tests that a node spreads a burst of requests or frames over turns of its event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

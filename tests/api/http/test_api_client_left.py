@@ -1,7 +1,5 @@
 """Tests that a long poll ends when its client disconnects, also when it was forwarded."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a node that is short of file descriptors: it keeps old connections, refuses new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

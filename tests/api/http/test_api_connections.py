@@ -1,7 +1,5 @@
 """Tests connections that stall in the middle of a request, and malformed HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

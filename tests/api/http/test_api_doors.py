@@ -4,8 +4,6 @@ The doors are aiohttp ("ordinary"), a fast connection ("fast"), a fast connectio
 handed to aiohttp before ("again"), and a follower.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests that clients cannot tell a fast connection from the ordinary (aiohttp) server."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

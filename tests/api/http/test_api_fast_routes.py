@@ -1,7 +1,5 @@
 """Tests that the broker's routes behave on a fast connection as on the ordinary server."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

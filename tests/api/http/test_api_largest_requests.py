@@ -3,8 +3,6 @@
 `python -m bench.loop` sends these requests to a node and measures how long each blocks its loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Tests how the API's port accepts connections, on uvloop and on the loop of asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

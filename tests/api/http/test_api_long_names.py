@@ -3,8 +3,6 @@
 The cases come from the route table, so new routes are covered automatically.
 """
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 from route_bodies import BODIES

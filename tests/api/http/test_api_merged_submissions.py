@@ -1,7 +1,5 @@
 """Tests submissions that a follower merges, on real nodes with TLS, API keys and encryption."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Sequence

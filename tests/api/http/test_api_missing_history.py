@@ -1,7 +1,5 @@
 """Tests that a node with gaps in its history asks its peers before it calls a job unknown."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests that converting MessagePack to JSON in steps gives the same text as in one call."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the limit on how deeply a request body may be nested."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 

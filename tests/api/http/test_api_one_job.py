@@ -1,7 +1,5 @@
 """Tests that cached plans and waits on a fast connection behave like the ordinary server."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from random import Random

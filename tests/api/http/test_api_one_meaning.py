@@ -1,7 +1,5 @@
 """A request has one meaning. The headers with which release 0.7.0 chose one are ignored."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 from tenants_rig import Tenants

@@ -3,8 +3,6 @@
 The cases come from the route table, so new routes are covered automatically.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

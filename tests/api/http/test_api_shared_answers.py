@@ -1,7 +1,5 @@
 """Tests the response cache, which serves only requests that send `Cache-Control: max-age`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a client that reads slowly or never holds at most one page, for a limited time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests that a stopping node still answers its requests, if necessary by forwarding them."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests HTTPS: a changed certificate is reloaded, and fast connections work over TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Tests that file extents are sent unchanged, between the other parts of a response."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

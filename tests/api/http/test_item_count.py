@@ -1,7 +1,5 @@
 """Tests that the items of a JSON body are counted in steps, before the body is decoded."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.clock import SystemClock

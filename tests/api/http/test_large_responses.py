@@ -1,7 +1,5 @@
 """Tests that a node with a memory limit holds only a few large responses at a time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

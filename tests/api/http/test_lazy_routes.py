@@ -1,7 +1,5 @@
 """Compares the routes that are registered late with a router that has all routes."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests jobs with the same unique key that run in order, or are debounced (`after`)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

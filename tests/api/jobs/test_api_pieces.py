@@ -1,7 +1,5 @@
 """Tests how nodes store the chunks (pieces) that a running job streams, and serve them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

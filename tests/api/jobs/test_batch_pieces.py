@@ -1,7 +1,5 @@
 """Tests that decoding a long batch in chunks gives the same result as decoding it at once."""
 
-from __future__ import annotations
-
 import json
 import random
 

@@ -1,7 +1,5 @@
 """Finishes jobs on scripted nodes, and lets the nodes fetch them from each other."""
 
-from __future__ import annotations
-
 import asyncio
 
 from api_fakes import Api

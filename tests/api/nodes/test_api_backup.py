@@ -1,7 +1,5 @@
 """Tests backups over HTTP, and that they report gaps in the job history."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

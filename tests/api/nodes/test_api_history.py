@@ -1,7 +1,5 @@
 """Tests that a node fetches missing history over HTTP, and reports the gap until it has."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import tracemalloc

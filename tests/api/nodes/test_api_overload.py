@@ -1,7 +1,5 @@
 """Tests that an overloaded cluster holds back low-priority jobs, and finally refuses new jobs."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests GET /v1/cluster/log, which exports a node's retained log for `bisect`."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A request reads only a bounded part of a backlog whose payloads are on disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

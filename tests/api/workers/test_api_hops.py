@@ -1,7 +1,5 @@
 """Tests that a worker gets the next step of a chain in the log entry that completes the last."""
 
-from __future__ import annotations
-
 from api_fakes import Api
 from worker_stream_link import linked
 

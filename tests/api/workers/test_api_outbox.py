@@ -1,7 +1,5 @@
 """Tests the send queue of a worker's stream: ordering, heartbeats and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable, Coroutine

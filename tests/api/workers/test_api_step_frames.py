@@ -1,7 +1,5 @@
 """Tests that steps sent as stream frames are saved once, or are left to an HTTP request."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

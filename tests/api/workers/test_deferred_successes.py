@@ -3,8 +3,6 @@
 A deferral lasts an hour here, so a test that gets its answer has not waited for the timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

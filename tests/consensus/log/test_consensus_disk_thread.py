@@ -1,7 +1,5 @@
 """Tests that the event loop waits briefly for a small journal write, but not for a slow disk."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

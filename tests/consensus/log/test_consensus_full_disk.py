@@ -1,7 +1,5 @@
 """Tests that a full disk, the only recoverable disk fault, stops no node and loses no data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace

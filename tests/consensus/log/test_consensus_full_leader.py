@@ -1,7 +1,5 @@
 """Tests that a leader with a full disk appends no entries of its own, such as promotions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what the journal recovers after a crash at any point, and which damage it refuses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that old journal segments and snapshots move to the `past` folder, and are pruned there."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

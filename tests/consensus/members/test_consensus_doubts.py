@@ -1,7 +1,5 @@
 """Tests a leader that is refused by a lagging member, which does not know the leader's folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Empty nodes found a cluster only after every peer has answered that it never had a leader."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

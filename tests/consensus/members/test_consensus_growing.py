@@ -1,7 +1,5 @@
 """A single node changes its address and gets peers, which start in every order."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Real nodes join a cluster and leave it."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

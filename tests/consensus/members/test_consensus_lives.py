@@ -1,7 +1,5 @@
 """Tests that two incarnations of a cluster (same members, secret and id, other log) never mix."""
 
-from __future__ import annotations
-
 import shutil
 from itertools import pairwise
 from pathlib import Path

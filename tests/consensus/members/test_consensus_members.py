@@ -1,7 +1,5 @@
 """Tests the rules for membership changes, on member lists and on one scripted Raft core."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Regression tests for membership changes, mostly from seeds of the simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

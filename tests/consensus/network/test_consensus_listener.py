@@ -1,7 +1,5 @@
 """Tests a node's Raft port against floods, unauthenticated clients and unprotected exposure."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

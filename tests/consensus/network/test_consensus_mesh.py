@@ -1,7 +1,5 @@
 """Tests how the mesh identifies a peer: duplicate ids, changed folders and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

@@ -4,8 +4,6 @@ A cluster runs with every pickle function replaced by one that raises. It runs i
 because audit hooks cannot be removed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

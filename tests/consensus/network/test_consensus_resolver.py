@@ -1,7 +1,5 @@
 """Tests resolving members' host names when the lookup hangs, fails or has several addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests mutual TLS between nodes: accepted and refused certificates, errors, and reloading."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Tests the frame format and the handshake against damaged and hostile input."""
 
-from __future__ import annotations
-
 import os
 import struct
 

@@ -1,7 +1,5 @@
 """Tests pre-votes, votes and leader stickiness on one scripted core (pysyncobj defects C2, C3)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

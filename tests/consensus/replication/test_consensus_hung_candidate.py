@@ -1,7 +1,5 @@
 """A node whose disk hangs cannot win an election, and must not raise its term by trying."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

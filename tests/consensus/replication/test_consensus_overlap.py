@@ -1,7 +1,5 @@
 """The leader replicates its next entry while it applies the last one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

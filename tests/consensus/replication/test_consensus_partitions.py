@@ -3,8 +3,6 @@
 No returning node may depose a healthy leader, and a cluster that can elect a leader must do so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests linearizable reads (read index) on one scripted core (pysyncobj defect A10)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

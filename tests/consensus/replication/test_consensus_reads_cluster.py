@@ -1,7 +1,5 @@
 """Tests linearizable reads on real nodes over loopback, including failovers and partitions."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that Raft's fast path (short runs) gives the same results as a full run of the core."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a slow entry is applied over several loop turns, and is never seen half-applied."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Generator

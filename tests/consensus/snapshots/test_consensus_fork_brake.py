@@ -1,7 +1,5 @@
 """Tests that a snapshot's child never takes a node beyond its memory limit."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

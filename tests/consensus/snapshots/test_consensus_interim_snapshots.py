@@ -1,7 +1,5 @@
 """Tests that interim snapshots shorten a restart, and take nothing away from other work."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

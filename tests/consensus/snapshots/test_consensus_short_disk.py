@@ -1,7 +1,5 @@
 """Tests that the journal never takes the disk space of the snapshot that would shorten it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests snapshot faults on a running node: hung writers, corrupt files and a lagging history."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests that a cluster takes writes while its nodes pause for their snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

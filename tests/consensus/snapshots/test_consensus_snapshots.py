@@ -1,7 +1,5 @@
 """Tests how a node takes, sends and installs snapshots, and how it handles damaged ones."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

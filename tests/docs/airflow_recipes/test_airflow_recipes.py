@@ -5,8 +5,6 @@ says. The other test compares Quorate with that file, and requires the page to l
 To record another version of Airflow, change `AIRFLOW` and run the nightly test with RECORD=1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

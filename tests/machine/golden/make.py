@@ -16,8 +16,6 @@ That release replayed them and wrote the expected results.
     PYTHONPATH=.:tests/machine python tests/machine/golden/make.py v13 0
 """
 
-from __future__ import annotations
-
 import json
 import random
 import struct

@@ -1,7 +1,5 @@
 """Generates random cron expressions, time zones and instants, mostly near clock changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests of `InputVersions`: its text form, and which plans a version change affects."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger

@@ -1,7 +1,5 @@
 """Tests that catch-up of missed occurrences is bounded, ordered and accounts for each of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests which cron expressions are valid and when they fire in UTC, against fixed test vectors."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from itertools import islice, pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """Tests of each rule for daylight saving gaps and repeated hours, in real time zones."""
 
-from __future__ import annotations
-
 import pytest
 from timing_helpers import at, cron, dst, shown, steps
 

@@ -1,7 +1,5 @@
 """Tests that the search jumps over long periods without runs, and finds what stepping finds."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from datetime import UTC, datetime
 from importlib import import_module

@@ -1,8 +1,6 @@
 """Tests of what the Open Cron Pattern Specification 1.0 to 1.4 adds to classic cron: a year, the
 last weekday, and matching both day fields. The expected days come from a calendar."""
 
-from __future__ import annotations
-
 import pytest
 from timing_helpers import NO_CALENDARS, at, cron, shown
 

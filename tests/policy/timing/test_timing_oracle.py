@@ -13,8 +13,6 @@ Known differences are excluded by rule, never by example (`Case.told_apart`):
 A range with equal ends and a step also differs: `5-5/3` means `5/3` in cronsim and 5 here.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from itertools import islice
 from random import Random

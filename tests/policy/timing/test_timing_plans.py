@@ -1,7 +1,5 @@
 """Tests of schedule plans: unions, exclusions, holidays, windows, blackouts, bounds and jitter."""
 
-from __future__ import annotations
-
 import itertools
 import re
 

@@ -1,7 +1,5 @@
 """Tests that occurrences of random plans are ordered, never early and the same from any start."""
 
-from __future__ import annotations
-
 from itertools import islice, pairwise
 from random import Random
 

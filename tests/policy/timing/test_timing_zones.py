@@ -1,7 +1,5 @@
 """Tests that time zones change at the exact second, and come from the tzdata named in RELEASES."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 
 import pytest

@@ -1,7 +1,5 @@
 """Shorthands that build plans and instants for the timing tests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, date, datetime
 from itertools import islice

@@ -1,7 +1,5 @@
 """A node on which tests start and stop the releases of applications."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tasks with given parameters, for the tests of contracts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, field, make_dataclass
 from functools import wraps

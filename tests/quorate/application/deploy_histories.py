@@ -3,8 +3,6 @@
 The history only records what the teams did and what their tasks saw. `test_deploy_model` judges it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

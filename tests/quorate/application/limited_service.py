@@ -1,7 +1,5 @@
 """A service that records how many jobs call it at once, for the tests of declared limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

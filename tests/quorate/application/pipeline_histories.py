@@ -7,8 +7,6 @@ and the platform restores the previous workers. Two facts are checked on the way
 * However the pipelines have ended, the calls of each live worker's own code run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from functools import partial

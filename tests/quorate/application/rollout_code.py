@@ -3,8 +3,6 @@
 `Release.takes` says from the generated code alone whether a call fits. It uses nothing of Quorate.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable

@@ -11,8 +11,6 @@ The history records what the operator did, what the callers passed and were told
 tasks received. It reads no state of a node. `test_rollout_model` judges it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Tests that answers to questions are validated against the schema of the expected type."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import sys

@@ -1,7 +1,5 @@
 """Named applications: ownership, versions that follow the workers, and the plan of a deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Steps and fan-out items get the limit keys that their tasks declare with `Argument`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `ctx.ask`, with which a durable function asks a person, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests the routes and the agent of `examples/assistant` with the test kit and SQLite."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

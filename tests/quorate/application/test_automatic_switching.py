@@ -1,7 +1,5 @@
 """Without `apps deploy`, restarts, crash loops and second pools lose no work."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of batch tasks: each job gets its own result, and no failure loses or repeats a job."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Compares a budget with a ledger, in a simulated cluster that loses leaders and workers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A cached job may not read a logical time that its cache key does not cover."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any

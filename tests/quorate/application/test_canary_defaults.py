@@ -1,7 +1,5 @@
 """A task that only a canary has gets the options that the canary's workers announce."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The plan warns if the events or arguments of the current code would be lost without an error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

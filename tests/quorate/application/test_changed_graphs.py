@@ -1,7 +1,5 @@
 """Runs that meet the code of another version of their workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

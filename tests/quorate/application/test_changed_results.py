@@ -1,7 +1,5 @@
 """The plan, the cache and `Results` notice a result type that loses or renumbers something."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import make_dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """A job resumes from the checkpoint that it has saved, or is told that it cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`continue_runs=True`: the current release runs the unchanged steps of earlier runs."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

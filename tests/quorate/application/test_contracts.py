@@ -1,7 +1,5 @@
 """A job runs with the arguments that its caller has passed, or goes to code that fits them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import make_dataclass

@@ -1,7 +1,5 @@
 """Tests that frameworks recognise `submit` and async tasks as coroutine functions."""
 
-from __future__ import annotations
-
 from functools import partial, wraps
 from inspect import iscoroutinefunction, signature
 from types import SimpleNamespace

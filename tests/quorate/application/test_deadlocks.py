@@ -1,7 +1,5 @@
 """Tests that a job in a deadlock gets an error instead of waiting forever."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Tests schedules that were removed from the code, and the queues that a worker serves."""
 
-from __future__ import annotations
-
 from quorate import Scheduler
 from quorate.application import declaration_sync as declared
 from quorate.deploys.deploying import deploy

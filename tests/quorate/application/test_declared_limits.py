@@ -1,7 +1,5 @@
 """The limits that an application declares in its code, and an operator's overrides of them."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests how templates are derived from an application's code, and when they get a new version."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The `max_retries=0` of the code that runs a job wins, unless the submission has set its own."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial

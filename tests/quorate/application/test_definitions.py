@@ -1,7 +1,5 @@
 """Tests that an invalid task or schedule is reported at its definition and affects no other."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import sys

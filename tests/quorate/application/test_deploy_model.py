@@ -10,8 +10,6 @@ The model knows only what the teams did. Around a start, a stop or an election, 
 current versions. A failure prints the history, whose times are seconds on the clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """What the plan of a deploy objects to, and what it lets pass."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

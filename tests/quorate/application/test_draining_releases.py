@@ -1,7 +1,5 @@
 """When the workers of a release can stop, and which work waits for other code."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """An application keeps its declared workflows, but not those that were built for one run."""
 
-from __future__ import annotations
-
 import gc
 
 from quorate import Scheduler

@@ -1,7 +1,5 @@
 """An event that is sent while a run exists reaches the run's wait, however late that begins."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the examples run and print the expected results."""
 
-from __future__ import annotations
-
 import runpy
 import sqlite3
 from contextlib import closing

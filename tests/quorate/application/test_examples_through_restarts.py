@@ -1,8 +1,6 @@
 """Tests that each example does all its work once, although its worker gets SIGTERM during the first
 job. `tests/quorate/worker/test_worker_protocol.py` covers the worker in JavaScript."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

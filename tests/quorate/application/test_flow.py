@@ -1,7 +1,5 @@
 """Tests how a job controls its own execution: `RetryLater`, checkpoints, steps and stop reasons."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

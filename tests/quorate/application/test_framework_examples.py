@@ -1,7 +1,5 @@
 """Tests the examples for third-party frameworks, if those frameworks are installed."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

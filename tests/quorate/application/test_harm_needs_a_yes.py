@@ -1,7 +1,5 @@
 """With default flags, no deploy or repair skips or strands stored work."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import shlex

@@ -1,7 +1,5 @@
 """Tests the lifecycle hooks of an application for workers, processes and jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

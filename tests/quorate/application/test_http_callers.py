@@ -1,7 +1,5 @@
 """A task's limit keys hold for callers that have no task object, or the response warns them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests `depends_on` and follow-up jobs (`on_success`, `on_failure`) in the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

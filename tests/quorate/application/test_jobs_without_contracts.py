@@ -1,7 +1,5 @@
 """A job that comes without a contract gets one, and keeps its arguments during a deploy."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import make_dataclass

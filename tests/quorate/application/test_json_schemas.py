@@ -1,7 +1,5 @@
 """The schemas in a contract change with the type, and with nothing else."""
 
-from __future__ import annotations
-
 from dataclasses import field, make_dataclass
 from enum import Enum
 from functools import partial

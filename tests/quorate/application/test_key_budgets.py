@@ -1,7 +1,5 @@
 """Budgets on limit keys, as an application and its operator see them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests that a task's limit keys and costs are computed from the arguments of each job."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import Struct
 

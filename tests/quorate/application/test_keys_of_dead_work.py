@@ -1,7 +1,5 @@
 """Which ends of a job or workflow free its unique key, and which submission runs under a key."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A submission does not silently get a job that no live code can run."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """A declared limit holds while its code runs: through canaries, promotions and rollbacks."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Tests `app.lock` against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

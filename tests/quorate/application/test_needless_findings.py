@@ -1,7 +1,5 @@
 """`callers:` is only a note if the cluster has recorded that a task has no callers."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Results that a step gets inside a larger value are compared with its parameter too."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from decimal import Decimal

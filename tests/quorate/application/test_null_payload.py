@@ -1,7 +1,5 @@
 """Tests that a null payload becomes None, and an omitted one becomes the parameter's default."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Tests that child jobs and workflows are retried and cancelled together with their parent."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

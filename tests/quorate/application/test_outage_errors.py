@@ -1,7 +1,5 @@
 """Which errors a worker takes for an outage, and which delay it reads from them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Tests the option `release`, which pins jobs to workers of one release of the application."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """The list of problems names what a change of version has stopped or stranded."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

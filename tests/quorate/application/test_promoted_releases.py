@@ -1,7 +1,5 @@
 """`apps promote`: a release's own workers supply its definitions, and no release is retired."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import make_dataclass

@@ -1,7 +1,5 @@
 """A full cluster accepts the release that drains it, and a refused promotion changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The published schemas agree with what workers accept and return, as `jsonschema` reads them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import dataclass

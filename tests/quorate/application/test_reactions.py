@@ -1,7 +1,5 @@
 """Tests `@app.on` and other rules that start tasks and workflows when an event arrives."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

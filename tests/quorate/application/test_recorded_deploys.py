@@ -1,7 +1,5 @@
 """`apps deploy` and `apps retire`: the operator chooses the current release, not the workers."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import types

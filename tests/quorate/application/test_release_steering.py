@@ -1,7 +1,5 @@
 """In a deployed application, the standing of a worker's release decides which jobs it gets."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import Namespace
 from collections import Counter

@@ -1,7 +1,5 @@
 """What a durable function gets when its replay repeats a keyed submission outside a step."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`ctx.used` charges a key's rate once for the work that a job reports."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Rerunning a workflow from a step, and marking steps, through the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """`@app.task(cache=...)` reuses the successful result of a job with equal arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A faulty new release does not use up a job's retries, and a hotfix gets the retries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

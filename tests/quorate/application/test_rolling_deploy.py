@@ -1,7 +1,5 @@
 """Tests a rolling deployment, in which workers and jobs of two releases exist side by side."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -10,8 +10,6 @@
 A failure prints the history. `test_deploy_model` covers applications without `apps deploy`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """Other code reads a value as the class that its sender meant, or does not fit."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass
 from datetime import date
 from enum import Enum

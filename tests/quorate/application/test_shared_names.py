@@ -1,7 +1,5 @@
 """A submission never gets the result or the code of another workflow or application."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

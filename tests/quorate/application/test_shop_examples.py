@@ -1,7 +1,5 @@
 """Tests the shop examples on a real node: photos resized in processes, and jobs in Django views."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

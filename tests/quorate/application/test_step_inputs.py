@@ -1,7 +1,5 @@
 """What a step receives, when a failure counts as handled, and teardown steps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from datetime import date

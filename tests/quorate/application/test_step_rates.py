@@ -1,7 +1,5 @@
 """Rate limits count what a durable function does after it has waited."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from bisect import bisect_left

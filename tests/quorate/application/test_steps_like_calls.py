@@ -1,7 +1,5 @@
 """Tests that the input of a workflow step becomes its first argument, as in a function call."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `Task.submit_many` builds the same requests as individual submissions."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

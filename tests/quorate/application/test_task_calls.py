@@ -1,8 +1,6 @@
 """Tests how call-style arguments become a payload, and how mistakes in a submission are
 reported."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import gc

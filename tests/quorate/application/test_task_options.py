@@ -1,7 +1,5 @@
 """Workers declare the options of their tasks, so that jobs submitted by name get them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests tasks without a network: signatures, payload types, direct calls and the test kit."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -1,8 +1,6 @@
 """Tests that the sample services in the manual pass the manual's own tests for them, in a separate
 pytest run without this project's configuration."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

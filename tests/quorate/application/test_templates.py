@@ -1,7 +1,5 @@
 """Tests templates in the SDK: submitting them, awaiting the results, and rolling them back."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

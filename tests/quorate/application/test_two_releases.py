@@ -1,8 +1,6 @@
 """Tests that jobs stay compatible when a release adds or removes a parameter of a task, while jobs
 and programs of the other release still exist."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

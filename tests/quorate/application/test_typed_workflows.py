@@ -1,7 +1,5 @@
 """Tests workflows of typed functions against a real node, and their drawing in a terminal."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

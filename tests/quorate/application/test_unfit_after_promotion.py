@@ -1,7 +1,5 @@
 """`apps promote` names the stored work that fits no worker of the new release."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests event rules whose event name is longer than any event's name."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorate import Client, ValidationError

@@ -1,7 +1,5 @@
 """The plan names the schedules and rules that an application would leave without an owner."""
 
-from __future__ import annotations
-
 from quorate.deploys.plan import plan_deploy
 from quorate.wire.applications import DECLARED
 from tests.quorate.application.application_site import Site, site

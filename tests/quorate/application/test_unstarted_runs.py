@@ -1,7 +1,5 @@
 """A submitted run that has not started takes the graph of the current release."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Deploys that follow a version of release 0.4.0, which has declared no contracts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Tests that a job releases its slot while it waits for other jobs. Otherwise parents could fill
 all slots and wait forever."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Literal
 

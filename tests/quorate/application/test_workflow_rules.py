@@ -1,7 +1,5 @@
 """Tests a workflow's failure rule, its doubtful steps and the marks of incomplete steps."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Read by mypy, never run: a mistake that it stopped seeing would be an unused `type: ignore`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from quorate import (

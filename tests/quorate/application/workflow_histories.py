@@ -11,8 +11,6 @@ Runs start, fail and are retried during the rollouts, and the platform removes t
 After each pipeline, the old releases get workers until all work has ended, as the manual advises.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import Counter

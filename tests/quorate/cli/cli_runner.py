@@ -1,7 +1,5 @@
 """Runs the command line and captures its output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

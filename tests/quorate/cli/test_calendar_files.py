@@ -1,7 +1,5 @@
 """Tests the import of holidays from the ICS and CSV files of mail programs and spreadsheets."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 

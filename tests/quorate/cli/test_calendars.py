@@ -1,7 +1,5 @@
 """Calendars through the client and the command line, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import date, datetime, timedelta

@@ -1,7 +1,5 @@
 """The command line as a user meets it: real processes, exit codes, one-line errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Tests the commands that set and list adaptive concurrency limits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `quorate audit` exports and verifies the trail of the cluster and of a tenant."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No flag of the CLI answers a bad duration, time, size or number with a traceback."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterator
@@ -98,7 +96,7 @@ def test_no_flag_answers_a_bad_value_with_a_traceback(monkeypatch: pytest.Monkey
                         root.parse_args(argv)
                     else:
                         main(argv)
-                except (SystemExit, UsageError):
+                except SystemExit, UsageError:
                     continue
                 except Exception as error:
                     crashes.append(f"{' '.join(argv):.90}: {error!r:.90}")

@@ -1,7 +1,5 @@
 """Tests that `quorate dlq` groups dead letters by cause, and replays a group with a fix."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

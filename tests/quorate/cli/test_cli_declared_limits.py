@@ -1,7 +1,5 @@
 """Tests the commands that override declared limits, and the lists that show both values."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,8 +1,6 @@
 """Tests that commands succeed when stdout accepts only ASCII, as in many containers and cron jobs.
 Their work is done before they print, so the output must not make them fail."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests the output and the exit codes of the commands that erase work."""
 
-from __future__ import annotations
-
 import pytest
 from cli_runner import Ended, typed
 from observed_nodes import ObservedNode

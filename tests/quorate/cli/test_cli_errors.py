@@ -1,7 +1,5 @@
 """However a command ends, no traceback reaches the user."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Tests that a file to which a command prints a key is readable only by its owner."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 from contextlib import redirect_stdout

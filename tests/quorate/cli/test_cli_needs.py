@@ -1,7 +1,5 @@
 """Tests the CLI flags for a job's limit keys, costs, resources and required worker labels."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

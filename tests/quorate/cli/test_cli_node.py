@@ -1,7 +1,5 @@
 """Tests that `quorate node` runs the server, with the server's settings and exit codes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

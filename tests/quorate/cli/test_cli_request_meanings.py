@@ -1,8 +1,6 @@
 """Tests that commands send the headers without which a node of release 0.7.0 gives their requests
 another meaning."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

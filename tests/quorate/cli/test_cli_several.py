@@ -1,8 +1,6 @@
 """Tests assorted CLI commands, mainly those that act on several items. Such a command processes
 every item and reports each one that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests that the `--help` of a command imports no slow modules."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests what `quorate cluster status` shows about the event loops of a cluster."""
 
-from __future__ import annotations
-
 import json
 from argparse import Namespace
 from contextlib import redirect_stdout

@@ -1,7 +1,5 @@
 """Tests debug bundles of a running node and of an unreachable one."""
 
-from __future__ import annotations
-
 import json
 import stat
 import tarfile

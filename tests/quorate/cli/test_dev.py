@@ -1,7 +1,5 @@
 """Tests `quorate dev` with real processes: its nodes and workers start, work and stop together."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -32,7 +30,7 @@ def children_of(pid: int) -> list[int]:
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = stat.read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         if int(fields[1]) == pid:
             found.append(int(stat.parent.name))

@@ -1,7 +1,5 @@
 """Tests that a `set` command does not drop a stored option that it does not mention."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the supervisor for a worker that is process 1 of a container, as under `docker run`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

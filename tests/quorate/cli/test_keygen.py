@@ -1,7 +1,5 @@
 """`quorate cluster keygen` writes files that a node accepts, and replaces none."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that offline commands run at a low CPU priority and stop when their parent dies."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the output of bulk commands and of undo. Progress is shown only on a terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that the CLI reads files and variables in common encodings, line endings and spellings."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

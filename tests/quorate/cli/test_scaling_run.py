@@ -1,7 +1,5 @@
 """Tests `quorate scaling run`: when a pool grows and shrinks, and the scaling command's input."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Tests `quorate schedules`: the requests that its flags produce, and its output."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

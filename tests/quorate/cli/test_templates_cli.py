@@ -1,7 +1,5 @@
 """Tests `quorate templates`: file formats, plans, and curl commands that can be pasted."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

@@ -1,8 +1,6 @@
 """Tests that `quorate tls` writes files that OpenSSL accepts, and never overwrites a file or leaves
 partial results."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import stat

@@ -1,7 +1,5 @@
 """Runs a client in async code, in blocking code or in a program of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

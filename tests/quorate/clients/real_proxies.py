@@ -1,7 +1,5 @@
 """Runs a real reverse proxy, and creates its certificates."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests how a client chooses among its configured addresses and the members that it discovers."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

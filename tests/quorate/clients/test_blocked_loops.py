@@ -1,7 +1,5 @@
 """Tests that a blocking call inside an event loop logs one warning with the async alternative."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """The blocking client's own connections: proxies, TLS, interrupts, threads and gevent."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Tests the client: request coalescing, idempotent retries and exception classes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """Clients, workers and the command line behind real nginx and HAProxy, with and without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What both clients report after lost answers, frozen nodes, signals and cancellations."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

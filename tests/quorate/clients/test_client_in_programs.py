@@ -1,7 +1,5 @@
 """The blocking client in new processes: threads, forks, uWSGI, gevent and exit."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import urllib.request

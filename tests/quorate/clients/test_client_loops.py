@@ -1,7 +1,5 @@
 """Tests one client on several event loops, and how long a client retries."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from concurrent.futures import ThreadPoolExecutor

@@ -1,8 +1,6 @@
 """Tests that every argument of the client's methods reaches the request, and that a request is
 sent again after a lost response only if that is harmless."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from datetime import date, datetime, time, timedelta, timezone

@@ -1,7 +1,5 @@
 """What the client does with a response: what it returns or raises, and what it requests next."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

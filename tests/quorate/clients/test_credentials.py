@@ -1,7 +1,5 @@
 """Tests where clients and workers read their API key from, and which hosts they send it to."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that many waiting callers share a few long polls, which go to the newest jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests that every source of work can name its person, and that erasures follow submissions."""
 
-from __future__ import annotations
-
 import asyncio
 from argparse import ArgumentParser
 from contextlib import suppress

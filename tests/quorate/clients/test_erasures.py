@@ -1,7 +1,5 @@
 """Tests erasures and age limits with real workers in a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests following a job's logs and progress live, including reconnections."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

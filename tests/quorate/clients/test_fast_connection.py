@@ -1,7 +1,5 @@
 """Tests that submissions use a fast connection, and fall back to the aiohttp session."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

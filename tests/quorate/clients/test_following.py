@@ -1,7 +1,5 @@
 """Tests that clients and workers keep working after all their configured nodes are replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

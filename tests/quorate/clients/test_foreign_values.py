@@ -1,7 +1,5 @@
 """Tests values that are not plain JSON types: Django's, pydantic's and subclasses of built-ins."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import enum

@@ -1,7 +1,5 @@
 """Tests that a reader can resume in a growing text, even after its beginning was dropped."""
 
-from __future__ import annotations
-
 import random
 
 from quorate.wire.parsing.log_tail_diff import end_cursor, text_after_cursor

@@ -1,7 +1,5 @@
 """One address may lead to many nodes, so a request that meets silence is sent again."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

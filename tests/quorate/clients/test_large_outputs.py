@@ -1,7 +1,5 @@
 """Tests that outputs too large for the cluster pass transparently through an external store."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Tests that large payloads pass through an external store, and are deleted with their jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

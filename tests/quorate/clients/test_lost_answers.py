@@ -1,8 +1,6 @@
 """Tests calls whose first response is lost. The client must report the outcome of the call, not the
 conflict that its retry runs into."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a password in a node's or a request's URL appears in no error, log or bundle."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tarfile

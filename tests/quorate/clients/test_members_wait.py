@@ -1,7 +1,5 @@
 """Tests how the client waits for a new node to become a voter."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

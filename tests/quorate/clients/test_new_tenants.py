@@ -1,7 +1,5 @@
 """A new tenant gets no ended work, even if the cluster no longer lists the work's queue."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

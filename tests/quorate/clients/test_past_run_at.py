@@ -1,7 +1,5 @@
 """A `run_at` in the past means now, unless it is plainly a duration."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that names are escaped in URL paths, and that names that cannot be sent are refused."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that bulk operations and forecasts have longer timeouts than other requests."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

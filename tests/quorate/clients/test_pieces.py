@@ -1,7 +1,5 @@
 """Tests stream chunks from `ctx.send` to `job.stream()`, with a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Tests that correct programs start and end without notices."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from subprocess import PIPE

@@ -1,7 +1,5 @@
 """Tests the SDK against a real node in the same process, to check that their protocols agree."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Literal

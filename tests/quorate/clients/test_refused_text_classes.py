@@ -1,7 +1,5 @@
 """A subclass of `str` is refused with a change that works."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

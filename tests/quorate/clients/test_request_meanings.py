@@ -1,8 +1,6 @@
 """Tests that requests have the headers without which a node of release 0.7.0 gives them another
 meaning. The values are those that a named application of that release sends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -1,8 +1,6 @@
 """Tests that the handles of a batch read their results together, and get what one request for each
 job would have got."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the SDK's schedules: the requests that it sends and the objects that it returns."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, time, timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Users' text stays text: only the submitter's own references to secrets are expanded."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """Tests the compact format for homogeneous batches, and the fallback for older nodes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

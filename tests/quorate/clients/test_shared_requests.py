@@ -1,7 +1,5 @@
 """Tests that when jobs share a request, an error in one job does not fail the others."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

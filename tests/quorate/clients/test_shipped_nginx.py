@@ -1,7 +1,5 @@
 """Real nginx with `config/nginx/quorate.conf`. The production rig runs it with real nodes."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,8 +1,6 @@
 """Tests that a resource type needs only a path, a view, a request and columns to get its client
 methods and CLI commands."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import inspect

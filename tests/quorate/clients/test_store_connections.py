@@ -1,7 +1,5 @@
 """Tests that connections to the large-output store are reused: each costs half a second of CPU."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

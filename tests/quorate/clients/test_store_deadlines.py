@@ -1,7 +1,5 @@
 """Tests the deadlines of calls to a store. `tests/stores` has the same with real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

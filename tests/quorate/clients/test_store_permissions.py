@@ -1,7 +1,5 @@
 """Tests who may use the files and folders of a `file://` store."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

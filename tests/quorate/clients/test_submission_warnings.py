@@ -1,7 +1,5 @@
 """Tests that the client logs a warning when no worker can take a submitted job."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests the blocking client with threads, forks and interpreter shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

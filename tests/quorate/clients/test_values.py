@@ -115,7 +115,7 @@ class Entry(BaseModel):
     counts: dict[int | str, int] = {}
     _fee: Decimal = Decimal(0)
 
-    def with_fee(self) -> "Entry":
+    def with_fee(self) -> Entry:
         self._fee = Decimal(5)
         return self
 
@@ -225,7 +225,7 @@ async def test_values_cross_a_real_node_and_worker() -> None:
     async with local_node() as url:
         app = Scheduler(url, name="shop")
 
-        def charge(amount: "OnlyForTypeCheckers") -> "Paid | Refused":  # type: ignore[name-defined]  # noqa: F821
+        def charge(amount: OnlyForTypeCheckers) -> Paid | Refused:  # type: ignore[name-defined]  # noqa: F821
             return Refused(amount)
 
         @app.task()

@@ -1,7 +1,5 @@
 """Tests that a waiting caller learns the reason, such as a missing worker or a cluster outage."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from unittest.mock import AsyncMock, Mock

@@ -1,7 +1,5 @@
 """Tests that jobs get the OpenTelemetry baggage that the user has named, and no other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

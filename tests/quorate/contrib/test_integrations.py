@@ -1,8 +1,6 @@
 """Tests the integrations with Sentry, OpenTelemetry, Prometheus, `logging` and structlog, using the
 real packages but no external service."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """`quorate mcp`, used through the official client of the Model Context Protocol."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

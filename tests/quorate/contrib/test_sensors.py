@@ -1,7 +1,5 @@
 """Sensors defer their job until a condition holds, and give up after their timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

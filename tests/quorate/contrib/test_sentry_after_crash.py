@@ -1,7 +1,5 @@
 """Sentry hears of a job whose worker has died."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

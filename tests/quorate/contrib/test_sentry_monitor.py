@@ -1,7 +1,5 @@
 """Tests that a run is one check-in of Sentry, however often its job waits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An SQL sensor gives its slot back if its table is locked or its query is too slow."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,8 +1,6 @@
 """A sample application that is instrumented with Sentry and OpenTelemetry, including its task
 processes. Both write their data to files in WATCHED_FOLDER instead of sending it."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """A fake Docker engine that responds as the Docker Engine API documentation specifies."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

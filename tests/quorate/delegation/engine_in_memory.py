@@ -1,7 +1,5 @@
 """An in-memory engine. Tests write its output lines in the protocol of `quorate.attached`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 

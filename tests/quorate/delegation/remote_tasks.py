@@ -1,7 +1,5 @@
 """Tasks that run in a container, which imports this module too."""
 
-from __future__ import annotations
-
 import logging
 from email.message import Message
 from urllib.error import HTTPError

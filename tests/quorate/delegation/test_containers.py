@@ -1,7 +1,5 @@
 """Tests of the built-in task `container`, against a fake Docker engine."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

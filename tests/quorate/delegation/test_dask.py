@@ -1,7 +1,5 @@
 """Tests that run programs on a real Dask cluster on the loopback interface."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that work delegated to an engine starts once, and that later attempts reattach to it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests of tasks that run in a container image, where they are imported by their module name."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

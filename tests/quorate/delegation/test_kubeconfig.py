@@ -1,7 +1,5 @@
 """Kubernetes credentials are found and renewed as kubectl does, checked against a TLS server."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

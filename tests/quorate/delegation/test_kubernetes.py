@@ -1,7 +1,5 @@
 """Tests that jobs on Kubernetes survive failures of pods, of the API and of watching workers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that orphaned work in an engine is removed, and that all other work is left alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from datetime import UTC, datetime

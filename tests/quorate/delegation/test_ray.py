@@ -1,7 +1,5 @@
 """Tests of programs on Ray. The test with a real Ray cluster runs only if Ray is installed."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs durable functions as a worker does, against an in-memory step store."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

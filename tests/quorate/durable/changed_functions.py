@@ -5,8 +5,6 @@ of `random_functions`. Each job reaches its pause on the old release. Its *ledge
 of the effects of its plain steps, which a rename does not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context as Variables
 from dataclasses import dataclass

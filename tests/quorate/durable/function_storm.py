@@ -1,7 +1,5 @@
 """Runs generated durable functions on a simulated cluster with faults."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 Their only side effect is to call `step`, which returns the number that it is given.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager

@@ -1,8 +1,6 @@
 """Plays a night of billing: a scheduled workflow charges each customer in a fan-out, some items
 fail, and an operator repairs the date with random commands, each after its dry run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ A release is a list of statements, from which its source is written. A statement
 in all releases, so that places say how far an order has come whichever release runs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, auto

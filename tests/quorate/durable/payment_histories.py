@@ -9,8 +9,6 @@
 Half of the histories use `apps deploy`. `test_payment_model` judges them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack, suppress

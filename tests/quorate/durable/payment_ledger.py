@@ -4,8 +4,6 @@ The record has the provider's ledger, the operator's requests, and how far the a
 code has come. Nothing in it is read from a node or a worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ with what the manual says that it asks for. The operator never tells the cluster
 compensated if the provider shows a refund by hand, and then does not confirm a marked plain retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

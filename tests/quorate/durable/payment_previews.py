@@ -6,8 +6,6 @@
   them, a preview has asked for a confirmation first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

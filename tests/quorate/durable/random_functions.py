@@ -6,8 +6,6 @@ the result and the ledger with those of an undisturbed run, which `expected` com
 may go either way, so `expected` follows the branch that the ledger shows, and there must be one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

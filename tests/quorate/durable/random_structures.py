@@ -8,8 +8,6 @@ have the same effects in the same rounds, whichever `code_forms` it uses and wha
 A node is a list `[kind, name, form, *children]`. `expected` runs a program on plain asyncio.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import sysconfig

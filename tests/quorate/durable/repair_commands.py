@@ -1,7 +1,5 @@
 """The command line, an order and a billing workflow for the tests of repairs."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import shlex

@@ -1,7 +1,5 @@
 """Deploys the releases of one durable function on a node, and records their effects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

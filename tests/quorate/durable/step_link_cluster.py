@@ -1,7 +1,5 @@
 """A stand-in for the cluster that saves the steps of durable functions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that a function's steps are listed, even after it ends, and can be rerun from a step."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Neither a probe that waits nor a broken worker keeps a healthy task behind its breaker."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

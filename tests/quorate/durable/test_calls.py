@@ -1,7 +1,5 @@
 """Tests of `ctx.call`, with which a durable function runs another task as a child job."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,8 +1,6 @@
 """How a function meets cancellations, handlers, removed patches and its own waits, and which
 types its results have."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -167,7 +165,7 @@ async def test_a_function_without_clean_up_ends_when_a_worker_has_resumed_it(
                 with ctx.part("first"):
                     tasks.create_task(ctx.run("step", int))
                     await ctx.sleep("trial", "1h")
-        except (KeyError, asyncio.InvalidStateError):
+        except KeyError, asyncio.InvalidStateError:
             await ctx.run("fallback", int)
         await ctx.sleep("reminder", "9d")
 

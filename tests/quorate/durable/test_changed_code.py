@@ -1,7 +1,5 @@
 """A sleeping function whose code changes either goes on correctly, or stops before an effect."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

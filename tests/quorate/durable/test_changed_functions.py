@@ -5,8 +5,6 @@ declared migration, or stops before an effect, as the plan of the deploy has pre
 many pairs. `CHANGED_FUNCTIONS_SEED` is the first seed, and a seed always gives the same run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """A replay follows its journal before it acts, and stops if it cannot."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,7 +1,5 @@
 """Cancelling a job runs the steps in its `except` and `finally` blocks, and nothing else does."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The analysis of compiled code finds the same clean-up on every version of Python."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Compensation with a real node: calls that finish late, and retries after a saga."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,8 +1,6 @@
 """Tests that a resumed function takes the same branch, and that a step never runs concurrently with
 itself."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

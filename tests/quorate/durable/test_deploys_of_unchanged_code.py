@@ -1,7 +1,5 @@
 """Stored work that has failed, or is about to, does not stop a deploy of the same code."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that steps run once across attempts, and of their results, exceptions and names."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

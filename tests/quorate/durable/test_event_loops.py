@@ -1,7 +1,5 @@
 """Durable functions on real event loops, with real connections that several attempts share."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A job's arguments are bound once: later attempts get the same values, unvalidated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, make_dataclass

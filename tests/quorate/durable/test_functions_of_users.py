@@ -1,7 +1,5 @@
 """Tests that common asyncio patterns give the same result after any interruption or suspension."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a worker that lost contact confirms that it holds a job before it starts a step."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

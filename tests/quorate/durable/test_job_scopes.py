@@ -1,7 +1,5 @@
 """No saved step loses its rows to the transaction of a `job_scope`."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """A worker of an earlier release that stays after a deploy gets only the work that needs it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

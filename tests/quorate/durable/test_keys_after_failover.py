@@ -1,7 +1,5 @@
 """A job that its caller, workflow or schedule creates again after a failover keeps its keys."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import defaultdict

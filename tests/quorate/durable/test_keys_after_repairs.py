@@ -1,7 +1,5 @@
 """Only an undo or an explicit request changes the idempotency key of a step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a function is suspended when all of its tasks are waiting, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 import sysconfig
 from collections.abc import Awaitable, Callable

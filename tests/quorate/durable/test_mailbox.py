@@ -1,7 +1,5 @@
 """The mailbox of a job, against a real node and in the test kit."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

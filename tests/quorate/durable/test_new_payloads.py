@@ -1,7 +1,5 @@
 """A retry with another payload keeps its keys, and needs a choice after a possible refund."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """No deploy, rollback or bug runs the undos of a job that has not failed, or loses one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

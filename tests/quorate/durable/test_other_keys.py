@@ -1,7 +1,5 @@
 """No repair silently misuses an idempotency key that is a job's public id or a random value."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """After any failures and retries by hand, a completed order is paid exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -32,8 +32,6 @@ The histories use each `Style` of payment, and end with a scheduled fan-out (`pa
 A failure prints the order's record, the source of each release, and the history.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.nightly import first

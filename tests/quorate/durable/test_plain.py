@@ -1,7 +1,5 @@
 """Tests of synchronous durable functions, which run in threads or in their own processes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

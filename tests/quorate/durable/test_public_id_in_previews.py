@@ -1,7 +1,5 @@
 """Previews count `public_id` as a key, and a confirmation holds for one attempt."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

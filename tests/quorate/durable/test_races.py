@@ -1,7 +1,5 @@
 """Tests that a race has the same winner in every attempt, in whatever order results arrive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -4,8 +4,6 @@
 `RANDOM_FUNCTIONS_SEED` is the first seed, to repeat a world that has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 `RANDOM_FUNCTIONS` and `RANDOM_FUNCTIONS_SEED` work as in `test_random_functions.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Follow-up jobs, unique keys and failing siblings leave no order unpaid or unrefunded."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

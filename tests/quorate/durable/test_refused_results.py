@@ -1,8 +1,6 @@
 """A step whose result is refused after its effect stops its job. No undo or handler runs, the step
 is not repeated, and the job continues once the code is fixed."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

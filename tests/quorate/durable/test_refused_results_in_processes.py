@@ -1,7 +1,5 @@
 """A refused result stops its job also if the function runs in a pool process or a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

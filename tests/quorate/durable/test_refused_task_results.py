@@ -1,8 +1,6 @@
 """A task whose result is refused stops instead of failing, if its failure would start undos. So
 does a function whose `ctx.call` has a refused argument. No effect is repeated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime

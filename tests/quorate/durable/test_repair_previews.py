@@ -1,7 +1,5 @@
 """A repair says beforehand which work it repeats and with which keys, and names the safe repair."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

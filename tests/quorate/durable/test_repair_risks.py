@@ -1,7 +1,5 @@
 """Neither a repair nor its advice repeats or skips an effect without saying so."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

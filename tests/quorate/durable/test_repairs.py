@@ -1,7 +1,5 @@
 """Every outcome of a step is saved, every failure runs the undos, and repairs count per step."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

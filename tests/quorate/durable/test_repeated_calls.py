@@ -1,7 +1,5 @@
 """A call that a repair makes again keeps its idempotency keys, unless the call was undone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

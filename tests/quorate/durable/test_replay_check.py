@@ -1,7 +1,5 @@
 """`replay_jobs` and `quorate jobs check-replay` predict what sleeping jobs do with new code."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

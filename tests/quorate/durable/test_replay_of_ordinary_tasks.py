@@ -1,7 +1,5 @@
 """A replay must not call a task without steps, because its whole body is a side effect."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4

@@ -1,7 +1,5 @@
 """Tests of durable functions whose step results have spilled to the node's disk."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

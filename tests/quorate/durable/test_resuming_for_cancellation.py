@@ -1,8 +1,6 @@
 """The cluster resumes every function that has begun for its cancellation, unless told not to, and
 keeps a function alive when its worker is lost or its replay diverges."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

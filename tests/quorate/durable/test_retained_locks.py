@@ -1,8 +1,6 @@
 """A function that has completed a step under a lock or a limit of 1 retains it between attempts,
 unless its own code waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """A replay stops if its code would drop a field of a saved value that earlier code has read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import asdict, make_dataclass

@@ -1,8 +1,6 @@
 """Functions that went to sleep on the real nodes and workers of earlier releases finish after an
 upgrade. When they are cancelled, they clean up if their worker had found their clean-up."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

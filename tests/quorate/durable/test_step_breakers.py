@@ -1,7 +1,5 @@
 """A circuit breaker counts the steps of durable functions, which then wait out an outage."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The error of a step keeps its fields, and looks the same in every attempt."""
 
-from __future__ import annotations
-
 import enum
 import gzip
 import pickle

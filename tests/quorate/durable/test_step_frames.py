@@ -1,7 +1,5 @@
 """Tests that steps are saved over the worker's WebSocket if possible, and otherwise over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that `StepLink` delivers each function's moves once and in order, despite retries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Tests of durable functions and other jobs when the storage for step results is full."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """`step_scope` commits the rows of each step before the step is saved."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -4,8 +4,6 @@ Each archive `asleep/orders-*.tar.xz` is the folder that `stored_orders.py` has 
 0.7.0, at the feature level in the archive's name, and with or without a name for the application.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

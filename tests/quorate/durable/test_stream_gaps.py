@@ -1,7 +1,5 @@
 """A reader gets every piece or a `Gap`, however late it comes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

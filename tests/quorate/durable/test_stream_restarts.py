@@ -1,7 +1,5 @@
 """Readers get a `Restart` for the pieces of an interrupted step, and for no other pieces."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Literal
 

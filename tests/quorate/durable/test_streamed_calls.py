@@ -1,7 +1,5 @@
 """A called job streams to its caller's readers, who can resume at any position."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from typing import Any

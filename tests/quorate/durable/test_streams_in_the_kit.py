@@ -1,7 +1,5 @@
 """`eager` gives readers the same stream as a cluster does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

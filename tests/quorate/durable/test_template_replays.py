@@ -1,7 +1,5 @@
 """A template's rollback replays dead letters under the rules of other repairs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

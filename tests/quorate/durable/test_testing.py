@@ -1,7 +1,5 @@
 """Tests that the test kit can stub steps, skip waits and interrupt durable functions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """A `total_timeout` lets a running step that has an undo finish, and stops any other step."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """An event that has reached only a cancelled wait is still there after `BeginAgain`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

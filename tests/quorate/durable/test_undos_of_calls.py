@@ -1,7 +1,5 @@
 """A call that has charged is refunded, even if it is cancelled halfway or a clone takes it over."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A changed function follows its code wherever it waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

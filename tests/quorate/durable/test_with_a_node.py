@@ -1,7 +1,5 @@
 """Tests of durable functions on workers that are connected to a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -4,8 +4,6 @@ name, or stops before an effect. It never repeats a step, and never gets a new k
 Each archive `asleep/RELEASE.tar.xz` is the folder that `shop_of_0_3.py` left under that release.
 """
 
-from __future__ import annotations
-
 import shutil
 from json import loads
 from pathlib import Path

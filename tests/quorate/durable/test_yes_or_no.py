@@ -1,7 +1,5 @@
 """A No is never taken for a Yes silently."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Turns a function of `functions_of_users` into a job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from attempts import Attempts

@@ -1,7 +1,5 @@
 """Tests that the manual names every payload field of the built-in tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

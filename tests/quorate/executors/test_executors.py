@@ -1,7 +1,5 @@
 """Tests the built-in tasks with real processes, process groups and HTTP servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Pool processes are forks of a server that has not imported the application."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Tests what the receiver of an `http` job gets, and what the job says about redirects."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

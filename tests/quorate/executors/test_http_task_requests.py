@@ -1,7 +1,5 @@
 """Tests that the built-in task `http` sends requests as written and tolerates odd responses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any

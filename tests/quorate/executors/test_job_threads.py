@@ -1,7 +1,5 @@
 """Tests that `ThreadPool` uses one thread per concurrent function and reuses its threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -1,7 +1,5 @@
 """Tests a worker's resource limits for jobs, and its restrictions on built-in tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests that a worker with a price measures the CPU time and memory of its jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

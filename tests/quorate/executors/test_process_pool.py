@@ -1,7 +1,5 @@
 """Tests the pool and the executor of `kind="process"`, with a stand-in for the processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -3,8 +3,6 @@
 Each test runs its pool in a program of its own, with a virtual environment of its own.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import site

@@ -1,7 +1,5 @@
 """Tests tasks that run in their own processes, which isolate their jobs from each other."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import os

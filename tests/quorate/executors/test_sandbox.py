@@ -3,8 +3,6 @@
 Every target is created by the test. A run without the sandbox first shows that it can be reached.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Tests that a secret inside a URL stays within its component, whatever characters it contains."""
 
-from __future__ import annotations
-
 import pytest
 from yarl import URL
 

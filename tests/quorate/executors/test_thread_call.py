@@ -1,7 +1,5 @@
 """Tests that `ThreadCall` interrupts a plain function without side effects on its process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Fixtures for the outbox tests: an application with a database, and a real node."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing

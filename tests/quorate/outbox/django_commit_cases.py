@@ -4,8 +4,6 @@ This module configures Django for the database CASES_DATABASE, so test_after_com
 process of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """Tests `task.after_commit()`, which submits jobs after a commit without an outbox."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

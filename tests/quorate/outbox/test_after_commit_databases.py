@@ -1,7 +1,5 @@
 """With several databases, a job follows the database that its caller names."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

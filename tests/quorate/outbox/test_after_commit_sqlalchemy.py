@@ -1,7 +1,5 @@
 """However a SQLAlchemy transaction ends, its jobs are submitted, rolled back or reported."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 from collections.abc import Iterator

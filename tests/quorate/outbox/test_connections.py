@@ -1,7 +1,5 @@
 """The relay's connection has time limits, and leaves the application's connections alone."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

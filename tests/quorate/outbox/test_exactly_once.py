@@ -1,7 +1,5 @@
 """Tests that each outbox job is submitted exactly once, whatever happens to the relays."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

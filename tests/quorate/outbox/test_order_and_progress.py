@@ -1,7 +1,5 @@
 """A job that cannot be submitted holds up only its own queue and key, and keys keep their order."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Database URLs work as providers and other libraries write them."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of outbox jobs that the cluster refuses or cannot accept yet."""
 
-from __future__ import annotations
-
 import json
 import logging
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Tests of the transactional outbox and its relay, with SQLite and a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """A job keeps its contract through the outbox."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

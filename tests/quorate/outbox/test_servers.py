@@ -1,11 +1,9 @@
 """Tests of the outbox on PostgreSQL and MariaDB, through each supported driver."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from consensus_helpers import until
@@ -17,9 +15,7 @@ from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.table import create_table
 from quorate.outbox import Relay
 from quorate.testing import local_node
-
-if TYPE_CHECKING:
-    from chaos.live.databases import Database
+lazy from chaos.live.databases import Database
 
 pytestmark = pytest.mark.real
 ODD = "é😀' \\ %s ? :x \0"

@@ -1,7 +1,5 @@
 """A session with several databases writes a job to the database of the outbox."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`quorate worker` runs the tasks of another framework through the hooks of `quorate.extend`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Saved errors name their classes by modules that have moved since."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from pathlib import Path
 

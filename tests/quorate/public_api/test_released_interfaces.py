@@ -3,8 +3,6 @@
 A new line in the snapshot is a promise, so adding one is a decision that a review can see.
 `make api` adds lines, and never removes one."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ reach only through an attribute, such as `client.jobs`, has `client` or `app` th
 Every line must keep working, with all of its arguments. `make api` adds lines, and never removes
 one. For a deliberate break, remove the line and give the upgrade step in the changelog."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 import re
@@ -39,7 +37,7 @@ def _arguments(function: Any) -> list[str]:
     marks = {"KEYWORD_ONLY": "*{}", "POSITIONAL_ONLY": "{}/"}
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (ValueError, TypeError):  # an exception without a constructor, or a cached property
+    except ValueError, TypeError:  # an exception without a constructor, or a cached property
         return []
     return [
         marks.get(each.kind.name, "{}").format(each.name) + "=" * (each.default is not each.empty)

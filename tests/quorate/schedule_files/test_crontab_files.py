@@ -1,7 +1,5 @@
 """Tests that imported crontab lines become schedules that behave as they did under cron."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from itertools import islice
 from random import Random

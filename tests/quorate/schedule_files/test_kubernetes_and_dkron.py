@@ -1,7 +1,5 @@
 """Tests the import of Kubernetes CronJobs and Dkron jobs, in the formats that their tools print."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

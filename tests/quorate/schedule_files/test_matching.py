@@ -1,7 +1,5 @@
 """Tests that the active schedules match the crontabs after every random edit and re-import."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

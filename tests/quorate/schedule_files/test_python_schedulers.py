@@ -1,7 +1,5 @@
 """Tests that imported APScheduler jobs keep their run times, from any source."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Tests how `quorate schedules import` updates the schedules of an earlier import."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

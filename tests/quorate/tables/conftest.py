@@ -1,7 +1,5 @@
 """The databases that the tests of table loads read and write."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

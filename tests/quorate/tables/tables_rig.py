@@ -1,7 +1,5 @@
 """Databases for the tests of table loads, accessed through their own drivers."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broken or ambiguous CSV file is refused with its line, and no value is guessed wrongly."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A cursor that would skip rows is refused, or the rows arrive and the load warns."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Types come from the catalogue, and a value that its column would change is rejected."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A pattern loads all its matches in the order of their names, from a disk and from a store."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """A load from PostgreSQL misses no row whose transaction commits after a later one."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing

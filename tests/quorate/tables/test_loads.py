@@ -1,7 +1,5 @@
 """Tests that a load resumes where the last one stopped, without gaps or duplicate rows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A load changes only its own table, and leaves nothing in a session that a pooler shares."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path

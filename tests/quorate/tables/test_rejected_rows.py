@@ -1,7 +1,5 @@
 """Rejected rows cause a warning, never empty a target, and can be loaded again."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

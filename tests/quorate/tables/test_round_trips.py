@@ -4,8 +4,6 @@ Values are written and read with each database's own driver, never with the code
 Set QUORATE_TABLE_SEEDS to try more seeds.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that a load in a job resumes in the next attempt, and stops when it is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The example of the manual runs, and so does `examples/warehouse.py` on a real node."""
 
-from __future__ import annotations
-
 import importlib
 import runpy
 from pathlib import Path

@@ -1,13 +1,11 @@
 """Tests of loads with the types of each database, and with CSV files in common dialects."""
 
-from __future__ import annotations
-
 import gzip
 from contextlib import closing
 from datetime import datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from tables_rig import Shop
@@ -15,9 +13,7 @@ from tables_rig import Shop
 from quorate.contrib.tables import target_writer as writing
 from quorate.contrib.tables.table_urls import open_store
 from quorate.tables import CSV, LoadRefused, copy
-
-if TYPE_CHECKING:
-    from chaos.live.databases import Database
+lazy from chaos.live.databases import Database
 
 duckdb = pytest.importorskip("duckdb")
 

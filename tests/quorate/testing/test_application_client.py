@@ -1,7 +1,5 @@
 """The test kit redirects `app.client_sync`, and warns of other clients."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Counts what the test kit sets up for a test with one job."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import Counter

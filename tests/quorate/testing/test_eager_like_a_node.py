@@ -3,8 +3,6 @@
 The tests at the end cover what only `eager` has: skipped delays, `advance` and its refusals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

@@ -1,7 +1,5 @@
 """Under `eager`, rates count durable functions and reported costs as a cluster's rates do."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

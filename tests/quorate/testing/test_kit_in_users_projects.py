@@ -1,7 +1,5 @@
 """The test kit and the embedded node work beside a project's own modules and mocks."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

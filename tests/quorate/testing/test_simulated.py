@@ -1,8 +1,6 @@
 """Tests `quorate.testing.simulated` with a shop that runs for weeks while workers and leaders are
 killed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

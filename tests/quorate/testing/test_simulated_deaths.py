@@ -1,7 +1,5 @@
 """Tests that in `quorate.testing.simulated`, objects used by a killed worker keep working."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

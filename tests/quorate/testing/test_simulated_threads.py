@@ -1,8 +1,6 @@
 """Tests `quorate.testing.simulated` with threads, locks, clocks imported by name, other event
 loops, and code that waits forever."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import random

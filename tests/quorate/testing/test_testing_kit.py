@@ -1,7 +1,5 @@
 """Tests the test kit: `submitted`, `eager` and the fixture `quorate_node`."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

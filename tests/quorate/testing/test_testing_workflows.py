@@ -1,7 +1,5 @@
 """Tests workflows, deferrals, batches, follow-up jobs and locks under `eager`, without a node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

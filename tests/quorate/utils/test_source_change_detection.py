@@ -1,7 +1,5 @@
 """Tests which changes of files restart the workers of `--reload`."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

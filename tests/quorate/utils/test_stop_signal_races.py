@@ -1,7 +1,5 @@
 """A stop signal that arrives while the worker's loop is blocked, or while a program starts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

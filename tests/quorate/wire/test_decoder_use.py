@@ -1,7 +1,5 @@
 """Code that shares types between threads prepares them through `quorate.wire.decoders`."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

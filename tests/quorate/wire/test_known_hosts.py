@@ -1,7 +1,5 @@
 """Tests the reader of `known_hosts`. `tests/stores` checks the keys of a real server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a node loads the system's CA certificates only when a connection needs them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Tests email delivery: address rules, SMTP errors, TLS and header injection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

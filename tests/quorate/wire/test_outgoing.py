@@ -2,8 +2,6 @@
 
 All requests go to servers on loopback, because the tests resolve names from their own table."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from base64 import b64encode

@@ -1,8 +1,6 @@
 """Tests that `LockedTempFolder` removes its temporary folder, and those left by killed
 processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Tests the parsing of durations, times, switches, sizes and text encodings. Ambiguous input is
 refused with a reason."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorate.clients.durations import to_rfc3339, to_seconds

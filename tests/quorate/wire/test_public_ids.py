@@ -1,7 +1,5 @@
 """A job's public id cannot be guessed, differs between clusters, and stands for the job's id."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a cross-field rule's check agrees with the JSON schema generated from the rule."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import Any
 

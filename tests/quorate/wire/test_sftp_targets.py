@@ -1,7 +1,5 @@
 """Replacing a file over SFTP. The server of the store tests has neither modes nor links."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

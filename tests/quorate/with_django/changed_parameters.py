@@ -1,7 +1,5 @@
 """A program that submits jobs of a Django project, changes the tasks, and runs the jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """Deploys see the real parameters of Django's tasks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """A Django project's tasks declare limits, and share the key limits of its Schedulers."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

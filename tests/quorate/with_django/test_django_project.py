@@ -1,8 +1,6 @@
 """Tests a Django project on a real node. The project's tests run in a separate process under
 Django's test runner, because settings are global to a process."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests Django's tasks that return early because their worker shuts down."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tasks that fetch a URL with each of the usual HTTP clients, and raise for an error status."""
 
-from __future__ import annotations
-
 import urllib.request
 
 import aiohttp

@@ -3,8 +3,6 @@
 Each function imports its library, turns the library's own retries off, and raises its error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

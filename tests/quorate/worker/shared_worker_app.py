@@ -1,7 +1,5 @@
 """An application whose jobs use the cluster, for a worker that serves several tenants."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date

@@ -1,7 +1,5 @@
 """A node with three tenants, and a shared worker whose jobs run a test's functions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An adaptive concurrency limit protects an overloaded service, and no job dies of the overload."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Tests that with `max_retries=0` a plain job starts at most once, and `on_shutdown`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

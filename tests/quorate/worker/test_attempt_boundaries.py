@@ -1,7 +1,5 @@
 """Tests what an attempt starts with and what it waits for: context variables, hooks, processes."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

@@ -1,8 +1,6 @@
 """Whatever child the job of an encrypted tenant creates, its payload never reaches a node's disk
 as plain text, and arrives unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext

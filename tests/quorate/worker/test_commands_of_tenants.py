@@ -1,7 +1,5 @@
 """A tenant's command could read the key of a shared worker that has no sandbox."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A result that JSON changes stops its job only if another job would receive that result."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that the large values of an encrypted tenant never reach the store as plain text."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

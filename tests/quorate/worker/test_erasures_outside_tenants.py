@@ -1,7 +1,5 @@
 """Tests erasures of a tenant's work that has descendants outside the tenant."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

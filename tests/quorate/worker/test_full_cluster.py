@@ -1,7 +1,5 @@
 """Tests that a full cluster drains although its jobs submit further work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

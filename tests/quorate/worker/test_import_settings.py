@@ -1,7 +1,5 @@
 """Tests that what a module sets up at import holds in its jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import decimal
 import json

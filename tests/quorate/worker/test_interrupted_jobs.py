@@ -1,7 +1,5 @@
 """Tests what becomes of a job whose function returns while its worker shuts down."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

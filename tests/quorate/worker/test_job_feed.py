@@ -1,7 +1,5 @@
 """The connection of a framework that runs jobs itself, such as a Celery worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests that a job's log captures its output, and that each failed attempt logs one ERROR."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

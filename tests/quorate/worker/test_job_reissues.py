@@ -1,7 +1,5 @@
 """Tests when the cluster takes an attempt back, and whether that uses a retry."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests what becomes of a job and of its child processes once its function has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

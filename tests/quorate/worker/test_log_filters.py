@@ -1,7 +1,5 @@
 """Tests that a job's log respects the filters of loggers, and that its capture can be off."""
 
-from __future__ import annotations
-
 import pytest
 from observed_nodes import ObservedNode, StartProcess, ended
 

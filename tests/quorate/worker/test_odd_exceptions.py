@@ -1,7 +1,5 @@
 """Tests that an exception with unusual behaviour only fails its job, and the slot is freed."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

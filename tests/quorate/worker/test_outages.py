@@ -1,7 +1,5 @@
 """A circuit breaker opens when an HTTP client raises for an outage."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from email.message import Message

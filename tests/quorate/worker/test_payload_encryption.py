@@ -1,8 +1,6 @@
 """Tests that an encrypted tenant's payloads, outputs and logs never reach a disk as plain text, and
 that encryption is transparent to authorised clients."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

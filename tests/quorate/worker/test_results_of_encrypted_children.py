@@ -1,7 +1,5 @@
 """The result of an encrypted tenant's child is encrypted, and all its readers still get it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """A retry waits for the longer of its backoff and the response's `Retry-After`."""
 
-from __future__ import annotations
-
 import asyncio
 from email.message import Message
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The order of returned jobs and of a worker's queues, and workers that return after a silence."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager

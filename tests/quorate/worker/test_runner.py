@@ -1,7 +1,5 @@
 """Tests the worker's `Runner` on its own. Jobs that share an asyncio task must stay isolated."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

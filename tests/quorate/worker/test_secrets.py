@@ -1,7 +1,5 @@
 """Secrets reach the jobs that refer to them, and nothing else."""
 
-from __future__ import annotations
-
 import html
 import io
 import json

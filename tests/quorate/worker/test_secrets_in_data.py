@@ -1,7 +1,5 @@
 """Data that a program reads arrives unchanged, or its job fails. Masking never changes it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a worker withstands what tasks do to its process: forks, signals, threads, leaks."""
 
-from __future__ import annotations
-
 import resource
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that the jobs of a homogeneous batch behave exactly like jobs started individually."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

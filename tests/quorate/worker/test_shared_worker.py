@@ -1,7 +1,5 @@
 """On a worker that serves several tenants, a job's requests act for the job's tenant."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A job that waits for a commit reaches the same tenant as a direct submission."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import sqlite3

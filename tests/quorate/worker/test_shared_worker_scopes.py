@@ -1,7 +1,5 @@
 """On a shared worker, the submissions and keys of a tenant's job stay in that tenant."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from concurrent.futures import ThreadPoolExecutor

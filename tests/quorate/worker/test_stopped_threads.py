@@ -1,7 +1,5 @@
 """A stopped async job keeps running, and keeps its locks, until its calls in threads have ended."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """A stopping worker does not wait for a job that waits for work which no worker can take."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """A worker without a grace period waits for its jobs, and work that can resume leaves early."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The decisions of the watchdog, on a scripted host. `test_worker_harm.py` has real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

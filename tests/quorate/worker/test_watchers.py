@@ -1,7 +1,5 @@
 """Tests what the worker tells telemetry integrations about its attempts."""
 
-from __future__ import annotations
-
 import pytest
 from observed_nodes import ObservedCluster, simulation
 

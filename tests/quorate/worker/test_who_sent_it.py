@@ -1,7 +1,5 @@
 """Jobs, replaced payloads, events and messages name the API key that has sent them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The queue of a job or a workflow decides its tenant, whether or not the tenant has API keys."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

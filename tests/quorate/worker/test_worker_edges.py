@@ -1,7 +1,5 @@
 """Tests a worker whose tasks misbehave: stuck threads, swallowed cancellations, a blocked loop."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

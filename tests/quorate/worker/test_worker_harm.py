@@ -1,7 +1,5 @@
 """Tests that a task that blocks or crashes its worker does as little harm as possible to others."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

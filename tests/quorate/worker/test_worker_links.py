@@ -1,7 +1,5 @@
 """Tests the worker's connection and `ReportQueue`: dead nodes, unknown frames and resending."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that a long-polling worker runs jobs, reports results and stops like a streaming one."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

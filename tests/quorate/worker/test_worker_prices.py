@@ -1,7 +1,5 @@
 """Tests a worker's price options, and the savings that are reported for off-peak hours."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import time
 from pathlib import Path

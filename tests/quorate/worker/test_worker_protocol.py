@@ -1,7 +1,5 @@
 """Tests docs/use/protocol.md against the Python worker on both links, and examples/worker.mjs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The requests of a worker, and what it does when a node refuses them or gives instructions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a stopping worker either finishes and reports a job, or never starts it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a worker on the WebSocket stream: job outcomes, failover and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

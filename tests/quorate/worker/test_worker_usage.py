@@ -1,7 +1,5 @@
 """Workers report their CPU and memory use, and keep working with nodes that do not take it."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

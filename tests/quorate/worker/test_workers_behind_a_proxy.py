@@ -1,7 +1,5 @@
 """Workers that reach three nodes through one address keep their jobs through a fault."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a key limited to a team's queues cannot see, change or collide with other teams."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

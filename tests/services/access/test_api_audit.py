@@ -1,7 +1,5 @@
 """Tests that the audit trail records changes with their author, and that it can be verified."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Tests that a new tenant gets existing work only if an admin sets its quotas."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Tests tenant isolation on the /v1 routes of the OpenAPI document: a tenant that uses another
 tenant's names gets the same responses as for names that do not exist."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections import Counter

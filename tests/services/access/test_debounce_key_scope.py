@@ -1,7 +1,5 @@
 """Tests that a debounced key covers one queue of a tenant, whoever has sent it."""
 
-from __future__ import annotations
-
 import pytest
 from tenants_rig import Tenants
 

@@ -1,7 +1,5 @@
 """A key that is in use is reported before it expires."""
 
-from __future__ import annotations
-
 from api_fakes import Api
 from tenants_rig import Tenants
 

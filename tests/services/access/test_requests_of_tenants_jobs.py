@@ -1,7 +1,5 @@
 """The requests of a tenant's job act for the tenant, or are refused before they have an effect."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

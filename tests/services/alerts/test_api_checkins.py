@@ -1,7 +1,5 @@
 """Tests check-ins: external work reports to the cluster, and is late when it does not."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

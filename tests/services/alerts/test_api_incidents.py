@@ -1,7 +1,5 @@
 """Tenants acknowledge their own incidents, and the audit log says who did."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from api_fakes import Api

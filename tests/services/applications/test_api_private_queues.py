@@ -1,7 +1,5 @@
 """Tests the workers of a named application that serve queues which its code does not name."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests jobs that are pinned to a release of the workers' code."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 

@@ -1,7 +1,5 @@
 """Tests the records and broadcasts that Celery's transport and result backend use."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finding jobs by the value of an argument."""
 
-from __future__ import annotations
-
 import json
 from datetime import date
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Tests that a clone inherits the locks, keys and requirements of an original in any status."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a bulk action covers exactly the jobs that were counted and not excluded."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.actors.workers.connection_types import AttemptError

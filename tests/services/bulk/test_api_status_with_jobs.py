@@ -1,7 +1,5 @@
 """Tests the status request that also returns the completed jobs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the questions that durable functions ask people: who can see and answer them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests how workers save the steps of durable functions, and how the API shows their jobs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the rules of erasures at the HTTP API: rights, tenants, undo data and the audit trail."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

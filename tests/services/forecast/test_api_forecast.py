@@ -1,7 +1,5 @@
 """Tests the forecast through the HTTP API, the client and the CLI's output."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests who may store and read rules and hooks, and which definitions are refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that every webhook delivery either starts a job or reports why it did not."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hmac

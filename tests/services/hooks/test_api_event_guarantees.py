@@ -1,7 +1,5 @@
 """Events take effect once, count under quotas, and are refused with the name of the limit."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

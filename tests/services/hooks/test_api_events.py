@@ -1,7 +1,5 @@
 """Steps that wait for an event or a time, over HTTP."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an incoming webhook delivery starts its job exactly once."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from typing import Any

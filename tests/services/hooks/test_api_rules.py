@@ -1,7 +1,5 @@
 """Tests that an event starts one job for each rule that matches it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

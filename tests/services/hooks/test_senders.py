@@ -1,7 +1,5 @@
 """Tests webhook signature checks, with examples from the senders' own documentation."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

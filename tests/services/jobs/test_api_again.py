@@ -1,7 +1,5 @@
 """Tests the recorded steps of durable functions: access, encryption and retry from a step."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests changing a pending job with PATCH /v1/jobs/{id}."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 

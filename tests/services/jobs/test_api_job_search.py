@@ -1,7 +1,5 @@
 """Finding jobs by unique key, limit key and date, wherever the node keeps them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from datetime import timedelta

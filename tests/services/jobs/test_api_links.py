@@ -1,7 +1,5 @@
 """Tests job dependencies, follow-up jobs (`on_success`, `on_failure`) and locks."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api, FakeWorker, until
 

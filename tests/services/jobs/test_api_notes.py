@@ -1,7 +1,5 @@
 """Tests that a job's description and metadata (notes) are shown and searchable in any status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

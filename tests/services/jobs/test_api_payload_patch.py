@@ -1,7 +1,5 @@
 """Tests that an edit of a group of jobs changes only what it names, in each job's own payload."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from api_fakes import serving

@@ -1,7 +1,5 @@
 """Tests placement: the resources and labels that a job requires of its worker."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 

@@ -1,7 +1,5 @@
 """The result cache over HTTP: tenants, encryption, and results that the history has lost."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that the leader gives each retry the delay that the job's strategy defines."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 

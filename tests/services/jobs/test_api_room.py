@@ -1,7 +1,5 @@
 """Tests queue limits and tenant quotas for jobs that are called, moved, retried or restored."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the fast paths for homogeneous batches agree with handling each job separately."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Mapping

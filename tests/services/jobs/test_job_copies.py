@@ -4,8 +4,6 @@ The copy must be stored like a job that was submitted directly. The comparison r
 state, so it does not depend on the converters under test. Add a new field to `OPTIONS`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager

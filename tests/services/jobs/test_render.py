@@ -1,7 +1,5 @@
 """Tests that timestamps formatted from lookup tables match the output of `datetime`."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 

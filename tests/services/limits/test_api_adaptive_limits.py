@@ -1,7 +1,5 @@
 """Tests how the API sets adaptive concurrency limits, and shows their current values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that an open circuit breaker holds jobs back instead of letting them fail."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api, FakeWorker
 

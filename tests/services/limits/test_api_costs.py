@@ -1,7 +1,5 @@
 """Tests that a running job can correct its cost under a rate limit, and cancelling by filter."""
 
-from __future__ import annotations
-
 from api_fakes import Api
 from worker_stream_link import linked
 

@@ -1,7 +1,5 @@
 """Tests concurrency limits, rate limits, pauses and fair sharing by limit key."""
 
-from __future__ import annotations
-
 from api_fakes import Api
 
 

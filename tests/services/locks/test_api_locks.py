@@ -1,7 +1,5 @@
 """Tests locks and semaphores over HTTP: ownership, the wait queue and deadlock detection."""
 
-from __future__ import annotations
-
 import asyncio
 
 from api_fakes import Api, until

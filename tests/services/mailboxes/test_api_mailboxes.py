@@ -1,7 +1,5 @@
 """Mailboxes over HTTP: limits, tenants, encryption and repeated requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

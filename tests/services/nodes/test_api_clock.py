@@ -1,7 +1,5 @@
 """Tests /v1/cluster/clock: reading the clocks of nodes, and accepting or correcting a jump."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer

@@ -1,7 +1,5 @@
 """Tests that /v1/debug reports a node's diagnostics, with size limits and without secrets."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """POST /v1/cluster/import with lost events, as `quorate cluster lost --resubmit` sends them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a member is not removed while it has the only copy of some job history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that the report counts finished jobs, and that its CSV cells cannot run as formulas."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import csv

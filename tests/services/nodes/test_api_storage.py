@@ -1,7 +1,5 @@
 """Tests the account of memory and disk in the status, the metrics and the refusals."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter

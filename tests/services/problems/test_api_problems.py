@@ -1,7 +1,5 @@
 """Tests the list of problems: who sees an entry, and when it begins and ends."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from typing import Any

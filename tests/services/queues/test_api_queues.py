@@ -1,7 +1,5 @@
 """Tests how operators list, pause, limit, order and purge queues and task names."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

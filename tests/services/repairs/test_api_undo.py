@@ -1,7 +1,5 @@
 """Tests undoing bulk actions over HTTP, and who is allowed to undo them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

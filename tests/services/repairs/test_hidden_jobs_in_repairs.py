@@ -1,7 +1,5 @@
 """A bulk repair answers for another tenant's job as for a job that never existed."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests /v1/calendars: creating, changing and importing calendars, and invalid input."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from datetime import UTC, datetime, timedelta

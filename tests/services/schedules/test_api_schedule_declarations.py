@@ -1,7 +1,5 @@
 """The options that a schedule's request left out follow the declaration of its task."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the follow-up jobs (`on_success`, `on_failure`), keys and locks of a schedule's runs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from api_fakes import Api

@@ -1,7 +1,5 @@
 """Tests /v1/store, which tells a cleaner which files of an external store are still in use."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

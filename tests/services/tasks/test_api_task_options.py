@@ -1,7 +1,5 @@
 """The options that a task declares are the defaults of its jobs, however these are started."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

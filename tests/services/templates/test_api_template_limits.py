@@ -1,7 +1,5 @@
 """/v1/templates: input at the limits, and what a key that may not see payloads can read."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from typing import Any

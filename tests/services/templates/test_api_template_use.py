@@ -1,7 +1,5 @@
 """Tests that pending and failed jobs follow a template's rollback, and sharing between tenants."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests /v1/templates: versions, submissions from templates, and invalid input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

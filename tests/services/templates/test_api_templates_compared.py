@@ -1,7 +1,5 @@
 """Tests plans and diffs of templates, and the templates that applications declare at startup."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from api_fakes import Api

@@ -1,8 +1,6 @@
 """Rules, hooks, check-ins, questions and channels of an encrypted tenant work, and leave nothing
 readable in the log or in a snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

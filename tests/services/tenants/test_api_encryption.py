@@ -1,7 +1,5 @@
 """Tests the jobs and schedules of a tenant with encrypted payloads, next to other tenants."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

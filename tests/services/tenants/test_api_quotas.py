@@ -1,7 +1,5 @@
 """Tests tenant quotas and the default limit on the submission rate."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that each tenant has its own namespace, in which other tenants' resources look missing."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

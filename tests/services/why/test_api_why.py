@@ -1,7 +1,5 @@
 """Tests that /v1/jobs/{id}/why names every reason why a job waits, and what would help."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests what `why` and the list of problems say about reserved, kept and resting workers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

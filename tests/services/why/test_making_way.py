@@ -1,7 +1,5 @@
 """Tests that bulk actions on thousands of jobs let other requests go first."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Creates load and reads the scaling advice over the API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how scaling advice assigns work to pools across releases, shared queues and new tasks."""
 
-from __future__ import annotations
-
 import pytest
 from api_fakes import Api
 from scaling_helpers import scaling, submit, two_seconds

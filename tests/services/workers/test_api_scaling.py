@@ -1,7 +1,5 @@
 """Tests the advice on how many workers each pool needs, and releasing a pool's workers."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

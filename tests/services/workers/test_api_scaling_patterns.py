@@ -1,7 +1,5 @@
 """Scaling advice follows the daily and weekly pattern of arrivals, and a minimum by time of day."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that jobs which share a slot pay only for their share, however late their results come."""
 
-from __future__ import annotations
-
 from api_fakes import Api
 from worker_stream_link import linked
 

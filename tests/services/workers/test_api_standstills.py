@@ -1,8 +1,6 @@
 """Tests deadlock detection. A job keeps its limits and resources while it waits for another job, so
 a wait that could never end is refused, whichever gate blocks the other job."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that jobs report what they wait for, and that a wait which would deadlock is refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

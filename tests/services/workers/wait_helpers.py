@@ -1,7 +1,5 @@
 """Lets one job wait for others over the API."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from api_fakes import Answer, Api

@@ -1,7 +1,5 @@
 """Tests workflow steps with conditions on earlier outputs, and the timeout of a workflow."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

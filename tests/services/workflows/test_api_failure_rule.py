@@ -4,8 +4,6 @@ Release 0.7.0 wrote the logs, with `stored_logs/make.py`. Each has one definitio
 workflow, two templates and two schedules.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

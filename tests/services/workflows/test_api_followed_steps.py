@@ -1,7 +1,5 @@
 """Tests workflow steps that have follow-up jobs (`on_success`, `on_failure`)."""
 
-from __future__ import annotations
-
 from api_fakes import Api
 from workflow_helpers import anybody, begin, end
 

@@ -1,7 +1,5 @@
 """A workflow has the same result alone, inside another one, and whatever its last step is."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Reruns and marks over HTTP: fan-outs, old results, tenants, encryption and the audit trail."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

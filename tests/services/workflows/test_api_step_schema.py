@@ -1,7 +1,5 @@
 """Tests that the OpenAPI schema of workflow steps allows exactly the steps that the API accepts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

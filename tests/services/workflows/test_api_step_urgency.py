@@ -1,7 +1,5 @@
 """Tests priority inheritance: a step gets the priority of a more urgent step that waits for it."""
 
-from __future__ import annotations
-
 from api_fakes import Api
 
 

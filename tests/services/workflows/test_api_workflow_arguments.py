@@ -1,7 +1,5 @@
 """Tests that a workflow is found by its arguments, and shows them, unless they are hidden."""
 
-from __future__ import annotations
-
 
 async def test_only_a_key_that_reads_payloads_finds_and_sees_arguments(tenants):
     for customer in (4711, 47110):

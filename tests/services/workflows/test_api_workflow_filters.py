@@ -1,7 +1,5 @@
 """The list of workflows shows their arguments, and can be searched and filtered."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests workflows (DAGs of jobs) over HTTP: validation, data flow, compensation and nesting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

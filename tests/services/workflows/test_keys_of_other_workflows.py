@@ -1,7 +1,5 @@
 """A key never returns the run of another workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Starts workflows and ends their steps over the API."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

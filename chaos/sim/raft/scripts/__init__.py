@@ -5,8 +5,6 @@ guard is missing. Scripts run alongside the random faults, which vary them. In r
 faults, some scripts also check how well the cluster copes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 
@@ -18,9 +16,7 @@ from chaos.sim.raft.scripts.logs import Logs
 from chaos.sim.raft.scripts.members import MembersStage
 from chaos.sim.raft.scripts.snapshots import Snapshots
 from chaos.sim.raft.scripts.stage import GiveUp, Script, Stage
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.world import World
+lazy from chaos.sim.raft.world import World
 
 THEMES: tuple[type[Stage], ...] = (Logs, Elections, Snapshots, Disks, Damage, Load)
 

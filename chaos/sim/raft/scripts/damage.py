@@ -1,16 +1,11 @@
 """Scripts that flip bits in stored files. A node must refuse or repair corrupt data."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from chaos.sim.raft.durable_log import needed_bytes
 from chaos.sim.raft.scripts.stage import GiveUp, Script, Stage
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Machine
+lazy from chaos.sim.raft.node import Machine
 
 
 class Damage(Stage):

@@ -1,7 +1,5 @@
 """Scripts with hanging disks, and with power losses while the journal is busy."""
 
-from __future__ import annotations
-
 import asyncio
 
 from chaos.sim.raft.scripts.stage import Script, Stage

@@ -1,17 +1,12 @@
 """Scripts for elections: terms without a leader, dead or isolated leaders, and transfers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
 
 from chaos.sim.raft.scripts.stage import MEMBERS_FOR_TWO_SIDES, GiveUp, Script, Stage
 from cluster.consensus import TransferError
 from cluster.consensus.network.message_format import RaftMessage, RequestVote, VoteReply
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life
+lazy from chaos.sim.raft.node import Life
 
 DEATH_NOTICED_S = 0.25  # Shorter than an election timeout.
 

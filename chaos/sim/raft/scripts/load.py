@@ -1,7 +1,5 @@
 """Scripts for overload: slow followers, long backlogs, full disks and poisoned entries."""
 
-from __future__ import annotations
-
 import asyncio
 
 from chaos.sim.disk import NO_LIMIT

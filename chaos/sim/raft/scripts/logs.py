@@ -1,7 +1,5 @@
 """Scripts for log replication: leader changes with late replies, resends and stale entries."""
 
-from __future__ import annotations
-
 import asyncio
 
 from chaos.sim.raft.clients import KEYS

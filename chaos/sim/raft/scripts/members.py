@@ -1,14 +1,9 @@
 """Scripts that add and remove members, alive or dead, one at a time or concurrently."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from chaos.sim.raft.scripts.stage import GiveUp, Script, Stage
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life, Machine
+lazy from chaos.sim.raft.node import Life, Machine
 
 
 class MembersStage(Stage):

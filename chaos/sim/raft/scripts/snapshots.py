@@ -1,9 +1,6 @@
 """Scripts in which a follower needs a snapshot, with faults during the transfer."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from chaos.sim.raft.scripts.stage import GiveUp, Overhear, Script, Stage
 from cluster.consensus.network.message_format import (
@@ -13,9 +10,7 @@ from cluster.consensus.network.message_format import (
     SnapshotReply,
     VoteReply,
 )
-
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life, Machine
+lazy from chaos.sim.raft.node import Life, Machine
 
 
 class Snapshots(Stage):

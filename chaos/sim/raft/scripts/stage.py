@@ -1,16 +1,12 @@
 """Building blocks for scripts: waiting for cluster states, cutting links and filling the log."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from chaos.sim.raft.node import Life, Machine
-    from chaos.sim.raft.world import World
-    from cluster.consensus.network.message_format import RaftMessage
+lazy from chaos.sim.raft.node import Life, Machine
+lazy from chaos.sim.raft.world import World
+lazy from cluster.consensus.network.message_format import RaftMessage
 
 Script = Callable[[], Awaitable[None]]
 Overhear = Callable[["Life", str, "RaftMessage"], None]

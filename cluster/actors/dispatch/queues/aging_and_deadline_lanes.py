@@ -1,23 +1,19 @@
 """Lanes for queues with priority aging, earliest-deadline-first order or order by submission.
 Other queues use `Lane`."""
 
-from __future__ import annotations
-
 import itertools
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from sortedcontainers import SortedList
 
 from cluster.actors.dispatch.queues.lanes import FIRST_LEVEL, Lane, due_key_of
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, to_queue_entry
 from cluster.machine.tables import Job, JobEntry
-
-if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.lane_context import LaneContext
+lazy from cluster.actors.dispatch.queues.lane_context import LaneContext
 
 DEADLINE_OFFSET_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
 AGED_AT_ONCE = 500  # Entries that one call sorts again, because they have gained a level.

@@ -7,11 +7,9 @@ time does not move all of its lines each time, and turns and shares still choose
 another limit then blocks such a line, it moves once, to a gate for both limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cluster.actors.dispatch.queues.keyed_lane import BudgetLine, KeyLine
 from cluster.actors.dispatch.queues.lanes import Line
@@ -22,9 +20,7 @@ from cluster.machine.durable.lock_holders import retained_subject
 from cluster.machine.jobs.keys.limit_key_table import KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.limits.table import Limit, LimitSubject
-
-if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+lazy from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 
 FEW_LINES = 4
 SWEEP_THRESHOLD_MIN = 1_000

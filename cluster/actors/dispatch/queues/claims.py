@@ -5,13 +5,11 @@ it, and loses the claim with its next start. A claim is listed only at the needs
 matter to it, so a start does not visit all the jobs that it overtakes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import count, islice
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cluster.actors.dispatch.queues.lanes import Line, Ranked
 from cluster.actors.dispatch.queues.limit_waitlists import Party
@@ -19,9 +17,7 @@ from cluster.actors.dispatch.queues.share_accounts import Payer
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.workers.worker_sets import Workers
-
-if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+lazy from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 
 IDLE_MAX_MS = 60_000  # A place is kept for as long as its job has waited, up to this.
 SWEEP_THRESHOLD_MIN = 1_000

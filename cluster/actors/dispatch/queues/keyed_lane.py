@@ -5,8 +5,6 @@ Jobs are taken from a FIFO while their keys' limits allow it. A blocked job at t
 once, because they do not start in order of age.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby

@@ -1,7 +1,5 @@
 """What all lanes of a node share: the time, their queues' options, and the list of changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 

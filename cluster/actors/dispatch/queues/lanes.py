@@ -3,15 +3,12 @@
 An entry none of whose jobs is still ready is stale. It is dropped when it reaches the head.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import filterfalse
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assignment_limit_checks import Exemptions
@@ -30,11 +27,9 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
 from cluster.machine.shared_value_types import PRIORITY_MIN
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
-
-if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.blocked_lines import Gate
-    from cluster.actors.dispatch.queues.claims import Claim
-    from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
+lazy from cluster.actors.dispatch.queues.blocked_lines import Gate
+lazy from cluster.actors.dispatch.queues.claims import Claim
+lazy from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
 READY = lifecycle.READY
 ENTRIES_READ_MAX = 50_000

@@ -4,8 +4,6 @@ The state machine still enforces every limit. This view only avoids proposals th
 reject.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from itertools import groupby, repeat
 from operator import is_

@@ -4,8 +4,6 @@ Each limit has one order for all workers: tenants take turns, then priority deci
 take turns. A limit that has never blocked two lines has no order, and costs nothing here.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A lost worker can make 100,000 jobs ready at once. One batch per pass keeps the 
 responsive.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import accumulate, islice, takewhile

@@ -1,7 +1,5 @@
 """Estimates a job's position in its lane and its waiting time, with bounded effort."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from itertools import islice

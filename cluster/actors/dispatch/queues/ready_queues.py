@@ -6,8 +6,6 @@ have separate lanes. Assigned and cancelled jobs are dropped lazily. Jobs that t
 could not assign must be given back.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@
 job. They exist only on the leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Tenants and queues have separate accounts in each *fleet*, which is a set of wor
 common. With one account, a large fleet would decide the shares of a small one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from itertools import groupby
 

@@ -7,8 +7,6 @@ one after it is *kept* for the step. So steps and a backlog of new jobs share th
 A step that leaves the line early *frees* its turn for the next step that needs one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A worker returns a slot with the job's result, but the job's limits are free onl
 is applied. In between, the slot would go to another job than the one that waits for such a limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 

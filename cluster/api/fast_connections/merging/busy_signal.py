@@ -5,8 +5,6 @@ which has too few requests to merge. So the signal needs both a busy event loop 
 at once. It ends only when submissions become few, because spreading itself relieves the loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from cluster.actors.node_parts import NodeParts

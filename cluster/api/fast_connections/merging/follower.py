@@ -4,8 +4,6 @@ A request that may have reached the leader is never sent again. If its answer is
 gets outcome_unknown, and can repeat the request with its idempotency key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

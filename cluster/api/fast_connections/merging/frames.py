@@ -4,8 +4,6 @@ The follower sends lists of `Part`, and the leader sends `Answers`. Only nodes o
 exchange them, so these types may change freely.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Struct
 

@@ -4,13 +4,10 @@ The leader's checks run once for each part of a frame, instead of once for each 
 not pass as a whole, as when only some of its jobs fit a quota, all its requests are declined.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 from aiohttp import WSMsgType, web
@@ -36,9 +33,7 @@ from cluster.services.base.parameters import Query
 from cluster.services.jobs.admission import admission_error, quotas_of
 from cluster.startup.consensus_settings import merge_protocol
 from quorate.wire.parsing.stored_secret_references import has_reference
-
-if TYPE_CHECKING:
-    from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
+lazy from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
 
 routes = Routes("cluster", cells=Cells.NODE)
 
@@ -143,7 +138,7 @@ class _Stream:
                 for part in frames.decode_parts(message.data):
                     self._start(part, host)
                     await slicer.step()
-        except (TimeoutError, msgspec.DecodeError, UnicodeDecodeError):
+        except TimeoutError, msgspec.DecodeError, UnicodeDecodeError:
             pass
         finally:
             sender.cancel()

@@ -6,8 +6,6 @@ removed. The leader's `FailureDetector` removes silent workers. A worker that on
 continue alongside the next attempt, but fencing rejects its reports.
 """
 
-from __future__ import annotations
-
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import DeadJob

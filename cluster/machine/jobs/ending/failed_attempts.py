@@ -3,8 +3,6 @@
 A report for any attempt other than the running one is refused.
 """
 
-from __future__ import annotations
-
 import json
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """Expires jobs that have waited too long for a worker of the release that they require."""
 
-from __future__ import annotations
-
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result

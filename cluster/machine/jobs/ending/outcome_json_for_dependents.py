@@ -1,7 +1,5 @@
 """Encodes a job's outcome for the jobs that follow it or depend on it."""
 
-from __future__ import annotations
-
 import re
 
 import msgspec
@@ -41,7 +39,7 @@ def output_as_json(output: bytes | None) -> bytes:
         if not output.isascii():
             str(output, "utf-8")
         return bytes(_check_json(output))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return _encode(output.decode("utf-8", "replace"))
 
 
@@ -82,7 +80,7 @@ def outcome_status(outcome: bytes) -> str:
     """Return the status in the output of `outcome_json`, or "" for any other data."""
     try:
         return msgspec.json.decode(outcome, type=JobEnd).status
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return ""
 
 

@@ -4,8 +4,6 @@ The loss is erased from the job's history, and the attempt keeps its number. So 
 know nothing about this: the attempt is simply not among those that it is told to drop.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import astuple, replace
 
 from cluster.machine.base.reducer_registry import reduces

@@ -5,8 +5,6 @@ A job gets its options when it is submitted, and newer code may run it later. If
 own `max_retries`. A worker lists such tasks in a label.
 """
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING
 

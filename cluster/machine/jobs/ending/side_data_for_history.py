@@ -5,8 +5,6 @@ The history stores them, so that a clone of the job can request the same. For a 
 locks, the effect refers to the key row directly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

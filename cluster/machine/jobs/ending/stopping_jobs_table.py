@@ -3,8 +3,6 @@
 The API and the history already show such a job as cancelled. See `cancel_while_running`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import starmap

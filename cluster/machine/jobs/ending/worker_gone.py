@@ -4,8 +4,6 @@ The leader decides all other retries. The state machine decides these, because t
 a job that was assigned in the same entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

@@ -5,8 +5,6 @@ The state machine reads them only where it decides on the payload: for steps, it
 and debounced jobs. It cannot read an encrypted payload or declaration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
@@ -149,7 +147,7 @@ _decode_variants = json.Decoder(tuple[_Variant, ...]).decode
 def _variants(definition: bytes) -> tuple[_Variant, ...]:
     try:
         return _decode_variants(definition)
-    except (DecodeError, UnicodeError):
+    except DecodeError, UnicodeError:
         return ()  # It is encrypted.
 
 

@@ -1,7 +1,5 @@
 """The reducers that attach limit keys to the jobs of the preceding submission in the same batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ Invariant: a job has a row only while it has keys. Without an entry for a key, t
 charged its estimate once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The key's record stays for its TTL in any case, so that an erasure can make it f
 is made at each use of the key, and so follows a purge of the dead letter and the undo of a purge.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle

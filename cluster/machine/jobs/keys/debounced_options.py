@@ -7,8 +7,6 @@ The limit keys and notes of a submission may arrive in later commands of the sam
 keeps its old limit keys until new ones arrive, or else until the batch ends.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

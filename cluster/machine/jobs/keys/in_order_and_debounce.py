@@ -9,8 +9,6 @@ all retries. With ON_CONFLICT_IN_STRICT_ORDER it also waits while the predecesso
 The wait is an ordinary dependency: see `links`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

@@ -10,8 +10,6 @@ Invariant: the buffer and the pages depend only on the log, so replicas write eq
 index and the numbers of pages are local to the process.
 """
 
-from __future__ import annotations
-
 import zlib
 from array import array
 from bisect import bisect_left, insort

@@ -4,8 +4,6 @@ Keys and worker requirements are in a side table instead of in job rows. Jobs fo
 therefore share a block, and a job without keys costs nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum

@@ -6,8 +6,6 @@ database. Storing each relay's last number is therefore enough, and no idempoten
 expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING, Annotated, Any

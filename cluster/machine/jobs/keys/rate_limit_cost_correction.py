@@ -1,7 +1,5 @@
 """Corrects a key's rate limiter and budget when a running job reports its actual cost."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

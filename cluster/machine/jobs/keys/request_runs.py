@@ -1,8 +1,6 @@
 """Stores and releases the keys of a run of jobs in one step. Each function leaves the same state as
 the functions of `unique_and_idempotency_keys` do for one job after the other."""
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import repeat
 from typing import TYPE_CHECKING, Any

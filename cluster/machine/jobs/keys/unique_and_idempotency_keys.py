@@ -8,8 +8,6 @@ A cache key is a unique key that no dead letter keeps, whatever its effects. Its
 ends with `CACHE_KEY_SUFFIX`, which the API writes from level 12 on.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

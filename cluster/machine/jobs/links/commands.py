@@ -1,7 +1,5 @@
 """The commands and values for submitting jobs with dependencies, callbacks or locks."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

@@ -4,8 +4,6 @@ The usual queue is `default`. If no worker serves the undo task there, it would 
 goes to the queue of the job that it compensates.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

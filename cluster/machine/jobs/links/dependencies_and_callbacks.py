@@ -4,8 +4,6 @@ A dependent job is scheduled for `BLOCKED_DUE_MS`, which never arrives, until al
 have completed. If one ends in another way, the job is skipped with the root cause as its reason.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol

@@ -7,8 +7,6 @@ A watcher is a row of some table. The table adds its watchers, adds them again w
 from a snapshot, and registers its handler with `on_end`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -4,8 +4,6 @@ Otherwise a critical job would be delayed by its low-priority dependency. A rais
 even when no job waits any more.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The tables of job dependencies and callbacks, with one row per group of jobs."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict

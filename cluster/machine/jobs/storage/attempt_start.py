@@ -3,8 +3,6 @@
 A row is changed in place. Jobs of a block leave it together, as a slice or as new rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby, repeat
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ and everything else once. A job leaves its block when it is assigned, cancelled,
 It never returns to that block; an undo creates a new one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, compress, repeat

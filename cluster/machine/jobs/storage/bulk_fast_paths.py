@@ -13,8 +13,6 @@ Invariant: both paths give the same results, digest and state, because the repli
 may take different paths.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from functools import cache, wraps

@@ -1,7 +1,5 @@
 """Tells the API which bulk cancellations are cheap enough for large log entries."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from cluster.machine.jobs.storage.bulk_fast_paths import block_runs

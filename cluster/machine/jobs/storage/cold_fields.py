@@ -1,7 +1,5 @@
 """Lists the fields of live jobs whose values a node may keep on disk."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Creates, delays, wakes and discards jobs in whatever form they are stored."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from itertools import pairwise, repeat

@@ -1,7 +1,5 @@
 """Checks the invariants of rows, blocks and slices; see `cluster.machine.invariants`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import chain

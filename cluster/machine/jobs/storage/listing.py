@@ -5,8 +5,6 @@ the counts show that no more jobs can match. A row that does not match costs 50 
 block less. If a scan would block the event loop, `in_steps` gives the same result incrementally.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator
 from heapq import merge
@@ -52,7 +50,7 @@ class MatchingSpecs:
         # The newest scanned specs by id(). Keeping them alive prevents the reuse of those ids.
         self._newest: dict[int, SpecRow] = {}
 
-    def scan(self) -> Generator[None, None, None]:
+    def scan(self) -> Generator[None]:
         rows = [] if self._matches_all else list(self._tables.specs.values())
         for start in range(0, len(rows), PORTION):
             self._add(rows[start : start + PORTION])

@@ -3,8 +3,6 @@
 Large tables are sampled. Reading every row during a snapshot would make the kernel copy them all.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from operator import sub

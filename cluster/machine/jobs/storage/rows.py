@@ -5,8 +5,6 @@ millions of them. No row is part of a reference cycle: rows point to a `SpecRow`
 timers hold job ids instead of rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from operator import attrgetter

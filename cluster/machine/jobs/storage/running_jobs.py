@@ -1,7 +1,5 @@
 """Running jobs as the worker table and the dispatcher see them, without a row for each job."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import repeat

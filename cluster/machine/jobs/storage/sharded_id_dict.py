@@ -1,8 +1,6 @@
 """Maps job ids to rows in many small dicts, because resizing one huge dict blocks the event
 loop."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
 from itertools import chain, groupby
 from operator import is_

@@ -4,8 +4,6 @@ They usually finish together, in id order, and never need rows. Rows are created
 looked up or handled alone.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Writes the live jobs to the snapshot sections `blocks` and `jobs`, and loads them again."""
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left

@@ -4,8 +4,6 @@ A column whose values are all equal is stored as that one value, which is the us
 appended with defaults and never reordered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, pairwise, repeat
 from typing import Any

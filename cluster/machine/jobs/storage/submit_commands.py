@@ -1,7 +1,5 @@
 """The submission commands, in which jobs with the same options form a group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 

@@ -3,8 +3,6 @@
 Iteration yields the rows first and then the jobs in blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import cast

@@ -6,8 +6,6 @@ taken are a `SequenceCounter[Job]`: a list or `TakenJobs`. Only this package tel
 apart.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence

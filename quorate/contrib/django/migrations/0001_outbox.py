@@ -1,7 +1,5 @@
 """Creates the outbox table in each supported database, and the admin's permissions for jobs."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from django.db import migrations, models

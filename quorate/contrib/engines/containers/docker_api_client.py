@@ -1,7 +1,5 @@
 """A client for the Docker Engine API, which Podman implements too."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Runs a job in a Docker or Podman container, and finds the registry credentials for its image."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -6,8 +6,6 @@ number of frames read from that second on, and the newest timestamp among them. 
 frames that the engine sends again. The timestamp ends the skipping if the log has been rotated.
 """
 
-from __future__ import annotations
-
 import re
 from asyncio import IncompleteReadError
 from collections.abc import AsyncIterator

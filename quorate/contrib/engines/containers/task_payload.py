@@ -1,7 +1,5 @@
 """The payload of the task `container`, and the worker's rules for it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -4,8 +4,6 @@ The work is a Dask task that is published as a dataset under its name. It theref
 the client that submitted it is gone, and another client can find it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from concurrent.futures import CancelledError

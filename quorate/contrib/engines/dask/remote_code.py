@@ -5,8 +5,6 @@ others. The program runs as a separate process, so that it can be stopped. Its o
 scheduler events, whose topic is the name of the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

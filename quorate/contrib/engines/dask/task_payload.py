@@ -1,7 +1,5 @@
 """The payload of the task `dask`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -5,8 +5,6 @@ A worker that stops or is drained hands these jobs back at once. Another worker 
 monitoring, so no work is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

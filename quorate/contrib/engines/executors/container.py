@@ -4,8 +4,6 @@ Anyone who can start arbitrary containers is root on that host. A worker therefo
 only if it is configured with a list of allowed images.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The built-in task `dask`: a program on a worker of a Dask cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 from typing import Any

@@ -1,8 +1,6 @@
 """The built-in task `kubernetes`, which runs a pod as a Kubernetes Job in the worker's configured
 namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 from typing import Any

@@ -1,7 +1,5 @@
 """The built-in task `ray`, which runs a program on a Ray cluster through the Jobs API."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cached_property
 from typing import Any

@@ -4,8 +4,6 @@ The files in KUBECONFIG, or ~/.kube/config, are merged, and their current contex
 such a file, a worker in a pod uses its service account.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math
@@ -118,7 +116,7 @@ class _Plugin(RenewingToken):
             )
         try:
             return self._apply_credential(json.loads(process.stdout)["status"])
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             raise OSError(
                 f"The kubeconfig's credential plug-in {plugin} did not print an ExecCredential "
                 "with a token or a client certificate."

@@ -1,7 +1,5 @@
 """Runs a job as a Kubernetes Job with one pod, and interprets that pod's status."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager

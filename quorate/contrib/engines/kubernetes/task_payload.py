@@ -1,7 +1,5 @@
 """The payload of the task `kubernetes`, and the Job manifest that is built from it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Runs a job as a Ray job, through the Jobs API."""
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import io

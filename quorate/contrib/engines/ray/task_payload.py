@@ -1,7 +1,5 @@
 """The payload of the task `ray`, and the submission that is built from it."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

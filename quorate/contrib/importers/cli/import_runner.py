@@ -4,8 +4,6 @@ Every entry is read and checked before anything is stored. A schedule whose entr
 paused before new schedules are stored, so that it never runs alongside its replacement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from argparse import Namespace
@@ -13,7 +11,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, 
 from contextlib import suppress
 from functools import partial
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 from urllib.parse import quote
 
 import msgspec
@@ -40,10 +38,7 @@ from .. import reimport_matching as matching
 from ..import_plan import ImportEntry, PlannedSchedule, RefusedEntry
 from ..reimport_matching import ImportAction
 from .read_sources import ImportSource, machine_zone
-
-if TYPE_CHECKING:
-    from ....clients.client import Client
-
+lazy from ....clients.client import Client
 
 IMPORT_LOCK = "schedules-import"
 LOCK_SECONDS = 10  # how long the next import waits after an import was killed

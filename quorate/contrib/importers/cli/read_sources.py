@@ -1,8 +1,6 @@
 """Reads the sources of an import, detects the format of each from its content, and calls the
 importer for that format."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,8 +1,6 @@
 """The flags of `quorate schedules import`. The work is in `import_runner`, which is loaded
 lazily."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

@@ -5,15 +5,13 @@ croniter lacks `L-3`, `LW` and `5L`, refuses `W` in lists, and joins `W` and `#`
 Debian's cron, day and weekday are joined by "or" unless one of them starts with a star.
 """
 
-from __future__ import annotations
-
 import re
 from calendar import monthrange
 from datetime import date
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
+lazy from croniter import croniter
 
 from quorate.wire.parsing.cron.fields import (
     DAY,
@@ -24,9 +22,6 @@ from quorate.wire.parsing.cron.fields import (
     expand_years,
     invalid_field_error,
 )
-
-if TYPE_CHECKING:
-    from croniter import croniter
 
 YEARS_MAX = 50  # 29 February falls on a Sunday every 28 years, or after 40 years across 2100.
 EPOCH_DAY = date(1970, 1, 1).toordinal()
@@ -155,7 +150,7 @@ def days_of_month(days: Days, year: int, month: int) -> list[int]:
 def _next_plain(days: Days, from_day: int) -> int | None:
     try:
         at_s: float = _day_iterator(days).get_next(float, start_time=float(from_day * DAY_S - 1))
-    except (ValueError, OverflowError, OSError):  # No match in range, or after the year 9999.
+    except ValueError, OverflowError, OSError:  # No match in range, or after the year 9999.
         return None
     return int(at_s) // DAY_S
 

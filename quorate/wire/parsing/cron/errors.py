@@ -1,7 +1,5 @@
 """The exceptions for invalid schedule definitions."""
 
-from __future__ import annotations
-
 
 class TimingError(ValueError):
     """A schedule's timing is invalid. `field` is a JSON pointer to the field in the request."""

@@ -6,8 +6,6 @@ and `R` would be drawn anew at each reading. `H` is a hash of the schedule's id,
 same.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 
@@ -144,7 +142,7 @@ def expand_field(place: int, field: str, hash_id: str) -> tuple[int, ...]:
         if "?" in field or "+" in field:
             raise invalid_field_error(place, field)
         expanded, nth = croniter.expand(" ".join(croniter_fields), hash_id=seed)
-    except (ValueError, TypeError, KeyError, IndexError):
+    except ValueError, TypeError, KeyError, IndexError:
         raise invalid_field_error(place, field) from None
     field_values = expanded[_CRONITER_POSITION[place]]
     low, high = FIELD_RANGES[place]

@@ -4,8 +4,6 @@ Results are cached, because parsing costs as much as a hundred lookups. Only an 
 depends on the schedule's id.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from functools import lru_cache
 

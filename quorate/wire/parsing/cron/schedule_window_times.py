@@ -1,7 +1,5 @@
 """Parses the times of day in schedule windows."""
 
-from __future__ import annotations
-
 import re
 
 DAY_S = 86_400

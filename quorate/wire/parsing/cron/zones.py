@@ -5,15 +5,13 @@ and ends with a rule for later years. That rule is not parsed. Its transitions a
 probes and bisection.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime
 from functools import lru_cache
 from io import BytesIO
-from typing import TYPE_CHECKING
+lazy from importlib.resources.abc import Traversable
 
 from msgspec import Struct
 
@@ -21,9 +19,6 @@ from quorate.wire.installed_package_version import package_version
 from quorate.wire.parsing.cron.days import DAY_MAX, DAY_S, EPOCH_DAY
 from quorate.wire.parsing.cron.errors import TimingError
 from quorate.wire.parsing.cron.fields import RULES_VERSION
-
-if TYPE_CHECKING:
-    from importlib.resources.abc import Traversable
 
 SHORT_CHARACTERS_MAX = 5  # of an abbreviation, or of an offset such as +0530
 EXAMPLES = "Europe/Berlin or America/New_York"

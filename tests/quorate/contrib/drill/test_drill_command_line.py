@@ -1,7 +1,5 @@
 """Tests `quorate drill` when its terminal closes or its output cannot be written."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests the drill engine with small drills on a real node: step order, aborts and cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Tests that the failover drill restarts the leader that it killed, even after errors."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

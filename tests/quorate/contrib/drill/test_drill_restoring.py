@@ -1,7 +1,5 @@
 """Tests the drills that restore a backup: a busy cluster passes, and an outdated backup fails."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

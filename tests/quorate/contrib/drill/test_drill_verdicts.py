@@ -1,7 +1,5 @@
 """Tests a drill's verdicts on altered data: each kind of damage fails the matching criterion."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

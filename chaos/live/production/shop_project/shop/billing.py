@@ -3,8 +3,6 @@
 As a program, it holds a lock until the file `unlock` exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

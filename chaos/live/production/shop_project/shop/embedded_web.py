@@ -1,7 +1,5 @@
 """The shop with an embedded node and a process pool, for gunicorn without `--preload`."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

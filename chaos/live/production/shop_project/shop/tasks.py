@@ -1,7 +1,5 @@
 """The shop's tasks. None is idempotent: each side effect appends a line to the ledger."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

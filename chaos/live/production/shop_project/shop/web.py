@@ -3,8 +3,6 @@
 gunicorn imports this module before it forks. The key in QUORATE_KEY_FILE decides the tenant.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """`manage.py quorate_worker`: runs the tasks of the project."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

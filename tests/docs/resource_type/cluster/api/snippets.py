@@ -1,7 +1,5 @@
 """/v1/snippets: texts that jobs are made from."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cluster.api.http.endpoint_framework import ApiRequest, Routes

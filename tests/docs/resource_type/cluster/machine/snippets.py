@@ -1,9 +1,5 @@
 """Snippets: texts that jobs are made from."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_18
@@ -15,9 +11,7 @@ from cluster.machine.base.named_resources import (
     named_resource_type,
 )
 from cluster.machine.base.schedule_timing_types import Count, Ms
-
-if TYPE_CHECKING:
-    from cluster.machine.state import State
+lazy from cluster.machine.state import State
 
 
 class Snippet(Struct, array_like=True, frozen=True, gc=False):

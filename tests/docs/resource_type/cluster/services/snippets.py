@@ -1,7 +1,5 @@
 """Stores, shows and deletes snippets: texts that jobs are made from."""
 
-from __future__ import annotations
-
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.snippets import DeleteSnippet, PutSnippet, Snippet, snippets
 from cluster.services.access.named_rows import named_row, page_of_rows

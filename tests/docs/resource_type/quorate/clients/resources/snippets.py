@@ -1,7 +1,5 @@
 """/v1/snippets: texts that jobs are made from."""
 
-from __future__ import annotations
-
 from ...wire.snippets import SnippetRequest, SnippetView
 from .base import CrudResource
 
