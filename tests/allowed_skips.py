@@ -5,11 +5,8 @@ CI sets the variable. Never list a package or a program that `.ci/install` can i
 
 import os
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 # Why CI may skip a test, and a part of each skip message to which that applies.
 ALLOWED = {
@@ -49,7 +46,9 @@ ALLOWED = {
 }
 
 
-def _fail_unlisted_skip(report: Report) -> Report:
+def _fail_unlisted_skip[Report: (pytest.TestReport, pytest.CollectReport)](
+    report: Report,
+) -> Report:
     if report.skipped and isinstance(report.longrepr, tuple) and os.environ.get("FAIL_ON_SKIP"):
         reason = report.longrepr[2]
         if not any(part in reason for parts in ALLOWED.values() for part in parts):

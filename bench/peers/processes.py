@@ -14,7 +14,7 @@ import time
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from quorate.utils.child_processes import ChildProcess
 
@@ -23,7 +23,6 @@ ORDER_S = 60.0  # The timeout of one command to a client.
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PPID, _CUTIME, _CSTIME = 1, 13, 14  # Fields of /proc/*/stat, counted from after the name.
 CALL_COUNTER = Path(__file__).with_name("call_counter")  # for the PYTHONPATH of a process
-T = TypeVar("T")
 
 
 async def launch_group(
@@ -88,7 +87,7 @@ class Driver(Process):
         return answer
 
 
-async def interruptible(work: Coroutine[Any, Any, T], limit_s: float | None = None) -> T:
+async def interruptible[T](work: Coroutine[Any, Any, T], limit_s: float | None = None) -> T:
     """SIGTERM ends the run as Ctrl-C does, so that no server is left behind."""
     task = asyncio.ensure_future(work)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

@@ -6,7 +6,7 @@ They repeat unanswered requests. The checkers compare the cluster with what it a
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.command_results import PerJobCodes, Result, Submitted
@@ -20,8 +20,6 @@ from cluster.machine.commands import (
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
 lazy from chaos.sim.snapshot_storage import SimNode
 lazy from chaos.sim.world import World
-
-T = TypeVar("T")
 
 CALL_TIMEOUT_S = 6.0
 REQUEST_TTL_MS = 30 * 86_400_000
@@ -48,7 +46,7 @@ class SimClient:
 
     # -- calls -----------------------------------------------------------------------------------
 
-    async def _call(self, node: SimNode, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _call[T](self, node: SimNode, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """One request to one node. Raises Unanswered or what the registry and proposer raise."""
         world = self.world
         await asyncio.sleep(world.wire_s())

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from aiohttp import web_app
@@ -20,8 +20,6 @@ from quorate.testing.simulation import Stuck, patch_running_loop
 from quorate.testing.simulation.cluster import Cluster
 from quorate.testing.simulation.node_clock import EPOCH_MS, WorldClock
 from quorate.testing.simulation.process_task_tracking import SimulatedProcess
-
-R = TypeVar("R")
 
 TRACE_KEPT = 4_000
 MEMORY_FOLDER = Path("/dev/shm")
@@ -80,7 +78,7 @@ class _LoudLog(logging.Handler):
         self._world.fail(f"logged: {message} {error!r}")
 
 
-def run_simulation(
+def run_simulation[R](
     world: Simulation,
     story: Coroutine[Any, Any, None],
     report: Callable[[], R],

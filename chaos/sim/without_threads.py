@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from chaos.sim.raft.host import Pace, SimAside, SimDisk
 from cluster.consensus import ConsensusConfig
@@ -21,8 +21,6 @@ from cluster.history import History
 from cluster.history.background_writer import BATCH_WAIT_SECONDS
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 from quorate.wire.parent_only_descriptors import PARENT_ONLY_LOCKS
-
-T = TypeVar("T")
 
 
 class MemoryMesh(Mesh):
@@ -85,7 +83,7 @@ class MemoryHost:
     ) -> SimDisk:
         return SimDisk(self.pace, files, lambda parts: None, on_durable, on_error)
 
-    async def offload(self, job: Callable[[], T]) -> T:
+    async def offload[T](self, job: Callable[[], T]) -> T:
         await asyncio.sleep(self.pace.draw(self.pace.call_s))
         return job()
 

@@ -8,12 +8,9 @@ import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def run_in_daemon_thread(work: Callable[[], T]) -> T:
+async def run_in_daemon_thread[T](work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread and return its result. Cancelling the caller does not stop the
     thread, and process exit may interrupt it at any point."""
     future: Future[T] = Future()

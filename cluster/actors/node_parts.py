@@ -3,7 +3,7 @@
 import asyncio
 from collections import OrderedDict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakValueDictionary
 
 from cluster.actors.proposals.quota_reservations import QuotaRefusal, QuotaReservations
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
     from cluster.settings import Settings
     from cluster.vitals import Vitals
 
-T = TypeVar("T")
-
 
 class CellHooks(Protocol):
     """The interface through which the HTTP API routes requests between cells. It is implemented and
@@ -76,7 +74,7 @@ class CellHooks(Protocol):
 class Singletons(dict[type, Any]):
     """Holds one instance of each type that keeps state between requests, such as a cache."""
 
-    def of(self, kind: type[T]) -> T:
+    def of[T](self, kind: type[T]) -> T:
         """Returns the instance of this type, and creates it on first use."""
         if kind not in self:
             self[kind] = kind()

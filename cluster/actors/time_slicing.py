@@ -2,13 +2,10 @@
 
 import asyncio
 from collections.abc import Generator
-from typing import TypeVar
 
 from cluster.actors.chore_scheduler import next_slice
 from cluster.clock import Clock
 lazy from cluster.state_memory.bounded_copying import ForkBrake
-
-T = TypeVar("T")
 
 SLICE_MS = 4  # The slice of urgent work, which gets one in every turn of the loop.
 SHORT_MS = 2  # A computation becomes a chore after this much work.
@@ -61,7 +58,7 @@ class TimeSlicer:
             await self._brake.until_off()
         self._begun_ms = self._clock.monotonic_ms()
 
-    async def run(self, work: Generator[None, None, T]) -> T:
+    async def run[T](self, work: Generator[None, None, T]) -> T:
         """Run a generator that yields between its steps, and return its return value."""
         while True:
             try:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import msgspec
 
@@ -42,7 +42,6 @@ CHUNK_BYTES_MAX = 1 << 30
 BUFFER_ROWS = 5_000  # Rows buffered in memory during a restore.
 FLUSH_TIMEOUT_S = 60.0
 LENGTH = struct.Struct("<I")
-T = TypeVar("T")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(list[FinishedJob])
@@ -87,7 +86,7 @@ class FrozenHistory:
             self._is_open = False
             self._resources.close()
 
-    def _read(self, query: Callable[[HistoryDatabase], T]) -> T:
+    def _read[T](self, query: Callable[[HistoryDatabase], T]) -> T:
         let_loop_run()
         with self._lock, _as_backup_error():
             if not self._is_open:

@@ -8,7 +8,7 @@ globals.
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from .counters import RaftCounters
 from .log.disk_writer_thread import Disk, DiskThread
@@ -18,7 +18,6 @@ from .network.mesh import Mesh, MessageReceived, RaftNetwork
 from .public_types import ConsensusConfig
 from .snapshots.forked_child import BackgroundWork, ForkedChild
 
-T = TypeVar("T")
 OnDurable = Callable[[JournalBatch, float, int, int], None]
 
 
@@ -78,7 +77,7 @@ class RaftHost(Protocol):
         self, files: SegmentFiles, on_durable: OnDurable, on_error: Callable[[str], None]
     ) -> HostDisk: ...
 
-    async def offload(self, job: Callable[[], T]) -> T:
+    async def offload[T](self, job: Callable[[], T]) -> T:
         """Run a slow call without blocking the event loop."""
 
     def background_runner(self) -> BackgroundRunner: ...
@@ -103,7 +102,7 @@ class RealHost:
         post = asyncio.get_running_loop().call_soon_threadsafe
         return DiskThread(files, post, on_durable, on_error)
 
-    async def offload(self, job: Callable[[], T]) -> T:
+    async def offload[T](self, job: Callable[[], T]) -> T:
         return await asyncio.to_thread(job)
 
     def background_runner(self) -> BackgroundRunner:

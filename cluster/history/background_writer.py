@@ -27,7 +27,7 @@ from functools import partial
 from heapq import merge
 from itertools import chain
 from pathlib import Path
-from typing import Protocol, Self, TypeVar, cast
+from typing import Protocol, Self, cast
 
 from cluster.clock import Clock, SystemClock
 from cluster.history import erased_ids, hourly_and_daily_totals
@@ -1013,13 +1013,11 @@ def _outcomes_below(index: int, run: EndedRun, before_id: int) -> Iterator[tuple
 LOOKUP_CACHE_BYTES = 24 << 20
 SEARCH_CACHE_BYTES = 8 << 20
 
-T = TypeVar("T")
-
 
 class RetryAfterRepair(Protocol):
     """A function that runs a read, and retries it after quarantining any damaged chunk."""
 
-    async def __call__(self, attempt: Callable[[], Awaitable[T]]) -> T: ...
+    async def __call__[T](self, attempt: Callable[[], Awaitable[T]]) -> T: ...
 
 
 class HistoryReaders:
@@ -1041,15 +1039,15 @@ class HistoryReaders:
         )
         self._closed = False
 
-    async def look_up(self, work: Callable[[HistoryDatabase], T]) -> T:
+    async def look_up[T](self, work: Callable[[HistoryDatabase], T]) -> T:
         """Runs a short read, of a chunk or two, in the lookup thread."""
         return await self._run(0, work)
 
-    async def search(self, work: Callable[[HistoryDatabase], T]) -> T:
+    async def search[T](self, work: Callable[[HistoryDatabase], T]) -> T:
         """Runs one slice of a longer read in the search thread."""
         return await self._run(1, work)
 
-    async def _run(self, reader_index: int, work: Callable[[HistoryDatabase], T]) -> T:
+    async def _run[T](self, reader_index: int, work: Callable[[HistoryDatabase], T]) -> T:
         loop, store = asyncio.get_running_loop(), self.stores[reader_index]
 
         def attempt() -> Awaitable[T]:
@@ -1072,6 +1070,6 @@ class HistoryReaders:
             store.close()
 
 
-def _locked(work: Callable[[HistoryDatabase], T], store: HistoryDatabase) -> T:
+def _locked[T](work: Callable[[HistoryDatabase], T], store: HistoryDatabase) -> T:
     with store.lock:
         return work(store)

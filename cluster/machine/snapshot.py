@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -322,7 +322,6 @@ def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
 # replica that diverges is worse than a node that does not start.
 
 SHARED_BYTES_MIN = 1_000
-Frozen = TypeVar("Frozen")
 
 
 class SnapshotLoader:
@@ -454,7 +453,7 @@ class SnapshotLoader:
             for row, job in zip(rows, jobs, strict=True)
         )
 
-    def _shared(self, value: Frozen) -> Frozen:
+    def _shared[Frozen](self, value: Frozen) -> Frozen:
         """Return the first loaded value that equals this one. Many rows can share a definition
         with a large payload, and the snapshot has a copy for each."""
         encoded = encode_with_values(value)

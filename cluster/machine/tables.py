@@ -9,7 +9,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sized
 from itertools import chain
 from operator import call
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from sortedcontainers import SortedDict
@@ -91,7 +91,6 @@ __all__ = [  # re-exported, so that other modules need not know the storage pack
     "single_jobs",
 ]
 
-T = TypeVar("T", bound=AnyTable)
 
 # This order determines the sections of snapshots and the counts in digests. Other tables follow by
 # level and name, so a new table needs no entry here. Renaming its class must not change the order.
@@ -371,7 +370,7 @@ class Tables:
             source.changed = self.declared_limits.changed
         self.counts_lanes = False  # whether `count_lane` has anything to count
 
-    def __getitem__(self, table_class: type[T]) -> T:
+    def __getitem__[T: AnyTable](self, table_class: type[T]) -> T:
         """Return the table of this class."""
         table: T = self._by_class[table_class]
         return table

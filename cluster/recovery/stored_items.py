@@ -4,7 +4,6 @@ from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from copy import copy
 from itertools import chain
-from typing import TypeVar
 from zlib import crc32
 
 from msgspec.structs import asdict, replace
@@ -39,8 +38,6 @@ from cluster.recovery.lost_signals import importable_signals
 from cluster.recovery.tail import Tail
 from cluster.services.nodes.lost_work_import import Source
 from quorate.wire.parsing.encoded_attributes import have_different_senders
-
-T = TypeVar("T")
 
 PART_BYTES = 512 << 10
 REQUESTS_PER_JOB_MAX = 1_000
@@ -220,7 +217,7 @@ def import_commands(tail: Tail, items: Iterable[Item]) -> Iterator[ImportLost]:
         yield _command(tail, part, {key_owner(item.origin.queue) for item in part})
 
 
-def _parts(items: Iterable[T]) -> Iterator[list[T]]:
+def _parts[T](items: Iterable[T]) -> Iterator[list[T]]:
     """Divide the items among commands. A large item gets its own, so that it fails alone."""
     part, size = list[T](), 0
     for item in items:

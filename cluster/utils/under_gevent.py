@@ -9,9 +9,7 @@ import os
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _is_forked_child = False
 
@@ -29,7 +27,7 @@ def _shares_loop_thread() -> bool:
     return monkey is not None and monkey.is_module_patched("threading") and not _is_forked_child
 
 
-def call_blocking(function: Callable[..., T], *args: Any) -> T:
+def call_blocking[T](function: Callable[..., T], *args: Any) -> T:
     """Call `function`, which must take none of gevent's locks, and let the loop run meanwhile."""
     if not _shares_loop_thread():
         return function(*args)

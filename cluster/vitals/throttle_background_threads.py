@@ -6,9 +6,6 @@ A thread that sleeps after each millisecond of work avoids that delay.
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
-
-T = TypeVar("T")
 
 WORK_S, SLEEP_S = 0.001, 0.01
 SLEEPS_MAX = 120  # After this many sleeps, the computation runs at full speed.
@@ -21,7 +18,7 @@ class ThreadThrottle:
         self._load = load
         self._sleeps_left = SLEEPS_MAX
 
-    def throttled(self, items: Iterable[T]) -> Iterator[T]:
+    def throttled[T](self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items, sleeping between them in proportion to the loop's load."""
         until_s = time.monotonic() + WORK_S
         for item in items:

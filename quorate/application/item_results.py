@@ -3,7 +3,7 @@
 import typing
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -17,12 +17,10 @@ from .arguments.payload_binding import ArgumentDecoder, union_members
 lazy from ..clients.client import Client
 lazy from .app import Scheduler
 
-T = TypeVar("T")
-
 PAGE_ITEMS = 500
 
 
-class Results(Generic[T]):
+class Results[T]:
     """The results of a step with `each`, in item order.
 
     Annotate a step's parameter as `Results[int]`, and loop over it with `async for`, or with `for`

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextvars import Context as Variables
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 # The prefixes of the names of variables whose values a library replaces instead of changing them.
 IMMUTABLE = ("numpy.", "format_options", "structlog_", "warnings_context")
@@ -25,7 +25,6 @@ DJANGO_SETTINGS = (
 )
 DJANGO_DEFAULTS = (None, "/")  # `django.setup()` sets this script prefix in most projects.
 
-T = TypeVar("T")
 Activations = list[Callable[[], object]]
 
 # Some settings hold only in the thread that has made them. These calls repeat them in another.
@@ -65,7 +64,7 @@ def _activate_here() -> None:
         activate()
 
 
-def with_thread_settings(function: Callable[[], T]) -> Callable[[], T]:
+def with_thread_settings[T](function: Callable[[], T]) -> Callable[[], T]:
     """Prepares a function that another thread will call with the current job's variables."""
     if _activations.get(None) is None:
         return function

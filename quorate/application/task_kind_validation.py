@@ -2,14 +2,11 @@
 
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from .. import extension_registry
 from ..errors import TaskDefinitionError
 from ..wire import decoders
-
-if TYPE_CHECKING:
-    pass
 
 Kind = Literal["async", "thread", "process", "container", "kubernetes", "ray", "dask"]
 ENGINE_KINDS = ("container", "kubernetes", "ray", "dask")  # An external engine runs these.

@@ -11,7 +11,6 @@ is printed as one line on stderr, without a traceback.
 
 import signal
 import sys
-from typing import TYPE_CHECKING
 lazy from collections.abc import Sequence
 
 __all__ = ["main"]

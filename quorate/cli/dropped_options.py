@@ -6,9 +6,6 @@ A `set` command replaces a whole resource. It therefore reads the resource first
 
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
-
-V = TypeVar("V")
 
 
 def add_replace_flag(parser: ArgumentParser) -> None:
@@ -20,7 +17,7 @@ def add_replace_flag(parser: ArgumentParser) -> None:
     )
 
 
-async def refuse_dropped_options(
+async def refuse_dropped_options[V](
     args: Namespace,
     read: Callable[[], Awaitable[V]],
     dropped: Callable[[V], Mapping[str, object]],

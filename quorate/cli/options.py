@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Container, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ..wire.parsing.booleans import parse_boolean
 from ..wire.parsing.durations import parse_duration
@@ -14,7 +14,6 @@ from ..wire.parsing.env_value_cleanup import strip_quotes
 lazy from ..clients.client import Client
 lazy from ..clients.transport import Consistency
 
-T = TypeVar("T")
 LEVELS: tuple[Consistency, ...] = ("stale", "leader", "linearizable")
 
 
@@ -128,9 +127,9 @@ class LazyParser(argparse.ArgumentParser):
         setattr(namespace, action.dest, [*(getattr(namespace, action.dest) or ()), *unknown])
         return []
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         self._ensure_declared()
-        return super().format_help()
+        return super().format_help(formatter)
 
 
 def env_var_name(flag: str, scope: str = "") -> str:
@@ -288,7 +287,7 @@ def client_from(args: argparse.Namespace) -> Client:
     return client
 
 
-def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+def with_client[T](args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
     """Creates a client from the global options, runs `work(client)` and returns its result."""
     import asyncio
 
@@ -299,7 +298,7 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
     return asyncio.run(main())
 
 
-def with_blocking_client(
+def with_blocking_client[T](
     args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]
 ) -> T:
     """Like `with_client`, but without an event loop, which saves the import of aiohttp. `work`

@@ -6,13 +6,11 @@ import threading
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from .output import ignore_broken_stdout, json_choice, print_remark, wants_json
 lazy from ..clients.client import Client
 lazy from ..wire.repairs import RepairedWork, RepairPreview
-
-T = TypeVar("T")
 
 EXAMPLES_MAX = 30  # rows of a preview that covers several jobs
 SETTLE_SECONDS = 0.05  # The client notices the connections that closed during a question.
@@ -53,7 +51,7 @@ def queue_change(args: Namespace) -> dict[str, Any]:
     return {} if args.to_queue is None else {"queue": args.to_queue}
 
 
-async def repair(
+async def repair[T](
     args: Namespace, send: Callable[[str | None], Awaitable[T]], *, lists_jobs: bool = False
 ) -> T:
     """Calls `send` with a value for `confirm` until the cluster accepts it, and shows the preview.

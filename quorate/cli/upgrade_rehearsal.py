@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..wire.self_cleaning_temp_folders import LockedTempFolder
 from .bisect_and_incident import REPLAY_MODULE, SUPPORTED_FLAGS
@@ -19,11 +19,9 @@ from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
 from .progress import doing
 from .server_code_subprocess import CLEANUP_SECONDS, run_and_capture, run_and_print
+lazy from ..clients.client import Client
 
-if TYPE_CHECKING:
-    from ..clients.client import Client
-
-    Work = Callable[[Client], Coroutine[Any, Any, Any]]
+type Work = Callable[[Client], Coroutine[Any, Any, Any]]
 
 
 # How much log to fetch: the longest of these periods that fits in LOG_BYTES_MAX. Under load, an

@@ -27,7 +27,6 @@ from ..wire.fork_safety import late_import
 
 logger = logging.getLogger("quorate")
 
-T = typing.TypeVar("T")
 
 STARS = b'"**********"'
 _CONSTRAINT_MODULES = ("annotated_types", "pydantic._internal._fields")  # of their base classes
@@ -206,7 +205,7 @@ class ModelError(ValueError):
         self.is_wrong_type = not self.place and first["type"].endswith("_type")
 
 
-def cached(function: Callable[..., T]) -> Callable[..., T]:
+def cached[T](function: Callable[..., T]) -> Callable[..., T]:
     """Caches a function of annotations. Callers must not change its results."""
     from_cache = lru_cache(maxsize=2_000)(function)
 

@@ -6,7 +6,7 @@ Every method asks the cluster. The handles of one batch share requests for their
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -30,17 +30,11 @@ from .response_types import JobView, Why
 from .stranded_waits import awaiting, job_lacks_worker
 from .transport import Consistency
 from .wait_reports_for_deadlocks import detecting_deadlock
+lazy from ..wire.durable import Name
+lazy from ..wire.mailboxes import SentMessage
+lazy from .client import Client
+lazy from .resources.job_progress_stream import JobEvent
 
-if TYPE_CHECKING:
-    from ..wire.durable import Name
-    from ..wire.mailboxes import SentMessage
-    from .client import Client
-    from .resources.job_progress_stream import JobEvent
-else:
-    Client = Any  # Lets the annotations of `Handle` be resolved at run time.
-
-R = TypeVar("R")
-T = TypeVar("T")
 WAIT_SECONDS = 20.0  # The length of one long poll.
 # The first poll is short, to notice early that no worker can take the job.
 FIRST_POLL_SECONDS = 1.0
@@ -54,7 +48,7 @@ class _InBatch(msgspec.Struct, eq=False, gc=False, kw_only=True):
     _batch: BatchReader | None = None
 
 
-class Handle(_InBatch, Generic[R]):
+class Handle[R](_InBatch):
     """A reference to a submitted job. `R` is the return type of its task.
 
     Attributes:
@@ -78,7 +72,7 @@ class Handle(_InBatch, Generic[R]):
     def __repr__(self) -> str:
         return f"<Handle of job {self.id}>"
 
-    def reading(self, convert: Callable[[Any], T]) -> Handle[T]:
+    def reading[T](self, convert: Callable[[Any], T]) -> Handle[T]:
         """Returns a handle for the same job that passes the result through `convert`."""
         return Handle(self.client, self.id, convert, self.is_new, _batch=self._batch)
 
@@ -135,7 +129,7 @@ class Handle(_InBatch, Generic[R]):
         )
 
     @overload
-    async def request(
+    async def request[T](
         self,
         payload: Any = None,
         *,
@@ -175,7 +169,7 @@ class Handle(_InBatch, Generic[R]):
         )
 
     @overload
-    async def state(
+    async def state[T](
         self, name: str, returns: type[T], *, wait: Duration | None = 0
     ) -> T | None: ...
     @overload
@@ -296,7 +290,7 @@ class Handle(_InBatch, Generic[R]):
         return output if self.convert is None else self.convert(output)
 
 
-def set_converter(convert: Callable[[Any], T], handles: list[Handle[Any]]) -> list[Handle[T]]:
+def set_converter[T](convert: Callable[[Any], T], handles: list[Handle[Any]]) -> list[Handle[T]]:
     """Sets the result converter of new handles in place, without the copy that `reading` makes."""
     for handle in handles:
         handle.convert = convert

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -44,8 +44,6 @@ from . import large_value_encryption
 from .connection.sync_async_bridge import call_blocking
 from .payloads import decode_large
 from .upload_file_to_url import is_url, strip_credentials
-
-T = TypeVar("T")
 
 STORED_BYTES_MAX = 1 << 30  # The limit for one output, and for all references of one payload.
 STORED = "$stored"
@@ -318,7 +316,7 @@ class LargeOutputStore:
         if connection is not None:
             close_file_system(connection[0])
 
-    def _with_file_system(self, work: Callable[[Any, str], T]) -> T:
+    def _with_file_system[T](self, work: Callable[[Any, str], T]) -> T:
         """Calls `work(file_system, root)`. If it fails on a cached connection, retries once with a
         new connection, unless it has missed its deadline."""
         try:
@@ -327,7 +325,7 @@ class LargeOutputStore:
             self._verified_connection = None
             raise
 
-    def _with_connection(self, work: Callable[[Any, str], T]) -> T:
+    def _with_connection[T](self, work: Callable[[Any, str], T]) -> T:
         cached, is_broken = self._connection, False
         if cached is not None and cached is self._verified_connection:
             try:
@@ -373,7 +371,7 @@ class LargeOutputStore:
                 raise
 
 
-def _call(work: Callable[[Any, str], T], connection: tuple[Any, str]) -> T:
+def _call[T](work: Callable[[Any, str], T], connection: tuple[Any, str]) -> T:
     with kept_open(connection[0]):
         return work(*connection)
 

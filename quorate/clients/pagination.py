@@ -1,15 +1,13 @@
 """Iterators over the API's cursor-paginated lists."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from .response_types import Page, read
 from .transport import Transport
 
-T = TypeVar("T")
 
-
-async def paginate(page_at: Callable[[str | None], Awaitable[Page[T]]]) -> AsyncIterator[T]:
+async def paginate[T](page_at: Callable[[str | None], Awaitable[Page[T]]]) -> AsyncIterator[T]:
     """Yields the items of all pages. `page_at(cursor)` fetches a page; None means the first."""
     cursor: str | None = None
     while True:
@@ -21,7 +19,7 @@ async def paginate(page_at: Callable[[str | None], Awaitable[Page[T]]]) -> Async
             return
 
 
-def iter_items(
+def iter_items[T](
     transport: Transport, path: str, pages: type[Page[T]], **params: Any
 ) -> AsyncIterator[T]:
     """Yields every item of the paginated list at `path`."""

@@ -5,7 +5,6 @@ has a default, so a newer client can read an older server.
 """
 
 import json
-from typing import TypeVar
 
 import msgspec
 
@@ -48,10 +47,8 @@ __all__ = [
     "read",
 ]
 
-T = TypeVar("T")
 
-
-def read(raw: bytes, kind: type[T], method: str = "GET") -> T:
+def read[T](raw: bytes, kind: type[T], method: str = "GET") -> T:
     """Decodes the JSON `raw` as `kind`. Raises QuorateError if it does not match, or OutcomeUnknown
     if the request had a `method` that writes."""
     try:

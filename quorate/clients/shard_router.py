@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context as Variables
-from typing import Any, TypeVar
+from typing import Any
 
 from ..errors import QuorateError, ValidationError
 from ..wire.public_ids import CELL_SHIFT, cell_number_of
@@ -18,8 +18,6 @@ from .connection.event_loop_local import LoopLocal
 from .job_tenant import job_tenant, outside_tenant
 from .response_types import read
 from .transport import Transport
-
-T = TypeVar("T")
 
 MAP_SECONDS = 60.0  # No forwarded answer reports that a map was stored or removed.
 REREAD_SECONDS = 1.0  # After this time, a client goes on with its copy of the map.
@@ -72,7 +70,7 @@ class ShardRouter:
             )
         return read(response.body, ShardMapView, "GET")
 
-    async def _once(self, subject: object, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _once[T](self, subject: object, ask: Callable[[], Awaitable[T]]) -> T:
         """Lets concurrent calls share one request. They go on in the order in which they came."""
         if sync_async_bridge.is_blocking():
             return await ask()

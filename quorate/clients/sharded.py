@@ -6,7 +6,7 @@ Requests that concern no single job go to `home`, whichever cell the process's w
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 from msgspec.structs import replace
@@ -34,8 +34,6 @@ from .resources.jobs import Jobs
 from .resources.mailbox_messages import ByKey, Messages, Recipient
 from .shard_router import ShardRouter
 from .transport import Transport
-
-T = TypeVar("T")
 
 DIVISIONS_MAX = 4  # A batch is divided again if the shard map has changed.
 DIVISION_PAUSE_SECONDS = 0.2
@@ -266,7 +264,7 @@ def _concerns_whole_request(error: QuorateError) -> bool:
     return bool(error.status) or isinstance(error, Unavailable | OutcomeUnknown)
 
 
-async def _each_at_once(calls: Sequence[Awaitable[T]]) -> list[T]:
+async def _each_at_once[T](calls: Sequence[Awaitable[T]]) -> list[T]:
     """Lets all calls end before it raises the first error."""
     if len(calls) == 1:
         return [await calls[0]]

@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import TypeVar
 
 from ..errors import QuorateError
 from ..wire.jobs import FoundJobs, JobView, Why
@@ -22,8 +21,6 @@ from .connection.url_paths import path_of
 from .current_job import CURRENT
 from .response_types import read
 from .transport import Transport
-
-T = TypeVar("T")
 
 Check = Callable[[Transport, str], Awaitable[bool]]
 
@@ -97,6 +94,6 @@ async def workflow_lacks_worker(transport: Transport, workflow_id: str) -> bool:
     return any([await job_lacks_worker(transport, job_id) for job_id in job_ids if job_id])
 
 
-async def _get(transport: Transport, view: type[T], path: str, **params: object) -> T:
+async def _get[T](transport: Transport, view: type[T], path: str, **params: object) -> T:
     response = await transport.request("GET", path, params=params)
     return read(response.body, view, "GET")

@@ -18,7 +18,8 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, overload
+lazy from uuid import UUID
 
 from msgspec import UNSET
 
@@ -35,22 +36,18 @@ from .durations import Duration
 from .handle import Handle
 from .response_types import JobView, Why
 from .transport import Consistency
+lazy from ..wire.durable import Name
+lazy from ..wire.mailboxes import SentMessage
+lazy from .client import Client
+lazy from .resources.job_output_stream import Stream
+lazy from .resources.job_progress_stream import JobEvent
+lazy from .resources.workflows import Graph, RerunAnswer, Run, WorkflowView
 
 if TYPE_CHECKING:
-    from uuid import UUID
-
-    from ..wire.durable import Name
-    from ..wire.mailboxes import SentMessage
-    from .client import Client
-    from .resources.job_output_stream import Stream
-    from .resources.job_progress_stream import JobEvent
-    from .resources.workflows import Graph, RerunAnswer, Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
 else:
     _Calls = object
 
-T = TypeVar("T")
-R = TypeVar("R")
 NOTICE_STOP_SECONDS = 0.1
 NOTICE_INTERRUPT_SECONDS = 1.0
 
@@ -92,13 +89,13 @@ class LoopThread:
         """Returns whether the loop can run nothing more. No thread runs during finalization."""
         return sys.is_finalizing() or self._ended.done()
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Starts a coroutine on the loop, and returns a future with which to cancel it."""
         if gevent_monkey():
             return gevent_threads.submit(work, self.loop)
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs any coroutine on the loop and waits for it. An interrupt (Ctrl-C) cancels it.
 
         Raises ClientClosed after `stop`, and ClosedMeanwhile when that comes while it waits."""
@@ -118,7 +115,7 @@ class LoopThread:
             future.cancel()
             raise
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs one of the client's coroutines on the loop and waits for it. The subclass
         `BlockingRunner` runs it in the calling thread instead."""
         return self.run(work)
@@ -172,7 +169,7 @@ class _CallOnRelease:
         self._function()
 
 
-def _result_of(future: concurrent.futures.Future[T]) -> T:
+def _result_of[T](future: concurrent.futures.Future[T]) -> T:
     """Waits for the loop's thread."""
     if isinstance(future, CrossThreadFuture) and gevent_monkey():
         future.wait_in_greenlet()
@@ -240,7 +237,7 @@ class BlockingRunner(LoopThread):
         self._client = client
         self._in_children: dict[int, BlockingRunner] = {}
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work` on the loop. A handle that a forked child has inherited gets a new loop."""
         if self._is_stopped or self._pid == os.getpid():
             return super().run(work)
@@ -251,7 +248,7 @@ class BlockingRunner(LoopThread):
         if self.is_alive and not self._ended.done():
             self.run(self._client.transport.close_loop_connections())
 
-    def call(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Runs `work` in the calling thread. It must follow the rule of
         `connection.sync_async_bridge`, as all methods of the client do; `run` takes any
         coroutine. `may_block_loop` is for callers whose users have no async alternative."""
@@ -378,7 +375,7 @@ class _SyncView:
         return iterate
 
 
-def _iterate_blocking(source: AsyncIterator[T], run: Callable[[Any], T]) -> Iterator[T]:
+def _iterate_blocking[T](source: AsyncIterator[T], run: Callable[[Any], T]) -> Iterator[T]:
     sentinel: Any = object()
 
     async def next_item() -> T:
@@ -388,7 +385,7 @@ def _iterate_blocking(source: AsyncIterator[T], run: Callable[[Any], T]) -> Iter
         yield item
 
 
-class SyncHandle(Generic[R]):
+class SyncHandle[R]:
     """`Handle` with blocking methods.
 
     Attributes:
@@ -443,7 +440,7 @@ class SyncHandle(Generic[R]):
         )
 
     @overload
-    def request(
+    def request[T](
         self,
         payload: Any = None,
         *,
@@ -483,7 +480,7 @@ class SyncHandle(Generic[R]):
         )
 
     @overload
-    def state(self, name: str, returns: type[T], *, wait: Duration | None = 0) -> T | None: ...
+    def state[T](self, name: str, returns: type[T], *, wait: Duration | None = 0) -> T | None: ...
     @overload
     def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any: ...
     def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any:
@@ -503,7 +500,7 @@ class SyncHandle(Generic[R]):
         return self._thread.call(self._handle.result(timeout))
 
 
-class SyncStream(Generic[R]):
+class SyncStream[R]:
     """A blocking iterator over the values that a job streams; see `Handle.stream`."""
 
     def __init__(self, stream: Stream[R], thread: LoopThread) -> None:

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from msgspec import UNSET
 
@@ -58,7 +58,6 @@ __all__ = [
     "survives_interruptions",
 ]
 
-R = TypeVar("R")
 _PORTS = range(16_000, 32_000)  # Below the ephemeral ports of outgoing connections.
 _PORTS_PER_PROCESS = 250
 _port_counter = itertools.count(random.SystemRandom().randrange(_PORTS_PER_PROCESS))
@@ -68,7 +67,7 @@ Given = Mapping[Any, Any]  # Keyed by step name or question. `Name` would reject
 Events = Iterable[str | tuple[str, Any]]  # Event names, or pairs of a name and a payload.
 
 
-async def run_task(
+async def run_task[R](
     task: Task[R],
     payload: Any = UNSET,
     context: ContextStub | None = None,
@@ -113,7 +112,7 @@ async def run_task(
     return _read(task, value)
 
 
-async def survives_interruptions(
+async def survives_interruptions[R](
     task: Task[R],
     payload: Any = UNSET,
     context: ContextStub | None = None,
@@ -170,7 +169,7 @@ def _event_pairs(events: Events) -> list[tuple[str, Any]]:
     return [(event, None) if isinstance(event, str) else event for event in events]
 
 
-def _read(task: Task[R], value: Any) -> R:
+def _read[R](task: Task[R], value: Any) -> R:
     decode = payloads.decoder_for(task.signature().returns, f"the result of {task.name}")
     result: R = decode(task._encode_result(value))
     return result

@@ -13,11 +13,10 @@ from concurrent import futures
 from contextlib import closing, contextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ..utils.minimal_thread_pool import Future, ThreadPool
 
-T = TypeVar("T")
 POLL_SECONDS = 0.01  # while another thread or asyncio task of the test does something
 BLOCKED_SECONDS = 1.0  # A loop that does not respond for so long may be waiting for the caller.
 
@@ -75,7 +74,7 @@ class EagerLoop:
                 self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
             return self._runner.get_loop()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work` on the loop, and returns its result."""
         caller = CALLER.get()
         owner = caller.loop if caller is not None and caller.is_waiting else self
@@ -100,7 +99,7 @@ class EagerLoop:
                 return False
         return True
 
-    def _run_here(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run_here[T](self, work: Coroutine[Any, Any, T]) -> T:
         caller, variables = Caller(self), copy_context()
         variables.run(CALLER.set, caller)
         outcome: futures.Future[T] = futures.Future()
@@ -150,7 +149,7 @@ class EagerLoop:
                 self._runner.close()
 
 
-def _run_on_spare_loop(work: Coroutine[Any, Any, T]) -> T:
+def _run_on_spare_loop[T](work: Coroutine[Any, Any, T]) -> T:
     with closing(EagerLoop()) as spare:
         return spare._run_here(work)
 

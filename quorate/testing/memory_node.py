@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from urllib.parse import urlencode
 
 from aiohttp import web, web_app
@@ -66,7 +66,6 @@ from .history_without_file import HistoryWithoutFile
 from .node_without_raft import SingleNode
 from .simulation.node import RightClock
 
-T = TypeVar("T")
 HOST = "127.0.0.1"
 SLOTS = 10_000
 WAITS = (lifecycle.SCHEDULED, lifecycle.RETRYING)
@@ -174,7 +173,7 @@ class MemoryNode(SingleNode):
         self._tasks: tuple[str, ...] = ()
         self.call(self._open())
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work` on the node, from any thread, with or without an event loop."""
         self._time.read()
         return self._thread.submit(self._loop.run, work).result()
@@ -474,7 +473,7 @@ class MemoryLoop(asyncio.BaseEventLoop):
         self._now = self._give_up_at = 0.0
         self._call: asyncio.Task[Any] | None = None
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work`, keeps the loop running until no callback is ready, and returns the
         result."""
         self._give_up_at = self._now + SKIPPED_SECONDS_MAX
@@ -498,7 +497,7 @@ class MemoryLoop(asyncio.BaseEventLoop):
             self._now += timeout
         return []
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: Any, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         """Runs the function at once, because the loop would not wait for a thread."""

@@ -9,7 +9,7 @@ from asyncio.subprocess import DEVNULL
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 STOP_SECONDS = 30.0
 
@@ -25,7 +25,6 @@ class Process(Protocol):
     async def wait(self) -> int: ...
 
 
-P = TypeVar("P", bound=Process)
 # Starts a command with the given environment, and appends its stdout and stderr to the file.
 Launch = Callable[[Sequence[str], Path, Mapping[str, str]], Awaitable[Process]]
 
@@ -41,7 +40,7 @@ async def launch_in_new_session(
         )
 
 
-async def stop_processes(processes: Iterable[P], patience_seconds: float) -> list[P]:
+async def stop_processes[P: Process](processes: Iterable[P], patience_seconds: float) -> list[P]:
     """Sends SIGTERM to all processes, then SIGKILL to those that time out. Returns the killed
     ones."""
     alive = [process for process in processes if process.returncode is None]

@@ -9,13 +9,10 @@ import inspect
 from collections.abc import Callable
 from functools import wraps
 from types import CodeType, FunctionType
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 
-def marked_as_async(function: Callable[P, T]) -> Callable[P, T]:
+def marked_as_async[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Returns a marked copy of a function without defaults. An instruction creates a coroutine,
     and not the flag, so the flag changes no call."""
     code = function.__code__

@@ -5,31 +5,18 @@ that is defined later or imported only for type checkers. Earlier versions kept 
 strings.
 """
 
-import functools
 import inspect
-import sys
 import typing
+from annotationlib import Format
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-# The annotation attribute that functools copies: `__annotate__` from 3.14 on, else
-# `__annotations__`.
-ANNOTATION_ATTRIBUTES = tuple(
-    {"__annotations__", "__annotate__"}.intersection(functools.WRAPPER_ASSIGNMENTS)
-)
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    def header_of(function: Callable[..., Any]) -> inspect.Signature:
-        """Returns the signature, with annotations that cannot be evaluated yet as forward
-        references."""
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-else:
-
-    def header_of(function: Callable[..., Any]) -> inspect.Signature:
-        return inspect.signature(function)
+def header_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Returns the signature, with annotations that cannot be evaluated yet as forward
+    references."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def return_type_of(function: Callable[..., Any]) -> Any:

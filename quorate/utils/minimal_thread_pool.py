@@ -10,9 +10,8 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent import futures
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-T = TypeVar("T")
 Future = asyncio.Future[Any]
 Call = tuple[Future, Callable[[], Any], Future | None]  # the arguments of `ThreadPool._answer`
 
@@ -141,7 +140,7 @@ class ThreadPool:
                 self._idle.pop().release()
 
 
-async def run_in_thread(function: Callable[[], T]) -> T:
+async def run_in_thread[T](function: Callable[[], T]) -> T:
     """Runs a function in a new daemon thread and returns its result. Unlike with
     `asyncio.to_thread`, the program can exit while the function runs."""
     threads = ThreadPool()

@@ -1,11 +1,9 @@
 """The base classes of all request and response types."""
 
 from datetime import datetime
-from typing import Annotated, Any, Generic, TypeVar, dataclass_transform
+from typing import Annotated, Any, dataclass_transform
 
 from msgspec import Meta, Struct, field, json
-
-T = TypeVar("T")
 
 Cursor = Annotated[str, Meta(max_length=256)]
 WAIT_SECONDS_MAX = 300.0  # The longest long poll.
@@ -36,14 +34,14 @@ class Request(Struct, forbid_unknown_fields=True, omit_defaults=True):
     """The base class of requests. Unknown fields are rejected, so that typos are noticed."""
 
 
-class Page(Answer, Generic[T], frozen=True):
+class Page[T](Answer, frozen=True):
     """One page of a list; `next_cursor` is None on the last one."""
 
     items: list[T]
     next_cursor: str | None = None
 
 
-class Items(Answer, Generic[T], frozen=True):
+class Items[T](Answer, frozen=True):
     """A list that is not paginated."""
 
     items: list[T]

@@ -11,20 +11,19 @@ Code that may run beside other threads uses this module instead of `msgspec.json
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
 from .fork_safety import fork_lock
 
-T = TypeVar("T")
 Json = bytes | bytearray | memoryview | str | msgspec.Raw
 
 _preparing: list[Any] = []  # Only the holder of the lock uses this list.
 
 
 @overload
-def decoder(kind: type[T], **options: Any) -> msgspec.json.Decoder[T]: ...
+def decoder[T](kind: type[T], **options: Any) -> msgspec.json.Decoder[T]: ...
 @overload
 def decoder(kind: Any, **options: Any) -> msgspec.json.Decoder[Any]: ...
 def decoder(kind: Any, **options: Any) -> msgspec.json.Decoder[Any]:
@@ -37,13 +36,13 @@ def msgpack_decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
     return _prepare(msgspec.msgpack.Decoder, kind, {})
 
 
-def decode_msgpack(raw: bytes, *, type: type[T]) -> T:
+def decode_msgpack[T](raw: bytes, *, type: type[T]) -> T:
     """Decodes like `msgspec.msgpack.decode`. For frequent calls, keep a `msgpack_decoder`."""
     value: T = msgpack_decoder(type).decode(raw)
     return value
 
 
-def _prepare(make: Callable[..., T], kind: Any, options: dict[str, Any]) -> T:
+def _prepare[T](make: Callable[..., T], kind: Any, options: dict[str, Any]) -> T:
     with fork_lock():
         depth = len(_preparing)
         try:
@@ -65,7 +64,7 @@ def _cached_decoder(kind: Any, strict: bool) -> msgspec.json.Decoder[Any]:
 
 
 @overload
-def decode(raw: Json, *, type: type[T], strict: bool = True) -> T: ...
+def decode[T](raw: Json, *, type: type[T], strict: bool = True) -> T: ...
 @overload
 def decode(raw: Json, *, type: Any, strict: bool = True) -> Any: ...
 def decode(raw: Json, *, type: Any, strict: bool = True) -> Any:
@@ -74,7 +73,7 @@ def decode(raw: Json, *, type: Any, strict: bool = True) -> Any:
 
 
 @overload
-def convert(value: Any, type: type[T], **options: Any) -> T: ...
+def convert[T](value: Any, type: type[T], **options: Any) -> T: ...
 @overload
 def convert(value: Any, type: Any, **options: Any) -> Any: ...
 def convert(value: Any, type: Any, **options: Any) -> Any:

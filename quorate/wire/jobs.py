@@ -5,9 +5,7 @@ from typing import (
     Annotated,
     Any,
     ClassVar,
-    Generic,
     Literal,
-    TypeVar,
     cast,
     get_args,
 )
@@ -417,15 +415,7 @@ class JobView(Answer):
         return self.status in FINISHED
 
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    Output = typing_extensions.TypeVar("Output", default=Any)
-else:
-    Output = TypeVar("Output")  # Defaults need Python 3.13.
-
-
-class EndedJob(Answer, Generic[Output], frozen=True):
+class EndedJob[Output = Any](Answer, frozen=True):
     """The outcome of a job, which its undo or follow-up job receives in the payload field `job`.
 
     With the annotation `EndedJob[Decimal]`, `output` is a `Decimal`. Without a type, it is the

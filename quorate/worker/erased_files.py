@@ -9,7 +9,6 @@ import logging
 import random
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -20,8 +19,6 @@ from ..clients.transport import Transport
 from ..errors import Conflict, QuorateError, Unavailable
 from ..utils.minimal_thread_pool import run_in_thread
 from ..wire import large_value_store as wire
-
-T = TypeVar("T")
 
 logger = logging.getLogger("quorate.worker")
 
@@ -112,7 +109,7 @@ class ErasedFileRemover:
             known.difference_update(map(int, answer.forgotten))
         return known
 
-    async def _post(self, path: str, body: object, response_type: type[T]) -> T:
+    async def _post[T](self, path: str, body: object, response_type: type[T]) -> T:
         raw = msgspec.json.encode(body)
         answer = await self._transport.request("POST", f"/v1/store/{path}", raw, answer_seconds=300)
         return read(answer.body, response_type)

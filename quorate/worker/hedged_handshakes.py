@@ -2,14 +2,12 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from ..clients.hedging import SILENCE_SECONDS
 
-T = TypeVar("T")
 
-
-async def first_answer(
+async def first_answer[T](
     ask: Callable[[], Coroutine[Any, Any, T]],
     tries_max: int,
     discard: Callable[[T], None] = lambda _: None,

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -36,8 +36,6 @@ from ..wire.large_value_store import (
     StoredJobsRequest,
     StoreView,
 )
-
-T = TypeVar("T")
 
 logger = logging.getLogger("quorate.worker")
 
@@ -194,7 +192,7 @@ class StoreSweeper:
                 removed += await run_in_thread(partial(self._outputs.remove, batch))
         return SweepResult(removed, attempted - removed)
 
-    async def _request(self, method: str, path: str, body: object, response_type: type[T]) -> T:
+    async def _request[T](self, method: str, path: str, body: object, response_type: type[T]) -> T:
         if body is not None:
             await self._renew_lock_if_due()
         raw = None if body is None else msgspec.json.encode(body)
@@ -226,7 +224,7 @@ class StoreIndex:
         self._db.executescript(SCHEMA)
         self._lock = threading.Lock()
 
-    async def in_thread(self, query: Callable[[], T]) -> T:
+    async def in_thread[T](self, query: Callable[[], T]) -> T:
         def locked() -> T:
             with self._lock:
                 return query()

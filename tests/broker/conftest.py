@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -21,11 +21,10 @@ from tests.e2e.conftest import FLAGS, SHORT_TTL
 
 from .relay import Relay
 
-T = TypeVar("T")
 PATIENCE = 90
 
 
-def until(condition: Callable[[], T], seconds: float = PATIENCE) -> T:
+def until[T](condition: Callable[[], T], seconds: float = PATIENCE) -> T:
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         assert time.monotonic() < deadline, "the condition did not come true"

@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.pysyncobj_patches import RealTimeAndRandomness, set_clock_and_randomness
@@ -195,10 +195,7 @@ class Cluster:
         return [node for node in self.nodes if node is not leader]
 
 
-T = TypeVar("T")
-
-
-async def until(condition: Callable[[], T | None], seconds: float = 60.0) -> T:
+async def until[T](condition: Callable[[], T | None], seconds: float = 60.0) -> T:
     """Polls `condition` every few milliseconds, and returns its first true result."""
     async with asyncio.timeout(seconds):
         while not (found := condition()):  # noqa: ASYNC110

@@ -8,7 +8,6 @@ All tests of a process share a server. A test that kills or restarts one starts 
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import pytest
 

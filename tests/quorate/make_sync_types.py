@@ -7,6 +7,7 @@ python tests/quorate/make_sync_types.py        # after changing the API of `Clie
 
 import ast
 import copy
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -112,7 +113,7 @@ class Method:
         body.append(ast.Expr(ast.Constant(...)))
         returns = Blocking(variables).visit(copy.deepcopy(node.returns))
         self.node = ast.FunctionDef(
-            node.name, arguments, body, [], returns, lineno=0, type_params=[]
+            node.name, arguments, body, [], returns, lineno=0, type_params=node.type_params
         )
 
     def takes_fields_of(self, source: Source, request: ast.ClassDef) -> None:
@@ -200,8 +201,9 @@ def text() -> str:
         if node.name == "Client":
             del methods["submit_request"], methods["close"]
         for method in methods.values():
+            variables = {each.name for each in method.node.type_params}
             for part in ast.walk(method.node):
-                if isinstance(part, ast.Name) and part.id not in BUILT_IN:
+                if isinstance(part, ast.Name) and part.id not in BUILT_IN | variables:
                     home = HOMES.get(part.id, method.source.home.get(part.id))
                     home = source.place(part.id) if home is None else home
                     needed.setdefault(home, set()).add(part.id)
@@ -265,13 +267,13 @@ def plain_calls() -> str:
 def submit_overloads() -> str:
     """Returns the text of `submit_type_overloads.py`, with overloads for any new job option."""
     source = OVERLOADS.read_text(encoding="utf-8")
-    last = "        @overload\n        def __call__(self: SubmitCall[F, X], a: ArgumentOf"
-    for option, hint in SubmitOptions.__annotations__.items():
+    last = "    @overload\n    def __call__(self: SubmitCall[F, X], a: ArgumentOf"
+    for option, hint in get_annotations(SubmitOptions, format=Format.STRING).items():
         if f", {option}: " not in source:
-            kind = hint.__forward_arg__.replace("Duration", "Time")
+            kind = hint.replace("Duration", "Time")
             for start in ("One[A, X], a: A = ..., /, *", "Two[A, B, X], a: A, b: B, /, *d: Any"):
                 call = f"def __call__(self: {start}, {option}: {kind}, **c: Any) -> X: ..."
-                source = source.replace(last, f"        @overload\n        {call}\n{last}")
+                source = source.replace(last, f"    @overload\n    {call}\n{last}")
     return source
 
 

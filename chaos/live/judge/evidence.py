@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from chaos.live.clients.recurring import SCHEDULES, STEPS_MS
 from chaos.live.clients.request_log import Told
@@ -15,7 +15,6 @@ from quorate.contrib.drill import worker_attempt_log as journal
 
 AT_ONCE = 8  # concurrent requests to the cluster
 OMITTED = ("missed", "skipped", "merged")
-T = TypeVar("T")
 
 
 async def gather(cluster: LocalCluster, told: Told, runs_file: Path, owed_until_ms: int) -> History:
@@ -41,7 +40,7 @@ async def _timeline(cluster: LocalCluster, job_id: str) -> list[Row]:
     return events
 
 
-async def _some_at_once(questions: Iterable[Awaitable[T]]) -> list[T]:
+async def _some_at_once[T](questions: Iterable[Awaitable[T]]) -> list[T]:
     limit = asyncio.Semaphore(AT_ONCE)
 
     async def one(question: Awaitable[T]) -> T:

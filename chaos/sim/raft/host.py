@@ -8,7 +8,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from random import Random
-from typing import TypeVar
 
 from chaos.sim.raft.durable_log import DurableLog
 from chaos.sim.raft.network import End, Fabric
@@ -22,7 +21,6 @@ from cluster.consensus.snapshots.forked_child import BackgroundWork
 from cluster.consensus.snapshots.receive_and_install import VerifiedSnapshot
 lazy from chaos.sim.raft.node import Life
 
-T = TypeVar("T")
 NOBODY = contextvars.Context()  # For callbacks that belong to no node.
 FULL_RETRY_S = 0.1
 
@@ -278,7 +276,7 @@ class SimHost:
         self.disk = SimDisk(pace, files, self.durable_log.synced, on_durable, on_error)
         return self.disk
 
-    async def offload(self, job: Callable[[], T]) -> T:
+    async def offload[T](self, job: Callable[[], T]) -> T:
         machine, pace = self._life.node, self._life.node.pace
         await asyncio.sleep(pace.draw(pace.call_s))
         if self._life.is_over:

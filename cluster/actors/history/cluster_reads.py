@@ -6,7 +6,7 @@ rows are only shown, never stored. If a gap remains that a silent member could f
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -27,7 +27,6 @@ UNSEARCHED: ContextVar[set[str] | None] = ContextVar("history_unsearched", defau
 
 NUMBER_MAX = (1 << 63) - 1
 Number = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
-T = TypeVar("T")
 
 
 class MemberSilentError(HistoryError):
@@ -150,7 +149,7 @@ async def queries_worth_reading(
     return [query for at, query in enumerate(queries) if at not in (unmatched or ())]
 
 
-async def _read_if_whole(node: NodeParts, read: Callable[[], Awaitable[T]]) -> T | None:
+async def _read_if_whole[T](node: NodeParts, read: Callable[[], Awaitable[T]]) -> T | None:
     """Return the result of a local read, or None if this node's history may lack jobs."""
     history = node.history
     await node.raft.between_entries()

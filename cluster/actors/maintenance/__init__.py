@@ -8,8 +8,6 @@ leader, and the log stream for `quorate rehearse`.
 proposing commands. The main diagnostics are `DivergenceCheck`, `LeaderMonitor` and `LogFeed`.
 """
 
-from typing import TYPE_CHECKING
-
 lazy from cluster.actors.maintenance.backup_scheduler import BackupScheduler
 lazy from cluster.backup.node_interface import BackupSource
 lazy from cluster.clock import Clock

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -47,7 +47,6 @@ DISK_FULL_RETRY_S = 5
 QUEUE_WAIT_S = 5.0  # A command that is queued for longer is rejected, so that the client can retry.
 
 _encode = msgspec.msgpack.Encoder().encode
-T = TypeVar("T")
 
 
 class CommitsStalled(Overloaded):
@@ -66,7 +65,7 @@ class ResultCallback(Protocol):
         OutcomeUnknown it may be."""
 
 
-class FutureCallback(Generic[T]):
+class FutureCallback[T]:
     """A `ResultCallback` that delivers the outcome through a future."""
 
     __slots__ = ("future",)

@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeVar, cast
+from typing import cast
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.watched_values import format_duration
@@ -25,8 +25,6 @@ from cluster.vitals.vitals import REFUSE_SHARE, WARN_SHARE
 from quorate.wire.cluster import SpaceView, StorageView
 
 from .state_sizes import JobCharges, StateSizes, measure_charges, measure_state
-
-T = TypeVar("T")
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 2_000, 30_000
 IDLE_FACTOR = 200  # Within those bounds, measuring takes at most this part of the time.
@@ -206,7 +204,7 @@ class StorageAccount(Actor):
         needs_freed_memory = 0 < WARN_SHARE * memory.limit <= memory.demand + memory.reusable
         return memory.is_warned or needs_freed_memory or self.disk_share >= WARN_SHARE
 
-    async def _sample(self, slicer: TimeSlicer, work: Yielding[T]) -> T:
+    async def _sample[T](self, slicer: TimeSlicer, work: Yielding[T]) -> T:
         """Run `work`, but not while the pages that it touches would be copied for a snapshot."""
         while True:
             await self.fork_brake.until_off()

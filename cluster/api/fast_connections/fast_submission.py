@@ -4,7 +4,7 @@ without aiohttp. Whatever has to wait for the history or for a quota is left to 
 import asyncio
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -43,8 +43,7 @@ from cluster.services.jobs.uncontested_keys import uncontested_keys
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
 from quorate.wire.shard_rules import IN_HOME
 
-if TYPE_CHECKING:
-    Submitting = asyncio.Future[Submitted | Rejected]
+type Submitting = asyncio.Future[Submitted | Rejected]
 
 HETEROGENEOUS_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if it groups quickly.
 UNIQUE_JOBS_MAX = 200  # The ordinary route checks more unique keys than this faster.

@@ -9,7 +9,6 @@ Only the leader answers a write, and never a deposed leader that has not noticed
 """
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.leader_check_for_reads import CONFIRM_MS, LeadershipProof
@@ -22,8 +21,6 @@ NO_LINEARIZABLE_READ = (
     "a linearizable read is not possible at the moment: {error}; try again, or read with "
     "consistency=stale"
 )
-
-T = TypeVar("T")
 
 
 async def read_barrier(node: NodeParts, message: str = NO_LINEARIZABLE_READ) -> None:
@@ -39,7 +36,7 @@ async def read_barrier(node: NodeParts, message: str = NO_LINEARIZABLE_READ) -> 
         raise read_problem(error, message.format(error=error)) from None
 
 
-async def run_with_leader_proof(proof: LeadershipProof, handle: Callable[[], Awaitable[T]]) -> T:
+async def run_with_leader_proof[T](proof: LeadershipProof, handle: Callable[[], Awaitable[T]]) -> T:
     """Runs `handle` and withholds its result or error until this node's leadership is confirmed.
 
     Raises NotLeader if another node leads. Nothing was applied then, and the request can be

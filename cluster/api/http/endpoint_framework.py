@@ -23,9 +23,7 @@ from types import NoneType
 from typing import (
     Annotated,
     Any,
-    Generic,
     NamedTuple,
-    TypeVar,
     get_args,
     get_type_hints,
 )
@@ -63,10 +61,6 @@ from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 log = logging.getLogger("quorate.access")
 
-B = TypeVar("B")
-Q = TypeVar("Q")
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
-T = TypeVar("T")
 JSON_HEADERS = {"Content-Type": "application/json"}
 HISTORY_TEXT = (
     "incomplete: finished jobs may be missing from this response, because the node is "
@@ -93,7 +87,7 @@ class Empty(Struct, forbid_unknown_fields=True):
     """An empty request body."""
 
 
-class ApiRequest(Generic[B, Q]):
+class ApiRequest[B, Q]:
     """A decoded request, as passed to a handler. `raw` is the undecoded body.
 
     A request that only the leader may answer has a `proof`. The response is withheld until the
@@ -264,7 +258,7 @@ class Routes:
     def __iter__(self) -> Iterator[Endpoint]:
         return iter(self._endpoints)
 
-    def add(
+    def add[F: Callable[..., Awaitable[Any]]](
         self,
         method: str,
         path: str,
@@ -508,7 +502,7 @@ class EndpointHandler:
             raise ProblemError("payload_too_large", message)
 
 
-async def _audited(
+async def _audited[T](
     call: ApiRequest[Any, Any],
     need: RequiredPermission,
     run: Callable[[ApiRequest[Any, Any]], Awaitable[T]],

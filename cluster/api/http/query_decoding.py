@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -18,13 +18,11 @@ from quorate.wire.parsing.booleans import parse_boolean
 from quorate.wire.parsing.durations import parse_duration
 from quorate.wire.parsing.timestamps import parse_timestamp
 
-T = TypeVar("T")
-
 # An unescaped + arrives as a space. A space between a time and its offset must be such a +.
 _LOST_PLUS = re.compile(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d(?:\[|\Z))")
 
 
-def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
+def decode_query[T](query: MultiMapping[str], kind: type[T]) -> T:
     """Returns the parameters as a struct. Raises ProblemError."""
     parsers = _field_parsers(kind)  # type: ignore[arg-type]  # classes do have a hash
     values: dict[str, object] = dict(query)

@@ -8,7 +8,7 @@ item, so that each invalid job gets its own error and the valid jobs are still a
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
@@ -57,7 +57,6 @@ NOTED_FIELDS = KEYED_FIELDS | {"description", "metadata"}
 
 BatchItems = list[JobRequest | ProblemError]
 DecodedBatch = BatchItems | CompactBatch
-T = TypeVar("T")
 
 
 class _LineKind(Struct):
@@ -99,7 +98,7 @@ def _with_only_fields(kind: type[JobRequest], names: frozenset[str]) -> type[Str
     )
 
 
-def _plain_first(
+def _plain_first[T](
     plain: Callable[[bytes], Any], general: Callable[[bytes], T]
 ) -> Callable[[bytes], T]:
     """Returns a decoder that tries the fast `plain` decoder first and falls back to `general`."""

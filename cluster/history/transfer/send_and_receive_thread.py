@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import compress, pairwise
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -43,7 +43,6 @@ CONCURRENT_SENDS_MAX = 2  # concurrent requests from peers; further ones must re
 
 log = logging.getLogger("quorate.history")
 
-T = TypeVar("T")
 # Whether a row is erased, given its job's id, its queue or schedule, its log index and its time.
 IsErased = Callable[[int, str, int, int], bool]
 CheckedChunks = list[tuple[int, bytes, Chunk]]  # format, blob and decoded chunk
@@ -158,7 +157,7 @@ class HistoryTransfer:
                 await self._run_write(lambda store: _drop_gaps(store, expired)), pending
             )
 
-    async def retry_after_repair(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry_after_repair[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Runs `attempt` and retries it after repairing damage. A damaged chunk or an unreadable
         file is set aside, and its rows become a gap. Raises HistoryError if repair is
         impossible."""
@@ -227,17 +226,17 @@ class HistoryTransfer:
             self._store.close()
             self._store = None
 
-    async def _run_read(self, work: Callable[[HistoryDatabase], T]) -> T:
+    async def _run_read[T](self, work: Callable[[HistoryDatabase], T]) -> T:
         """Runs `work` on the read connection, which only the exchange thread uses."""
         return await self._in_thread(lambda: self._guarded(work, self._reader()))
 
-    async def _run_write(self, work: Callable[[HistoryDatabase], T]) -> T:
+    async def _run_write[T](self, work: Callable[[HistoryDatabase], T]) -> T:
         return await self._in_thread(lambda: self._with_writer(work))
 
-    def _with_writer(self, work: Callable[[HistoryDatabase], T]) -> T:
+    def _with_writer[T](self, work: Callable[[HistoryDatabase], T]) -> T:
         return self._guarded(work, self._writer)
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _reader(self) -> HistoryDatabase:
@@ -246,7 +245,7 @@ class HistoryTransfer:
                 self._store = HistoryDatabase(self._path, CACHE_BYTES)
         return self._store
 
-    def _guarded(self, work: Callable[[HistoryDatabase], T], store: HistoryDatabase) -> T:
+    def _guarded[T](self, work: Callable[[HistoryDatabase], T], store: HistoryDatabase) -> T:
         """Runs `work`, converting SQLite errors to HistoryError."""
         try:
             with store.lock:

@@ -10,7 +10,7 @@ import re
 import secrets
 from collections.abc import Callable, Iterable
 from itertools import chain, product
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -25,8 +25,6 @@ from cluster.machine.jobs.commands import ChangeJob, Remade
 from cluster.machine.jobs.keys.key_table import PageEntry
 from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
 from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
-
-T = TypeVar("T")
 
 # Fields that stay unmasked, because they hold settings that the state machine or a reader needs.
 UNMASKED_FIELDS = {
@@ -198,7 +196,7 @@ class Pseudonymizer:
         """Returns the masked batch. Raises ValueError if it has an unreadable command."""
         return Batch(batch.epoch, batch.now_ms, self.of(batch.commands), batch.setbacks)
 
-    def of(self, value: T, field: str = "") -> T:
+    def of[T](self, value: T, field: str = "") -> T:
         """Returns a masked copy of `value`, which belongs to the field named `field`."""
         return self._mask_value(value, field in UNMASKED_FIELDS)  # type: ignore[no-any-return]
 

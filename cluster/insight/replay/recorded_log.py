@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct, structs
 
@@ -32,7 +32,6 @@ from cluster.state_memory.spilling import Spiller
 
 RecordedEntry = tuple[int, int | None, bytes]
 
-T = TypeVar("T")
 IDENTITY_FILE = "identity.json"
 
 
@@ -174,7 +173,7 @@ def _digest(file: SnapshotFile) -> int:
     return _read(file, snapshot.read_digest)
 
 
-def _read(file: SnapshotFile, reader: Callable[[Iterator[bytes]], T]) -> T:
+def _read[T](file: SnapshotFile, reader: Callable[[Iterator[bytes]], T]) -> T:
     # it moves there once two newer snapshots exist
     archived_path = file.path.parent.parent / ARCHIVE_FOLDER / file.path.name
     try:

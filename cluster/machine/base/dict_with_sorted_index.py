@@ -7,20 +7,17 @@ the next reader merges them in. A page costs only its rows, and a write costs al
 from collections.abc import Collection, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import groupby, islice, takewhile
-from typing import Any, TypeVar
+from typing import Any
 
 from sortedcontainers import SortedList
 
-K = TypeVar("K")
-V = TypeVar("V")
-T = TypeVar("T")
-YieldingSearch = Generator[None, None, T]  # a generator that yields to the event loop
+type YieldingSearch[T] = Generator[None, None, T]  # a generator that yields to the event loop
 
 ITEMS_PER_YIELD = 500
 PENDING_MIN = 1_000  # pending changes that are tolerated, however small the table is
 
 
-class PaginatedDict(dict[K, V]):
+class PaginatedDict[K, V](dict[K, V]):
     """A dict that can also iterate in key order. Modify it only with `table[key] = row`, `del` and
     `pop`. Ordinary iteration is in insertion order."""
 

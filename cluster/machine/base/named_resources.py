@@ -5,7 +5,7 @@
 
 from collections.abc import Iterator
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -23,10 +23,9 @@ if TYPE_CHECKING:
 
 # Longer than the API allows, because the stored name starts with the tenant's name.
 ResourceName = Annotated[str, Meta(min_length=1, max_length=250)]
-Row = TypeVar("Row", bound=Struct)
 
 
-class NamedTable(KeyedTable[str, Row]):
+class NamedTable[Row: Struct](KeyedTable[str, Row]):
     """A table sorted by name. It holds `rows_max` rows, and beyond that limit each tenant still has
     room for `rows_share` rows of its own: see `tenant_row_quotas`."""
 
@@ -70,7 +69,7 @@ class NamedTable(KeyedTable[str, Row]):
         return [self._rows[name] for name in found]
 
 
-class Put(Struct, Generic[Row], array_like=True, frozen=True, gc=False):
+class Put[Row: Struct](Struct, array_like=True, frozen=True, gc=False):
     """Create or replace a row. A nonzero `expected_version` must equal the current version. The
     state machine sets the new row's `version` and `changed_ms`."""
 

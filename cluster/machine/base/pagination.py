@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, groupby, islice, takewhile
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.dict_with_sorted_index import (
     ITEMS_PER_YIELD,
@@ -20,10 +20,8 @@ if TYPE_CHECKING:
     from cluster.machine.limits.table import Limit, is_scoped, without_scope
     from cluster.machine.state import State
 
-T = TypeVar("T")
 
-
-def first_rows_by(
+def first_rows_by[T](
     rows: Sequence[T], key: Callable[[T], Any], limit: int
 ) -> YieldingSearch[list[T]]:
     """Return the first `limit` rows in the order of `key`, for which no index exists. Rows whose

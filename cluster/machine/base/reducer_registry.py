@@ -9,10 +9,8 @@ from typing import (
     TYPE_CHECKING,
     Any,
     ClassVar,
-    Generic,
     Protocol,
     TypeAlias,
-    TypeVar,
     runtime_checkable,
 )
 
@@ -28,15 +26,11 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
-C = TypeVar("C")
-K = TypeVar("K")
-Row = TypeVar("Row", bound=Struct)
-R = TypeVar("R", bound="Result | Yielding[Result]")
 Reducer: TypeAlias = "Callable[[State, Any, Effects], Result | Yielding[Result]]"
 REDUCERS: dict[type, Reducer] = {}
 
 
-def reduces(
+def reduces[C, R: Result | Yielding[Result]](
     command: type[C],
 ) -> Callable[[Callable[[State, C, Effects], R]], Callable[[State, C, Effects], R]]:
     """Return a decorator that registers a command's reducer. A slow reducer should be a
@@ -103,7 +97,7 @@ class RecordTable(Protocol):
 AnyTable: TypeAlias = Table | RecordTable
 
 
-class KeyedTable(ABC, Generic[K, Row]):
+class KeyedTable[K, Row: Struct](ABC):
     """A base class for tables with one row per key, in insertion order. `timestamp_fields` names
     the fields with timestamps of past events, which `set_back` corrects."""
 
@@ -145,7 +139,7 @@ class KeyedTable(ABC, Generic[K, Row]):
                     )
                 )
 
-    def check(self) -> None:
+    def check(self) -> None:  # noqa: B027
         """Check nothing by default, because independent rows have no invariants."""
 
 

@@ -5,16 +5,14 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import groupby, repeat
 from operator import itemgetter
-from typing import Any, Generic, Protocol, SupportsIndex, TypeVar, overload
+from typing import Any, Protocol, SupportsIndex, overload
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 SHORT_LIST_MAX = 16
 NO_RUNS: list[tuple[int, int]] = []
 NO_LAZY_RUNS: dict[int, Any] = {}
 
 
-class LazyRun(Protocol[T_co]):
+class LazyRun[T_co](Protocol):
     """A sequence of similar effects, one per job, that are built only when `each` is called."""
 
     @property
@@ -23,7 +21,7 @@ class LazyRun(Protocol[T_co]):
     def each(self) -> Sequence[T_co]: ...
 
 
-class RunList(list[T], Generic[T]):
+class RunList[T](list[T]):
     """A list in which `runs` marks stretches of similar entries by start index and length.
 
     The runs in `lazy_runs` are lazy. Their first entry fills all their positions until one of

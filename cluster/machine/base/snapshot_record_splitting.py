@@ -7,14 +7,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice, starmap
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Raw
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.cold_values import encode_with_values
-
-Row = TypeVar("Row")
 
 ROWS_PER_RECORD = 1_000
 RECORD_BYTES_TARGET = 512 << 10  # Encoding and compressing a record takes about ten times its size.
@@ -149,14 +147,14 @@ class PositionPages(Sequence[dict[int, None]]):
         return dict.fromkeys(range(start, min(start + ROWS_PER_RECORD, self.end)))
 
 
-def batch_rows(rows: Iterable[Row]) -> Iterator[list[Row]]:
+def batch_rows[Row](rows: Iterable[Row]) -> Iterator[list[Row]]:
     """Yield the rows in lists of at most `ROWS_PER_RECORD`."""
     iterator = iter(rows)
     while chunk := list(islice(iterator, ROWS_PER_RECORD)):
         yield chunk
 
 
-def chunks_by_weight(
+def chunks_by_weight[Row](
     rows: Iterable[Row],
     weight: Callable[[list[Row]], int],
     target: int = RECORD_BYTES_TARGET,
@@ -166,7 +164,7 @@ def chunks_by_weight(
         yield from _halved(chunk, weight, target)
 
 
-def _halved(
+def _halved[Row](
     chunk: list[Row], weight: Callable[[list[Row]], int], target: int
 ) -> Iterator[list[Row]]:
     if len(chunk) == 1 or weight(chunk) <= target:

@@ -2,16 +2,15 @@
 run."""
 
 from collections.abc import Generator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from cluster.machine.command_results import Result
 
-T = TypeVar("T")
-Yielding = Generator[None, None, T]
+type Yielding[T] = Generator[None, None, T]
 
 
-def run_to_end(work: Yielding[T]) -> T:
+def run_to_end[T](work: Yielding[T]) -> T:
     """Run the generator to its end and return its result."""
     while True:
         try:
@@ -21,7 +20,7 @@ def run_to_end(work: Yielding[T]) -> T:
             return answer
 
 
-def run_if_no_yield(work: Yielding[T]) -> T | None:
+def run_if_no_yield[T](work: Yielding[T]) -> T | None:
     """Return the generator's result if it finishes without yielding. Otherwise close it and return
     None."""
     try:

@@ -7,7 +7,7 @@ a node, so nothing that is replicated may depend on them.
 
 from collections.abc import Iterator, Mapping
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from cluster.machine.applications.standing import Standing
 from cluster.machine.shared_value_types import WorkerSpec
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 Workers = int  # A set of workers.
-K = TypeVar("K")
 
 
 def positions_of(workers: Workers) -> Iterator[int]:
@@ -41,7 +40,7 @@ def resources_of(labels: Mapping[str, str]) -> dict[str, int]:
     }
 
 
-def _toggle(sets: dict[str, dict[K, Workers]], name: str, value: K, position: int) -> None:
+def _toggle[K](sets: dict[str, dict[K, Workers]], name: str, value: K, position: int) -> None:
     """Add a worker to a set or remove it, and keep no empty sets."""
     by_value = sets.setdefault(name, {})
     if workers := by_value.pop(value, 0) ^ (1 << position):

@@ -8,7 +8,6 @@ to remember only the last occurrence.
 from bisect import bisect_right
 from collections.abc import Generator, Iterator
 from functools import lru_cache
-from typing import TypeVar
 from zlib import crc32
 
 from msgspec import Struct, structs
@@ -38,8 +37,7 @@ HORIZON_MS = (
 )  # A plan without a run in this period counts as ended, like a plain cron expression.
 SEARCHED_MAX = 1_000_000  # the limit for `search_in_steps`, which yields between steps
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]  # other tasks may run at each yield
+type Steps[T] = Generator[None, None, T]  # other tasks may run at each yield
 
 
 def resume_ms(plan: TimingPlan, tz: Zone, hit: FireCandidate, hash_id: str) -> int:
@@ -307,7 +305,7 @@ def _next_hit(
     return _run_to_end(_search(plan, hash_id, holidays, after_ms, until_ms, STEPS_MAX))
 
 
-def _run_to_end(work: Steps[T]) -> T:
+def _run_to_end[T](work: Steps[T]) -> T:
     while True:
         try:
             next(work)

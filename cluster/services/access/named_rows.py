@@ -1,7 +1,7 @@
 """Finds and lists the named resources of the caller's tenant."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
@@ -18,11 +18,8 @@ from cluster.services.base.pagination import (
 )
 from quorate.wire.base import Page
 
-A = TypeVar("A")
-R = TypeVar("R", bound=Struct)
 
-
-async def page_of_rows(
+async def page_of_rows[A](
     node: NodeParts, query: NamesQuery, table: NamedTable[Any], to_view: Callable[[Any], A]
 ) -> Page[A]:
     """Returns one page of a table that is keyed by name, limited to the caller's tenant."""
@@ -34,7 +31,7 @@ async def page_of_rows(
     return Page(*await page_by_name(node, query, find, lambda row: row.name, to_view))
 
 
-def named_row(name: str, table: NamedTable[R]) -> R:
+def named_row[R: Struct](name: str, table: NamedTable[R]) -> R:
     """Returns the row that the caller knows by this name. Raises ProblemError if there is none."""
     row = table.find(with_tenant(name))
     if row is None:

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec import UNSET, Raw
@@ -43,8 +43,6 @@ from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.schedules import ScheduleRequest
 from quorate.wire.templates import TemplateContent
 from quorate.wire.workflows import WorkflowRequest
-
-T = TypeVar("T")
 
 ID_BYTES = 6
 NOT_OBJECTS = ("string", "integer", "number", "boolean", "array", "null")
@@ -90,7 +88,7 @@ def acting_for(version: Version, declared: Declared | None = None) -> Iterator[N
         yield
 
 
-async def _decoded(
+async def _decoded[T](
     node: NodeParts, kind: str, decoder: BodyDecoder[T], texts: Mapping[str, Raw]
 ) -> dict[str, T]:
     found, slicer = dict[str, T](), TimeSlicer(node.clock)

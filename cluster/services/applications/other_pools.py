@@ -1,7 +1,7 @@
 """Reads what the other pools of a release declare beyond the current version."""
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import UNSET
 
@@ -10,8 +10,6 @@ from cluster.machine.applications.tables import Outline, Version
 from cluster.services.applications.manifest import Declared, read_declared
 from cluster.services.manifests.stored_manifests import stored_manifest
 from quorate.wire.schedules import ScheduleRequest
-
-T = TypeVar("T")
 
 
 class Pool(NamedTuple):
@@ -37,7 +35,7 @@ async def read_pools(node: NodeParts, current: Pool, others: Iterable[Version]) 
     return pools[1:]
 
 
-def _without(declared: Mapping[str, T], taken: Mapping[str, T]) -> dict[str, T]:
+def _without[T](declared: Mapping[str, T], taken: Mapping[str, T]) -> dict[str, T]:
     return {name: each for name, each in declared.items() if name not in taken}
 
 

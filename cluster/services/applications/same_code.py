@@ -6,7 +6,6 @@ undeployed, and a rollback would not be recognised.
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TypeVar
 
 from msgspec import DecodeError, json
 from msgspec.structs import replace
@@ -23,10 +22,8 @@ from quorate.wire.applications import (
     without_exact_contracts,
 )
 
-V = TypeVar("V", bound=VersionRequest)
 
-
-def as_stored(node: NodeParts, name: str, request: V) -> V:
+def as_stored[V: VersionRequest](node: NodeParts, name: str, request: V) -> V:
     """Returns the request with the manifest under which its code is stored. Raises ProblemError."""
     versions = node.raft.state.tables.versions
     if versions.find(version_without_outline(name, request).name) is not None:

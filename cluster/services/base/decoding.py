@@ -11,7 +11,7 @@ import re
 from codecs import BOM_UTF8
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Raw
@@ -27,8 +27,6 @@ from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from quorate.wire.parsing.stored_secret_references import escape_text_refs
 from quorate.wire.parsing.text_encodings import decode_text
-
-T = TypeVar("T")
 
 MSGPACK_TYPES = ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack")
 NDJSON_TYPES = ("application/x-ndjson", "application/ndjson", "application/jsonl")
@@ -116,7 +114,7 @@ def _shortened(text: str) -> str:
     return f"{text[:REPORTED_CHARACTERS]}...{text[-REPORTED_CHARACTERS:]}"
 
 
-def decode_with_integral_floats(
+def decode_with_integral_floats[T](
     decode: Callable[[bytes], T], raw: bytes, error: msgspec.ValidationError
 ) -> T:
     """Retries a decode that failed with `error`, with numbers such as `3.0` rewritten as `3`.
@@ -225,7 +223,7 @@ def as_utf8(raw: bytes) -> bytes:
         raise ProblemError("invalid_json", str(error)) from None
 
 
-class BodyDecoder(Generic[T]):
+class BodyDecoder[T]:
     """Decodes request bodies into one type and checks that type's validation rules. Raises
     ProblemError with the code invalid_json or validation."""
 
@@ -585,7 +583,7 @@ def _number(text: str) -> Any:
         return msgspec.Raw(text)
 
 
-class SentBodyDecoder(BodyDecoder[T]):
+class SentBodyDecoder[T](BodyDecoder[T]):
     """Decodes a body that a client has sent, so that no text in its payloads refers to a secret.
     Stored requests use `BodyDecoder`, because they keep their meaning."""
 

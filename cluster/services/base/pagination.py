@@ -3,7 +3,7 @@
 import base64
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import Meta
 
@@ -16,9 +16,6 @@ from cluster.services.base.errors import (
 )
 from cluster.services.base.parameters import ReadQuery
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
-
-T = TypeVar("T")
-A = TypeVar("A")
 
 UNPAGED_LIMIT = 10_000
 
@@ -34,7 +31,7 @@ class NamesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     cursor: Annotated[str, Meta(max_length=CURSOR_CHARACTERS_MAX)] = ""
 
 
-async def collect_in_slices(node: NodeParts, answers: Iterable[T]) -> list[T]:
+async def collect_in_slices[T](node: NodeParts, answers: Iterable[T]) -> list[T]:
     """Collects an unpaged list, and lets other tasks run between its items."""
     items, slicer = list[T](), TimeSlicer(node.clock)
     for each in answers:
@@ -43,7 +40,7 @@ async def collect_in_slices(node: NodeParts, answers: Iterable[T]) -> list[T]:
     return items
 
 
-async def page_by_name(
+async def page_by_name[T, A](
     node: NodeParts,
     query: NamesQuery,
     find: Callable[[str, int], YieldingSearch[list[T]]],
@@ -61,7 +58,7 @@ async def page_by_name(
     return items, make_cursor(b"n" + name_of(found[len(items) - 1]).encode())
 
 
-async def items_fitting_page(node: NodeParts, answers: Iterable[T]) -> list[T]:
+async def items_fitting_page[T](node: NodeParts, answers: Iterable[T]) -> list[T]:
     """Returns the leading items that fit in one page by encoded size. It serves items that can be
     large without a payload, such as a worker with thousands of tasks. It consumes `answers` lazily
     and lets other tasks run between items."""
@@ -81,7 +78,7 @@ def make_cursor(position: bytes) -> str:
     return base64.urlsafe_b64encode(position).rstrip(b"=").decode()
 
 
-def parse_cursor(cursor: str, kind: bytes, parse: Callable[[bytes], T]) -> T:
+def parse_cursor[T](cursor: str, kind: bytes, parse: Callable[[bytes], T]) -> T:
     """Decodes a cursor of this `kind` and parses it with `parse`. Raises ProblemError if
     invalid."""
     with suppress(ValueError):

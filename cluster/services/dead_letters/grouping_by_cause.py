@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hash
 from functools import lru_cache
 from hashlib import blake2b
 from sys import intern
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -58,7 +58,6 @@ _VARIABLE_PARTS = re.compile(
     re.IGNORECASE,
 )
 
-T = TypeVar("T")
 FailurePredicate = Callable[[Failure], bool]
 
 
@@ -181,7 +180,7 @@ class ScanCache:
         self._cache: OrderedDict[Hashable, DeadLetterScan] = OrderedDict()
         self._lock = asyncio.Lock()
 
-    async def find(
+    async def find[T](
         self,
         node: NodeParts,
         cache_key: Hashable,

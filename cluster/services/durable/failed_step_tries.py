@@ -5,7 +5,6 @@ dispatcher's gates, the leader therefore answers that the function has to suspen
 """
 
 from contextlib import suppress
-from typing import TypeVar
 
 from msgspec import UNSET, DecodeError, Struct
 from msgspec.structs import replace
@@ -23,8 +22,6 @@ from cluster.services.jobs.lookup_and_listing import parse_worker_id
 from quorate.wire import decoders
 from quorate.wire import durable as wire
 from quorate.wire.durable_values import FailedOn, Suspension
-
-T = TypeVar("T")
 
 
 class _Report(Struct):
@@ -93,7 +90,7 @@ def _failed_tries(failed_on: FailedOn) -> FailedTries:
     return FailedTries(tuple(sorted(worker_ids)), failed_on.is_last)
 
 
-def _decode(move: wire.Move, kind: type[T]) -> T | None:
+def _decode[T](move: wire.Move, kind: type[T]) -> T | None:
     """Returns the move's value, or None if it has another form. Nodes accept any JSON value."""
     if move.value is UNSET:
         return None

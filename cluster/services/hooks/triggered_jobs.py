@@ -3,7 +3,7 @@
 import hashlib
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Raw, Struct
@@ -224,7 +224,6 @@ def submitting_principal(kind: str, name: str, tenant: str) -> Principal:
 # `$options`, with options of the rule or hook itself.
 
 OPTIONS = "$options"
-Row = TypeVar("Row", Hook, Rule)
 
 _fields = msgspec.json.Decoder(dict[str, Raw]).decode
 
@@ -257,7 +256,7 @@ def encode_triggered_job(definition: bytes, options: TriggeredJobOptions) -> byt
     return escape_plaintext(definition)
 
 
-def decrypted(node: NodeParts, row: Row) -> Row:
+def decrypted[Row: (Hook, Rule)](node: NodeParts, row: Row) -> Row:
     """Returns the row with its encrypted fields readable. Raises KeyMissing."""
     return decrypted_row(node.data_keys, row, row.tenant)
 

@@ -4,7 +4,6 @@ batches and schedule runs all use this check."""
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -26,7 +25,6 @@ from cluster.settings import Settings
 from quorate.wire.load_shedding import STAGE_MAX
 
 QUEUE_REFUSALS_MAX = 10_000
-Work = TypeVar("Work", bound=JobGroup | StepPlan)
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
 QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.
@@ -68,7 +66,9 @@ def admit_call(node: NodeParts, queue: str) -> None:
         raise problem
 
 
-def ahead_of_backlog(node: NodeParts, works: list[Work], *, is_awaited: bool = False) -> list[Work]:
+def ahead_of_backlog[Work: JobGroup | StepPlan](
+    node: NodeParts, works: list[Work], *, is_awaited: bool = False
+) -> list[Work]:
     """Gives the top priority to the groups or steps that a job submits to a full node. Behind the
     backlog, they would fill the reserve before the first of them had run."""
     if (is_awaited or IS_FROM_JOB.get()) and node.room.is_full():
@@ -76,7 +76,7 @@ def ahead_of_backlog(node: NodeParts, works: list[Work], *, is_awaited: bool = F
     return works
 
 
-def _most_urgent(work: Work) -> Work:
+def _most_urgent[Work: JobGroup | StepPlan](work: Work) -> Work:
     spec = replace(work.spec, priority=PRIORITY_MIN)
     if isinstance(work, MixedGroup):
         return replace(work, spec=spec, priorities=bytes([PRIORITY_MIN]) * len(work.priorities))

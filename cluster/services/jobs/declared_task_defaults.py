@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from functools import lru_cache
 from operator import attrgetter
 from types import NoneType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -53,8 +53,6 @@ from quorate.wire.parsing.job_fields import (
     LaterRequest,
     TaskOptions,
 )
-
-R = TypeVar("R", bound=LaterRequest)
 
 DEFAULT_QUEUE = "default"
 NO_JOB_OPTIONS = ("key_paths", "shard_by", "limits")
@@ -275,7 +273,9 @@ def _explicit_options(kinds: tuple[type, ...]) -> frozenset[str]:
     return frozenset(name for name, kind in pairs if kind not in (NoneType, UnsetType))
 
 
-def with_defaults(node: NodeParts, request: R, only: Collection[str] | None = None) -> R:
+def with_defaults[R: LaterRequest](
+    node: NodeParts, request: R, only: Collection[str] | None = None
+) -> R:
     """Returns the request with its missing options filled in from the declarations, also in its
     follow-up jobs. If `only` is given, only those options are filled in. It also marks a
     request's own `max_retries`. Raises ProblemError and KeyMissing."""
@@ -323,7 +323,7 @@ def key_scope_queues() -> tuple[str, ...]:
     return () if principal.has_tenant else tuple(sorted(principal.queues))
 
 
-def with_defaults_within(node: NodeParts, request: R, queues: Sequence[str]) -> R:
+def with_defaults_within[R: LaterRequest](node: NodeParts, request: R, queues: Sequence[str]) -> R:
     """Applies `with_defaults` to a job that the cluster starts on behalf of a key with these
     queues. No queues means that the key was not limited."""
     if not queues:

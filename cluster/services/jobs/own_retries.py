@@ -5,7 +5,7 @@ The type of the value carries that fact from `with_defaults` to `JobSpec.has_own
 """
 
 from enum import IntEnum
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -13,8 +13,6 @@ from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import StepPlan
 from quorate.wire.parsing.job_fields import RETRIES_MAX
-
-T = TypeVar("T")
 
 _NESTED = ("spec", "undo", "on_success", "on_failure")
 # An enum, because msgspec encodes no other subclass of `int`.
@@ -27,7 +25,7 @@ def are_own_retries(given: object, declared: int | None) -> bool:
     return isinstance(given, int) and given not in (0, declared)
 
 
-def without_own_retries(value: T) -> T:
+def without_own_retries[T](value: T) -> T:
     """Returns options, steps or follow-up jobs without `has_own_retries`. A response spells out
     every `max_retries`, so that field must not make a definition count as changed."""
     changed: Any = value

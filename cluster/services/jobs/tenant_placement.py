@@ -4,7 +4,7 @@ A job goes to the tenant's queue of the name that the request gives.
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import asdict, replace
 
@@ -34,11 +34,10 @@ from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import queue_scoped_key, stored_key
 from quorate.wire.parsing.job_fields import LaterRequest
 
-R = TypeVar("R", bound=LaterRequest)
 Batch = list[JobRequest | ProblemError] | CompactBatch
 
 
-def placed(node: NodeParts, request: R, *, is_mailbox: bool = False) -> R:
+def placed[R: LaterRequest](node: NodeParts, request: R, *, is_mailbox: bool = False) -> R:
     """Returns the request with its declared options and its final queues. Raises ProblemError."""
     request = with_defaults(node, request)
     if (job := SENDING_JOB.get()) is None:

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from difflib import get_close_matches
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import UNSET, json
 from msgspec.structs import replace
@@ -77,8 +77,6 @@ WARNINGS_MAX = 20
 LISTED_MAX = 10  # step ids or dates in one message
 UNCHANGED = "Nothing was changed."
 KEEPS_GRAPH = (None, "original")
-
-R = TypeVar("R", bound=wire.RerunRequest)
 
 
 async def rerun_workflow(
@@ -297,7 +295,7 @@ def _warn_or_raise(request: wire.RerunRequest, problem: str, advice: str) -> str
     return problem
 
 
-async def _with_graph_chosen(
+async def _with_graph_chosen[R: wire.RerunRequest](
     node: NodeParts, workflows: Sequence[Workflow], request: R, warnings: list[str]
 ) -> R:
     """Decides for a request that names no graph. If the deployed graph differs, the runs of a named

@@ -5,7 +5,7 @@ import hashlib
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Raw
@@ -32,8 +32,6 @@ from quorate.wire.template_parameters import (
 )
 from quorate.wire.templates import TemplateContent, kind_of
 
-T = TypeVar("T")
-
 INLINE_BYTES_MAX = 16 << 10  # Larger templates are processed in a thread.
 DIGEST_BYTES = 6
 DECODERS = {kind: BodyDecoder(request, optional=False) for kind, request in REQUESTS.items()}
@@ -56,7 +54,7 @@ PAYLOAD_FIELDS = ("payload", "each")
 NESTED_JOB_FIELDS = ("steps", "workflow", "undo", "on_success", "on_failure")
 
 
-async def run_off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
+async def run_off_loop[T](size: int, work: Callable[..., T], *arguments: Any) -> T:
     """Runs `work`, which visits every value of `size` bytes of JSON, without stalling the node."""
     return (
         work(*arguments) if size <= INLINE_BYTES_MAX else await asyncio.to_thread(work, *arguments)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from heapq import heapify, heappop, heappush
 from itertools import accumulate
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -442,7 +442,6 @@ def _with_thresholds(plans: list[StepPlan]) -> list[StepPlan]:
 # nesting.
 
 _STEP_REFERENCE = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*[,}])')
-Job = TypeVar("Job", StepRequest, UndoRequest)
 FillDefaults = Callable[[Any], Any]  # Adds the task's declared options to a step or an undo.
 
 
@@ -514,7 +513,7 @@ def _flatten(
         yield from _nested_steps(step, original.id, step_pointer, full_ids, fill)
 
 
-def _with_inherited(
+def _with_inherited[Job: (StepRequest, UndoRequest)](
     job: Job, owner: WorkflowRequest | StepRequest, fill: FillDefaults | None
 ) -> Job:
     """Adds the workflow's priority and keys to a step or an undo. The job's own values win over the

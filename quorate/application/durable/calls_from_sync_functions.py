@@ -14,7 +14,7 @@ from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from ...clients.current_job import CURRENT
 from ...errors import NonRetryable
@@ -24,7 +24,6 @@ lazy from ...clients.sync import LoopThread
 lazy from ..context import Context
 lazy from .interruptible_thread_call import ThreadCall
 
-T = TypeVar("T")
 Order = Callable[[], None]
 
 STOP_SECONDS = 2.0  # for a step of a cancelled job to end by itself
@@ -49,7 +48,7 @@ def called_directly() -> Iterator[None]:
         _CALLED_DIRECTLY.reset(token)
 
 
-def blocks_in_threads(kind: type[T]) -> type[T]:
+def blocks_in_threads[T](kind: type[T]) -> type[T]:
     """Decorates a class so that its public coroutine methods block where no event loop runs. An
     instance must be a context, or hold one as `_calls`."""
     for name, method in list(vars(kind).items()):
@@ -308,7 +307,7 @@ def finish_from_thread(context: Context, error: BaseException | None) -> None:
             raise ThreadStopped if isinstance(outcome, asyncio.CancelledError) else outcome
 
 
-async def run_to_end(context: Context, work: Awaitable[T]) -> T:
+async def run_to_end[T](context: Context, work: Awaitable[T]) -> T:
     """Awaits a function, and then `Function.finish`, where no worker does that."""
     try:
         return await work

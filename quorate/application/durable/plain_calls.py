@@ -8,8 +8,9 @@ from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from functools import partial
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 from weakref import WeakKeyDictionary
+lazy from uuid import UUID
 from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable
 from ...clients.values.codec import Unusable
@@ -21,25 +22,21 @@ from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads
 from .step_calls import run_async_step, run_plain_step
 from .step_names import Name
 from .task_scope import SHIELDED
-if TYPE_CHECKING:
-    from uuid import UUID
-    from ..context import Context
-    from ..tasks import Task
-    from .function_attempt import Event, Function
-    from .mailbox import Message
-    from .questions import Answer
-    from .step_retries import Options
-P = ParamSpec('P')
-R = TypeVar('R')
+lazy from ..context import Context
+lazy from ..tasks import Task
+lazy from .function_attempt import Event, Function
+lazy from .mailbox import Message
+lazy from .questions import Answer
+lazy from .step_retries import Options
 
 class PlainDurableMethods:
 
     @overload
-    def run(self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def run[**P, R](self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         ...
 
     @overload
-    def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def run[**P, R](self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         ...
 
     def with_options(self, *, max_retries: int | None=None, timeout: Duration | None=None, undo: Callable[[Any], Any] | None=None, undo_retries: int | None=None) -> PlainStepCaller:
@@ -97,7 +94,7 @@ Returns:
         ...
 
     @overload
-    def call(self, name: Name, task: Task[R], /, *args: Any, **kwargs: Any) -> R:
+    def call[R](self, name: Name, task: Task[R], /, *args: Any, **kwargs: Any) -> R:
         ...
 
     @overload
@@ -127,7 +124,7 @@ step names it or drops its result. Raises LookupError outside a step."""
         ...
 
     @overload
-    def ask(self, question: str, returns: type[R], *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[R] | None:
+    def ask[R](self, question: str, returns: type[R], *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[R] | None:
         ...
 
     @overload
@@ -140,7 +137,7 @@ timeout. The arguments are those of `ask`."""
         ...
 
     @overload
-    def receive(self, name: Name, kind: type[R], *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[R] | None:
+    def receive[R](self, name: Name, kind: type[R], *, timeout: Duration, topic: str | Sequence[str]='default') -> Message[R] | None:
         ...
 
     @overload
@@ -182,9 +179,9 @@ this job's stream, as in `with ctx.streaming():`. The name of the call is their 
 class PlainStepCaller:
 
     @overload
-    def run(self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def run[**P, R](self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
         ...
 
     @overload
-    def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def run[**P, R](self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         ...

@@ -19,7 +19,7 @@ from asyncio.subprocess import STDOUT, Process
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from ...clients.client import Client
 from ...clients.texts.dev_debugger import terminal_variable
@@ -30,8 +30,6 @@ from ...utils.child_processes import stop_processes
 from ...utils.source_change_detection import SourceWatcher
 from ..options import UsageError, env_var_name, parse_json_arg
 from ..output import format_count
-
-T = TypeVar("T")
 
 READY_SECONDS = 30.0
 STOP_SECONDS = 15.0
@@ -229,7 +227,7 @@ class DevCluster:
         ]
         return "".join(f"{line}\n" for line in lines)
 
-    async def _unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
+    async def _unless_stopped[T](self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the cluster is stopped
         first."""
         work_task = asyncio.ensure_future(work)

@@ -14,7 +14,7 @@ import random
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
-from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Concatenate, NamedTuple
 from urllib.parse import urlsplit
 
 from ...wire.cluster_identity import ClusterIdentity
@@ -74,11 +74,7 @@ def _are_rivals(one: ClusterIdentity, other: ClusterIdentity) -> bool:
     return one.id != other.id and not are_two_cells
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
-
-def _synchronized(
+def _synchronized[**P, R](
     method: Callable[Concatenate[NodeAddresses, P], R],
 ) -> Callable[Concatenate[NodeAddresses, P], R]:
     """Decorates a method to hold the lock, because threads may share a client."""

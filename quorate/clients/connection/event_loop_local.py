@@ -5,14 +5,11 @@ Connections, tasks and futures belong to a loop, so each loop gets its own.
 
 import asyncio
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from ...wire.fork_safety import ProcessLock
 
-T = TypeVar("T")
 
-
-class LoopLocal(Generic[T]):
+class LoopLocal[T]:
     """Holds one value per event loop. `make()` creates the value on first use. After a loop has
     closed, `retire` is called with its value, on another loop."""
 

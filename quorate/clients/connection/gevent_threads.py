@@ -7,9 +7,8 @@ import sys
 import threading
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 PARK_SECONDS = 5.0  # An exit waits this long at most for a loop that is blocked.
 
 
@@ -19,7 +18,7 @@ def gevent_monkey() -> Any:
     return monkey if monkey is not None and monkey.is_module_patched("threading") else None
 
 
-class CrossThreadFuture(concurrent.futures.Future[T]):
+class CrossThreadFuture[T](concurrent.futures.Future[T]):
     """A future without gevent's locks, which can lose a wakeup if two threads contend for one."""
 
     def __init__(self) -> None:
@@ -47,7 +46,9 @@ class CrossThreadFuture(concurrent.futures.Future[T]):
                 watcher.close()
 
 
-def submit(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> CrossThreadFuture[T]:
+def submit[T](
+    work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop
+) -> CrossThreadFuture[T]:
     """Does what `asyncio.run_coroutine_threadsafe` does, with a `CrossThreadFuture`."""
     future = CrossThreadFuture[T]()
 

@@ -6,11 +6,9 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from .gevent_threads import gevent_monkey
-
-T = TypeVar("T")
 
 
 class LoopExecutor(ThreadPoolExecutor):
@@ -19,7 +17,7 @@ class LoopExecutor(ThreadPoolExecutor):
     Python shuts all pools down when the main thread ends, although other threads and exit handlers
     still run. Under gevent, a pool would keep greenlets that Python 3.14 cannot join at exit."""
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         if not gevent_monkey():
             with suppress(RuntimeError):  # The pool has been shut down.
                 return super().submit(function, *args, **kwargs)

@@ -1,14 +1,11 @@
 """Handles a conflict that a retried request has with its own earlier, successful attempt."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from ...errors import Conflict
 
-T = TypeVar("T")
 
-
-async def ignore_own_conflict(
+async def ignore_own_conflict[T](
     change: Awaitable[T], read_state: Callable[[], Awaitable[T]], is_done: Callable[[T], bool]
 ) -> T:
     """Returns the result of `change`. If a retry of it gets a Conflict, fetches the current state

@@ -2,9 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class SilenceListener(Protocol):
@@ -18,7 +16,7 @@ class AbandonedError(Exception):
     """The listener has ended the wait for a response."""
 
 
-async def report_silence(response: Awaitable[T], listener: SilenceListener) -> T:
+async def report_silence[T](response: Awaitable[T], listener: SilenceListener) -> T:
     """Awaits a response that has no timer of its own for the listener. Raises AbandonedError."""
     loop = asyncio.get_running_loop()
     interrupt = asyncio.timeout(None)

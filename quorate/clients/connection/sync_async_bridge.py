@@ -14,12 +14,9 @@ import time
 import types
 from collections.abc import Callable, Generator
 from contextvars import ContextVar
-from typing import TypeVar
 
 from ...wire.fork_safety import late_import
 lazy from ..sync import BlockingRunner
-
-T = TypeVar("T")
 
 # The runner of the blocking call in progress, or None on an event loop. A context variable is
 # private to a thread, and also to a greenlet.
@@ -47,7 +44,7 @@ async def sleep(seconds: float) -> None:
         runner.sleep(seconds)
 
 
-async def call_blocking(function: Callable[[], T]) -> T:
+async def call_blocking[T](function: Callable[[], T]) -> T:
     """Calls a function that blocks. On an event loop, the function gets a thread of its own."""
     if is_blocking():
         return function()

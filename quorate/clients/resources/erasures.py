@@ -1,17 +1,14 @@
 """The method `erase` of `client.jobs` and `client.workflows`."""
 
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
 
 from ...errors import OutcomeUnknown
 from ...wire.erasures import ERASE_SECONDS, EraseAnswer
 from ..batch_reader import BatchReader
 from .base import Resource
 
-V = TypeVar("V")
 
-
-class Erasable(Resource[V]):
+class Erasable[V](Resource[V]):
     """A resource whose ended items can be erased."""
 
     async def erase(

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -15,8 +15,6 @@ from .job_progress_stream import EventCursor, stream_events
 lazy from ...wire.durable import Name
 lazy from ..handle import Handle
 lazy from ..transport import Transport
-
-R = TypeVar("R")
 
 
 class Restart(msgspec.Struct, frozen=True):
@@ -41,7 +39,7 @@ _read_chunk = decoders.decoder(_Chunk).decode
 _read_gap = decoders.decoder(Gap).decode
 
 
-class Stream(Generic[R]):
+class Stream[R]:
     """The values that one job streams; see `Handle.stream`. If a loop over the stream is
     interrupted, for example by Unavailable, the next loop resumes at the same position."""
 

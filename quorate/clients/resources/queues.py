@@ -1,7 +1,7 @@
 """`client.queues` and `client.task_names`: inspect, pause and limit queues and tasks."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Literal, TypeVar
+from typing import Literal
 
 from msgspec import UNSET, UnsetType
 
@@ -14,8 +14,6 @@ from ..transport import Transport
 from .base import MANY_SECONDS, Listable, Pageable, Readable
 
 __all__ = ["QueueView", "Queues", "TaskNameView", "TaskNames"]
-
-T = TypeVar("T")
 
 
 class Queues(Pageable[QueueView], Readable[QueueView]):
@@ -174,7 +172,7 @@ class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
         return await self._request(TaskNameView, "POST", self._item_path(name, verb), body)
 
 
-def _none_to_unset(value: T | None) -> T | UnsetType:
+def _none_to_unset[T](value: T | None) -> T | UnsetType:
     return UNSET if value is None else value
 
 

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Iterable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import UnsetType
 
@@ -15,9 +15,6 @@ logger = logging.getLogger("quorate.repairs")
 class HasPreview(Protocol):
     @property
     def preview(self) -> RepairPreview | UnsetType | None: ...
-
-
-A = TypeVar("A", bound=HasPreview)
 
 
 class RetryResults(list[ItemResult]):
@@ -36,7 +33,7 @@ def preview_fields(dry_run: bool, confirm: str | None) -> dict[str, Any]:
     return fields
 
 
-def warned(answer: A, dry_run: bool) -> A:
+def warned[A: HasPreview](answer: A, dry_run: bool) -> A:
     """Logs the warnings of a repair that was carried out, and returns its answer."""
     if isinstance(answer.preview, RepairPreview) and not dry_run:
         log_warnings(answer.preview.warnings)

@@ -5,7 +5,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -18,8 +18,6 @@ from quorate.extend import BlockingRunner
 from quorate.wire import broker as wire
 from quorate.wire import decoders
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
-
-T = TypeVar("T")
 
 SCHEMES = {"quorate": "http", "quorates": "https"}
 DEFAULT_PORT = 8000
@@ -145,7 +143,7 @@ class Cluster:
             if cluster.address.retry_seconds is None:
                 cluster.client.transport.retry_seconds = WORKER_RETRY_SECONDS
 
-    def part(self, kind: type[T]) -> T:
+    def part[T](self, kind: type[T]) -> T:
         """Returns this cluster's instance of a class whose constructor takes the cluster."""
         if kind not in self._parts:
             self._parts.setdefault(kind, kind(self))  # type: ignore[call-arg]

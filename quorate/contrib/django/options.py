@@ -2,9 +2,10 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from msgspec import Struct
 
@@ -15,15 +16,16 @@ from ...extend import check_task
 from ...wire.applications import APPLICATION_NAME, APPLICATION_NAME_RULE
 lazy from ...extend import TaskOptions
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 BACKEND_VARIABLE = "QUORATE_DJANGO_BACKEND"  # Selects the backend of a worker.
 OF_FUNCTION = "quorate_options"  # the attribute that `job_options` sets
 # Job options that are set through Django's own arguments, with Django's names for them.
 SET_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
 # The options that both a task and a submission have. A Django task cannot be cached.
 JOB_OPTIONS = frozenset(SubmitOptions.__annotations__)
-JOB_OPTIONS &= {*inspect.signature(Scheduler.task).parameters} - {*SET_BY_DJANGO, "cache"}
+JOB_OPTIONS &= {*inspect.signature(Scheduler.task, annotation_format=Format.STRING).parameters} - {
+    *SET_BY_DJANGO,
+    "cache",
+}
 LIMIT_OPTIONS = ("concurrency", "adaptive", "rate", "burst", "breaker", "probe_seconds")
 # These are not sent with a submission.
 FOR_WORKERS = frozenset(
@@ -100,7 +102,7 @@ def constant_keys(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in (("keys", keys), ("costs", costs)) if value}
 
 
-def job_options(**options: Unpack[TaskOptions]) -> Callable[[F], F]:
+def job_options[F: Callable[..., Any]](**options: Unpack[TaskOptions]) -> Callable[[F], F]:
     """Sets Quorate's job options for one Django task. Put it below `@task`. Other backends ignore
     it.
 

@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import sentry_sdk
 from sentry_sdk.crons import capture_checkin
@@ -26,7 +26,6 @@ lazy from ...application.tasks import Task
 lazy from ...clients.job_request_builder import JobRequest
 lazy from ...wire.jobs import JobView, TimelineEvent
 
-F = TypeVar("F", bound=Callable[..., Any])
 ORIGIN = "auto.queue.quorate"
 RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])
 # Trace flags for each sampling decision of Sentry. The last leaves the decision to the worker.
@@ -55,7 +54,9 @@ class QuorateIntegration(Integration):
         watch(_Sentry())
 
 
-def monitor(monitor_slug: str, monitor_config: Any = None) -> Callable[[F], F]:
+def monitor[F: Callable[..., Any]](
+    monitor_slug: str, monitor_config: Any = None
+) -> Callable[[F], F]:
     """Reports a task's runs to a cron monitor of Sentry. Put it below `@app.task()`.
 
     It takes the arguments of `sentry_sdk.monitor`. Unlike that decorator, it keeps one check-in

@@ -1,14 +1,12 @@
 """The placeholder handles of jobs that wait for a transaction's commit."""
 
 from collections.abc import Callable
-from typing import Any, ClassVar, NoReturn, TypeVar, cast
+from typing import Any, ClassVar, NoReturn, cast
 
 from ...clients.handle import Handle
 from ...clients.sync import LoopThread, SyncHandle
 from ...errors import QuorateError
 lazy from ...clients.client import Client
-
-R = TypeVar("R")
 
 
 class NotSubmitted(QuorateError):
@@ -17,7 +15,7 @@ class NotSubmitted(QuorateError):
     code = "not_submitted"
 
 
-class Written(Handle[R]):
+class Written[R](Handle[R]):
     """The handle of a job in the outbox. The job has no id yet and its transaction may roll back,
     so every query or action on the handle raises NotSubmitted."""
 
@@ -43,7 +41,7 @@ class Written(Handle[R]):
         self._refuse()
 
 
-class Uncommitted(Written[R]):
+class Uncommitted[R](Written[R]):
     """The handle of a job that `after_commit` holds in memory."""
 
     _place: ClassVar[str] = "waiting for a commit"

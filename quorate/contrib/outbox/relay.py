@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -35,8 +35,6 @@ from .row_contracts import with_contract_field
 from .row_tenants import headers_of, tenant_of, without_tenant_field
 lazy from ...application.app import Scheduler
 lazy from .cell_batches import CellBatches
-
-T = TypeVar("T")
 
 PAUSE_MIN_SECONDS, PAUSE_MAX_SECONDS = 0.002, 0.1
 QUIET_SHARE = 0.1  # The polling pause is this share of the idle time.
@@ -384,7 +382,7 @@ class RelayOutageLog:
         self._pause_seconds = 0.0
 
 
-async def _run_in_pool(threads: ThreadPool, function: Callable[..., T], *values: Any) -> T:
+async def _run_in_pool[T](threads: ThreadPool, function: Callable[..., T], *values: Any) -> T:
     return cast(T, await threads.run(partial(function, *values)))
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from uuid import uuid4
 
 from .column_types import Column
@@ -43,7 +43,6 @@ THIS_LOAD = f"target = {PARAMETER_MARK} AND name = {PARAMETER_MARK}"
 TRIES, PAUSE_SECONDS = 8, 0.02
 
 logger = logging.getLogger("quorate.tables")
-T = TypeVar("T")
 RowLocator = Callable[[int | None], str | None]  # from the origin of a rejected row to its locator
 
 
@@ -204,7 +203,7 @@ class TargetWriter:
                 "and `key`, or load into another table."
             )
 
-    def _retrying(self, work: Callable[[], T], *, is_first: bool = False) -> T:
+    def _retrying[T](self, work: Callable[[], T], *, is_first: bool = False) -> T:
         """Call `work`, and retry it after a transaction conflict.
 
         With `is_first`, row errors are retried too, because another load may be creating the same

@@ -7,13 +7,13 @@ from contextvars import Context
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Generic
+from typing import Any
 
 from cluster.settings import Settings
 lazy from cluster.machine.effects import Effects
 
 from .deterministic_threads import SteppedThreadPool, ThreadScheduler
-from .node import LazyStorage, MemoryHistory, S, SimulatedNode
+from .node import LazyStorage, MemoryHistory, SimulatedNode, Storage
 from .node_clock import WorldClock
 from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, SimulatedProcess
@@ -54,7 +54,7 @@ class Quorum:
         )
 
 
-class Cluster(Generic[S]):
+class Cluster[S: Storage]:
     """A cluster of real nodes that share one simulated loop, clock and network. `S` is the type of
     their storage.
 

@@ -10,14 +10,13 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
 from ...utils.minimal_thread_pool import Future, ThreadPool
 from .process_task_tracking import PROCESS, SimulatedProcess
 lazy from .patch_running_loop import SimulatedLoop
 
-T = TypeVar("T")
 POLL_S = 1.0  # The real time between two checks of a thread that has not yielded.
 
 
@@ -208,7 +207,7 @@ class SimulatedLoopThread:
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         if asyncio._get_running_loop() is not None:
             work.close()
             raise RuntimeError(

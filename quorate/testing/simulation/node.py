@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.clock import Clock, GuardedClock
@@ -26,8 +26,6 @@ from .replicated_log import SimRaftGroup
 from .skip_replication_without_faults import LazyConsensus, LazyState
 from .waits_for_code import WaitsForCode
 lazy from .cluster import Cluster
-
-S = TypeVar("S", bound="Storage")
 
 ALL_TIME_MS = 1 << 60
 
@@ -188,7 +186,7 @@ class LazyStorage(RaftGroupStorage):
         super().crash()
 
 
-class SimulatedNode(Node, Generic[S]):
+class SimulatedNode[S: Storage](Node):
     """A member of a simulated cluster. Each `boot` builds all its parts anew, in a new process."""
 
     process: SimulatedProcess

@@ -277,7 +277,7 @@ def enter_virtual_time(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
         [],
         False,
     )
-    loop.set_task_factory(create_process_task)  # type: ignore[arg-type]
+    loop.set_task_factory(create_process_task)
     return simulated_loop
 
 

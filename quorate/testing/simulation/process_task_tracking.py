@@ -6,12 +6,9 @@ import contextvars
 import gc
 import inspect
 import logging
-import sys
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 CLOSES_MAX = 20  # A coroutine that catches every exception in a loop never ends.
 
@@ -28,7 +25,7 @@ class SimulatedProcess:
         self.context.run(PROCESS.set, self)
         self.context.run(SEES_SKIPPED_TIME.set, False)
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.get_running_loop().create_task(work, context=self.context)
 
     def kill(self) -> None:
@@ -45,11 +42,9 @@ class SimulatedProcess:
         while self.on_kill:
             self.on_kill.popitem()[0]()
         loop: Any = asyncio.get_running_loop()
-        # From 3.12 on, aiohttp creates tasks without the task factory.
-        if sys.version_info >= (3, 12):
-            for task in asyncio.all_tasks(loop):
-                if (variables := task.get_context()).get(PROCESS) is self:
-                    self.drop(task, variables)
+        for task in asyncio.all_tasks(loop):  # aiohttp creates tasks without the task factory.
+            if (variables := task.get_context()).get(PROCESS) is self:
+                self.drop(task, variables)
         for handle in loop.handles():
             if handle._context.get(PROCESS) is self:
                 handle.cancel()
@@ -129,7 +124,7 @@ def inherit_process(
     return variables
 
 
-def call_in_process(process: SimulatedProcess | None, call: Callable[[], T]) -> T:
+def call_in_process[T](process: SimulatedProcess | None, call: Callable[[], T]) -> T:
     """Runs `call` as part of `process`, so that killing the process ends the call even in a shared
     thread."""
     token = PROCESS.set(process)

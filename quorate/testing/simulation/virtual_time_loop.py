@@ -9,11 +9,9 @@ import contextlib
 import gc
 import selectors
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 TURNS_WITHOUT_TIME_MAX = 100_000
-
-T = TypeVar("T")
 
 
 class StuckError(RuntimeError):
@@ -57,7 +55,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.jumping.now_s
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: Any, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         """Runs the function at once, without a thread and without time passing."""
@@ -69,7 +67,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return future
 
 
-def run_virtual(main: Coroutine[Any, Any, T]) -> T:
+def run_virtual[T](main: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine like `asyncio.run`, on a virtual loop. Raises StuckError for a deadlock or a
     livelock."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:

@@ -27,9 +27,7 @@ from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from operator import attrgetter
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 logger = logging.getLogger("quorate.wire.outgoing")
 
@@ -182,7 +180,7 @@ def _require_no_gevent(address: str) -> None:
             )
 
 
-def _in_thread(work: Callable[[], T]) -> Future[T]:
+def _in_thread[T](work: Callable[[], T]) -> Future[T]:
     future = Future[T]()
     future.set_running_or_notify_cancel()
 
@@ -197,7 +195,9 @@ def _in_thread(work: Callable[[], T]) -> Future[T]:
     return future
 
 
-def _result(future: Future[T], seconds: float, responds: Callable[[], bool] = lambda: False) -> T:
+def _result[T](
+    future: Future[T], seconds: float, responds: Callable[[], bool] = lambda: False
+) -> T:
     """Waits for `seconds`, and then for as long as the store responds."""
     start = time.monotonic()
     try:
@@ -281,7 +281,7 @@ class TimedFileSystem:
         now = time.monotonic()
         return now - min(self._late_since.copy().values(), default=now)
 
-    def _wait(self, future: Future[T], seconds: float) -> T:
+    def _wait[T](self, future: Future[T], seconds: float) -> T:
         def when_late() -> bool:
             if future not in self._late_since and self._probe is not None:
                 self._late_since[future] = time.monotonic()
@@ -303,7 +303,7 @@ class TimedFileSystem:
         value = getattr(self._inner, name)
         return partial(self.call, value) if callable(value) else value
 
-    def call(
+    def call[T](
         self, function: Callable[..., T], /, *args: Any, transfer_bytes: int = 0, **options: Any
     ) -> T:
         seconds = deadline_seconds(transfer_bytes)

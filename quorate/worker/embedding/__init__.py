@@ -13,7 +13,7 @@ import os
 import threading
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import Any, Literal, Self
 
 from ...clients.connection.gevent_threads import gevent_monkey
 from ...clients.durations import Duration

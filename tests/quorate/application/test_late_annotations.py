@@ -1,7 +1,4 @@
 """Tests annotations with unquoted forward references, which Python 3.14 allows."""
-# ruff: noqa: F821
-
-import sys
 
 import msgspec
 import pytest
@@ -9,9 +6,6 @@ import pytest
 import quorate
 from quorate import Scheduler
 from quorate.testing import run_task
-
-if sys.version_info < (3, 14):
-    pytest.skip("before Python 3.14 nobody can define these functions", allow_module_level=True)
 
 app = Scheduler(name="shop")
 flow = app.workflow("release")

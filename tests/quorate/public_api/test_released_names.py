@@ -11,7 +11,6 @@ import dis
 import inspect
 import re
 import runpy
-import sys
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
@@ -170,7 +169,6 @@ def test_the_manual_and_the_examples_import_only_released_names() -> None:
     assert internal == []
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 15), reason="the snapshot is that of Python 3.15")
 @pytest.mark.slow
 def test_the_snapshot_has_the_whole_public_api() -> None:
     """If these names are meant to be public and to stay, run `make api`."""

@@ -6,7 +6,6 @@ faults, some scripts also check how well the cluster copes.
 """
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from chaos.sim.raft.scripts.damage import Damage
 from chaos.sim.raft.scripts.disks import Disks

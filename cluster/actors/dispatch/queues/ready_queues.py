@@ -11,7 +11,6 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter
-from typing import TypeVar
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
     NO_ORDER,
@@ -69,7 +68,6 @@ COMPACTED_ENTRIES_MAX = 500_000  # Compacting a longer line could cost the node 
 CHECKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
 
 LaneKey = tuple[str, str]
-T = TypeVar("T")
 
 __all__ = ["Lane", "ReadyQueues"]
 
@@ -148,7 +146,7 @@ class RequirementLanes(dict[Wants, KeyedLane]):
             self._stale_max = max(self._remaining_jobs // 2, STALE_ROWS_MIN)
 
 
-class LaneTable(dict[LaneKey, T]):
+class LaneTable[T](dict[LaneKey, T]):
     """A dictionary keyed by (queue, task) that can also be searched by queue. Deleting is not
     supported: build a new table instead."""
 

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from itertools import accumulate, chain
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -75,9 +75,6 @@ class UniqueRecord(Struct, array_like=True, gc=False):
         return 1 + len(self.results) // ITEMS_PER_WEIGHT
 
 
-R = TypeVar("R", bound=KeyRecord | UniqueRecord)
-
-
 class PageEntry(Struct, array_like=True, gc=False):
     """A page in a snapshot. An entry without `live` is the buffer."""
 
@@ -118,7 +115,7 @@ def _positions(bits: int) -> list[int]:
     return [position for position, bit in enumerate(f"{bits:b}"[::-1]) if bit == "1"]
 
 
-class KeyTable(Generic[R]):
+class KeyTable[R: KeyRecord | UniqueRecord]:
     """A mapping from key to record. Do not change a record that it returns: store a new one."""
 
     def __init__(self, record: type[R]) -> None:

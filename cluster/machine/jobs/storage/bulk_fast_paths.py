@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import cache, wraps
 from itertools import chain, groupby, pairwise, repeat
 from operator import sub
-from typing import TYPE_CHECKING, Generic, NamedTuple, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -58,11 +58,8 @@ BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
 STATE_AFTER_COMPLETE = lifecycle.transitions("complete")
 CANCEL = lifecycle.transitions("cancel")
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-class FastPath(Generic[P, R]):
+class FastPath[**P, R]:
     """A function that returns the result of a plain function with less work, or None."""
 
     def __init__(self, attempt: Callable[P, R | None]) -> None:

@@ -8,7 +8,7 @@ timers hold job ids instead of rows.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, ClassVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -18,8 +18,6 @@ from cluster.machine.jobs.lifecycle import READY
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.timerwheel import Timer
 from quorate.wire.schedule_logical_time import LogicalTime
-
-T = TypeVar("T")
 
 
 class QueueRow(Struct, gc=False):
@@ -73,14 +71,14 @@ NO_TIMING = JobTiming()
 
 if TYPE_CHECKING:
 
-    class _TimingField(Generic[T]):
+    class _TimingField[T]:
         def __init__(self, name: str) -> None: ...
         def __get__(self, extra: JobExtra, owner: object) -> T: ...
         def __set__(self, extra: JobExtra, value: T) -> None: ...
 
 else:
 
-    class _TimingField(property, Generic[T]):
+    class _TimingField[T](property):
         """Presents a field of `JobExtra.timing` as a field of the `JobExtra`."""
 
         def __init__(self, name):
@@ -160,7 +158,7 @@ class Job(Struct, gc=False):
     def take(self, count: int, below: int) -> Sequence[Job]:
         return (self,)
 
-    def parts(self, key: Callable[[int], T]) -> Iterable[tuple[T, Job]]:
+    def parts[T](self, key: Callable[[int], T]) -> Iterable[tuple[T, Job]]:
         return ((key(self.id), self),)
 
 

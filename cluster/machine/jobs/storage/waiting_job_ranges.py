@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain, groupby, islice
 from operator import attrgetter
-from typing import NamedTuple, SupportsIndex, TypeGuard, TypeVar, overload
+from typing import NamedTuple, SupportsIndex, TypeGuard, overload
 
 from cluster.machine.jobs.lifecycle import READY, RUNNING
 from cluster.machine.jobs.storage.blocks import Block
@@ -20,7 +20,6 @@ from cluster.machine.jobs.storage.slices import EDGES_FACTOR, SLICE_JOBS_MIN
 from cluster.machine.jobs.storage.table import JobEntry
 from cluster.machine.state import State
 
-T = TypeVar("T")
 HeadKey = tuple[float, int, int]  # The sort key of a ready job: priority, due time, id.
 BULK_ASSIGN_MIN = SLICE_JOBS_MIN  # Fewer jobs for one worker are handled one by one.
 NO_LAST_ID = 1 << 63
@@ -106,7 +105,7 @@ class BlockSpan:
         self.live -= count - remaining
         return taken_of(runs, is_of_many) if block.extra is None else [*TakenJobs(runs)]
 
-    def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, BlockSpan]]:
+    def parts[T](self, key: Callable[[int], T]) -> Iterator[tuple[T, BlockSpan]]:
         """Split the span into runs of jobs with the same `key`. Yield each value with its run."""
         for value, run in groupby([*self.ids()], key):
             ids = [*run]

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ....errors import QuorateError
 from ..base import EngineUnavailable, OutputLine, ProgramExit, restart_notice
@@ -19,8 +19,6 @@ CONNECT_SECONDS = 10.0
 ANSWER_SECONDS = 30.0
 END_SECONDS = 10.0  # How long to wait beyond the grace period.
 POLL_SECONDS = 1.0  # The polling interval until the subscription has delivered a line.
-
-T = TypeVar("T")
 
 
 def require_dask() -> None:
@@ -57,7 +55,7 @@ class DaskCluster:
                 self._client = await self.asked(client)
             return self._client
 
-    async def asked(self, call: Awaitable[T], seconds: float = ANSWER_SECONDS) -> T:
+    async def asked[T](self, call: Awaitable[T], seconds: float = ANSWER_SECONDS) -> T:
         """Awaits a call of the client. Raises EngineUnavailable if the scheduler does not
         answer."""
         try:
