@@ -4,6 +4,8 @@ A build from a clone fetches the libraries with npm. If the machine has no suita
 takes one from PyPI. The source distribution contains the libraries, so it builds without npm.
 """
 
+from __future__ import annotations
+
 import gzip
 import re
 import shutil

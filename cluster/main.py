@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from quorate.wire import lazy_ca_loading  # noqa: F401
 
 # isort: split
+lazy import uvloop
+
 from cluster.actors.settings_reloader import SettingsReloader
 from cluster.consensus.public_types import exit_process
 from cluster.history import HistoryError
@@ -68,10 +70,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(settings: Settings, argv: Sequence[str]) -> int:
-    try:
-        import uvloop
-    except ImportError:  # uvloop is not available on every platform.
-        return asyncio.run(_serve(settings, argv))
     return uvloop.run(_serve(settings, argv))
 
 

@@ -13,6 +13,8 @@ that only this run knows. The worker extracts them from the engine's log. The jo
 environment variables.
 """
 
+from __future__ import annotations
+
 import atexit
 import json
 import os

@@ -1,4 +1,4 @@
-"""Tests that `fast_zlib` and the standard zlib are compatible, so that nodes may use either."""
+"""Tests that `fast_zlib` and the standard zlib are compatible, because stored data has both."""
 
 import zlib
 from collections.abc import Callable

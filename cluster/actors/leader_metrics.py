@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import nsmallest
 from itertools import chain, islice, product
 
-lazy from prometheus_client.core import Metric
+lazy from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import views
@@ -20,7 +20,6 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.views import stopped_schedules
 from cluster.machine.state import State
-from cluster.projections.lazy_prometheus_client import counter, gauge
 
 TASKS_MAX = 1_000  # Distinct (queue, task) pairs. Further pairs are counted with empty labels.
 LABELS_MAX = 1_000  # Queues and schedules exported. Those that have waited longest come first.
@@ -83,7 +82,7 @@ class LeaderMetrics:
         """Return the free disk space. This runs in a thread, so a hung disk blocks only the
         scrape."""
         free = self._free_disk_bytes()
-        return gauge(
+        return GaugeMetricFamily(
             "quorate_disk_free_bytes", "Free space on the disk that holds the data folder", free
         )
 
@@ -111,7 +110,7 @@ def _ended_metric(
         tasks.add(task)
     if len(tasks) >= TASKS_MAX:
         tasks.add(("", ""))
-    family = counter(
+    family = CounterMetricFamily(
         "quorate_jobs_ended",
         "Jobs that reached a final state while this node was the leader",
         labels=["queue", "name", "outcome"],
@@ -124,7 +123,7 @@ def _ended_metric(
 
 
 def _oldest_ready_metric(due_ms: dict[str, int], now_ms: int) -> Metric:
-    family = gauge(
+    family = GaugeMetricFamily(
         "quorate_oldest_ready_seconds",
         "How long the oldest ready job of the queue has been due",
         labels=["queue"],
@@ -135,17 +134,17 @@ def _oldest_ready_metric(due_ms: dict[str, int], now_ms: int) -> Metric:
 
 
 def _success_metrics(times: dict[str, tuple[int, int]], stopped_ids: set[str]) -> list[Metric]:
-    succeeded = gauge(
+    succeeded = GaugeMetricFamily(
         "quorate_schedule_last_success_timestamp_seconds",
         "When a run of the schedule last succeeded, or 0 if no success is recorded",
         labels=["schedule"],
     )
-    created = gauge(
+    created = GaugeMetricFamily(
         "quorate_schedule_created_timestamp_seconds",
         "When the schedule was created; exported only for schedules without a recorded success",
         labels=["schedule"],
     )
-    stopped = gauge(
+    stopped = GaugeMetricFamily(
         "quorate_schedule_stopped",
         "1 for a schedule that is paused, has ended, or was removed by a deploy",
         labels=["schedule"],

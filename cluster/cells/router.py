@@ -622,5 +622,5 @@ def _decode(raw: bytes, content_type: str | None) -> Any:
         if kind in MSGPACK_TYPES:
             return _msgpack.decode(raw)
         return _json.decode_lines(raw) if kind in NDJSON_TYPES else _json.decode(raw)
-    except msgspec.DecodeError, RecursionError, UnicodeDecodeError:
+    except msgspec.DecodeError, RecursionError:
         return None  # The handler reports the error, and admits no job for another cell's queue.

@@ -14,6 +14,7 @@ missing. A restart replays those entries, or `fetch_dropped` has the peers suppl
 """
 
 import asyncio
+import builtins
 import contextlib
 import functools
 import itertools
@@ -294,7 +295,7 @@ class History:
         made that shorter than configured, and otherwise 0."""
         return self.pruner.retention.reached_ms(self.pruner.dropped, self._clock.now_ms())
 
-    def warnings(self) -> list[NodeWarning]:
+    def warnings(self) -> builtins.list[NodeWarning]:
         """Returns a warning while the retention is shorter than configured."""
         reached = self.retention_reached_ms()
         if not any(reached):
@@ -394,7 +395,7 @@ class History:
         keys_and_dates: KeysAndDates | None = None,
         bytes_max: int = 0,
         created_by: str | None = None,
-    ) -> list[FinishedJob]:
+    ) -> builtins.list[FinishedJob]:
         """Returns up to `limit` matching rows with ids below `before_id`, highest id first.
 
         A shorter list means that there are no more, unless it `exceeds` `bytes_max`. Raises

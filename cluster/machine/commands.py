@@ -150,5 +150,5 @@ def _decode_one_by_one(data: bytes) -> Batch:
 def decode_command(raw: Raw) -> Command | Unreadable:
     try:
         return _command_decoder.decode(raw)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+    except (msgspec.MsgspecError, RecursionError) as error:
         return Unreadable(str(error))

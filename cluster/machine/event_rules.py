@@ -70,7 +70,7 @@ def job_for_audit(job: bytes) -> str:
         return "(encrypted)"
     try:
         fields = {} if is_too_deep(job) else msgspec.json.decode(job, type=dict[str, Raw])
-    except msgspec.DecodeError, UnicodeDecodeError:
+    except msgspec.DecodeError:
         fields = {}
     for name in fields.keys() & {"on_success", "on_failure"}:
         fields[name] = Raw(b"true")

@@ -5,26 +5,30 @@ nothing; histograms are this node's own projection of effects since it started.
 """
 
 import asyncio
+import sys
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
+from importlib import import_module
 from itertools import groupby
+from types import SimpleNamespace
+from typing import Any
 
-lazy from prometheus_client.core import Metric
+lazy from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+lazy from prometheus_client.exposition import generate_latest
+lazy from prometheus_client.process_collector import ProcessCollector
 
 from cluster.machine import views
 from cluster.machine.effects import Effects, EndedJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.views import QueueView
-from cluster.projections.lazy_prometheus_client import (
-    counter,
-    gauge,
-    histogram,
-    load,
-    render_metrics,
-)
 
 LAG_BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000, 600_000)
 LONG_BUCKETS_S = (15, 20, 30, 45, 90, 120, 180, 300, 450, 900, 1_200, 1_800, 2_700)
@@ -81,7 +85,7 @@ class HistogramMs:
             cumulative += count
             buckets.append((str(bound_ms / 1000), float(cumulative)))
         buckets.append(("+Inf", float(cumulative + self.counts[-1])))
-        return histogram(name, help_text, buckets, self.sum_ms / 1000)
+        return HistogramMetricFamily(name, help_text, buckets, self.sum_ms / 1000)
 
 
 class Metrics:
@@ -152,7 +156,9 @@ class Metrics:
     async def rendered(self) -> bytes:
         """Renders like `render`, but uses a thread for the work that grows with the number of
         queues."""
-        await load()
+        # The library takes 2 MiB, so the first scrape imports it. That would stall the event loop.
+        if "prometheus_client" not in sys.modules:
+            await asyncio.to_thread(import_module, "prometheus_client")
         state = self._state()
         queues = None if self.is_catching_up else views.queue_counts(state)
         node_metrics = list(self._node_metrics(state))
@@ -185,7 +191,7 @@ class Metrics:
             for name, value in unlabelled().items():
                 yield _described_gauge(name, value)
         for name, help_text, label, samples in self._labelled:
-            family = gauge(name, help_text, labels=[label])
+            family = GaugeMetricFamily(name, help_text, labels=[label])
             for label_value, value in sorted(samples().items()):
                 family.add_metric([label_value], value)
             yield family
@@ -194,9 +200,13 @@ class Metrics:
 
     def _state_metrics(self, state: State) -> Iterable[Metric]:
         yield from _counters(views.totals(state))
-        yield gauge("active_workers_total", "Registered workers", views.worker_count(state))
-        yield gauge("dead_letters_total", "Dead letters kept", views.dead_count(state))
-        reads = counter("quorate_reads", "Reads that this node answered", labels=["level"])
+        yield GaugeMetricFamily(
+            "active_workers_total", "Registered workers", views.worker_count(state)
+        )
+        yield GaugeMetricFamily("dead_letters_total", "Dead letters kept", views.dead_count(state))
+        reads = CounterMetricFamily(
+            "quorate_reads", "Reads that this node answered", labels=["level"]
+        )
         for level, count in sorted(self._reads.items()):
             reads.add_metric([level], count)
         yield reads
@@ -222,11 +232,11 @@ def _counters(totals: dict[str, int]) -> Iterable[Metric]:
         ("schedule_fired", "fired", "Occurrences of schedules launched"),
         ("machine_bugs", "rejected_internal", "Commands refused because a reducer raised"),
     ):
-        yield counter(name, help_text, totals[key])
+        yield CounterMetricFamily(name, help_text, totals[key])
 
 
 def _missed_metric(state: State) -> Metric:
-    family = counter(
+    family = CounterMetricFamily(
         "schedule_missed", "Occurrences of schedules that were not run", labels=["reason"]
     )
     for reason, count in sorted(
@@ -239,9 +249,9 @@ def _missed_metric(state: State) -> Metric:
 def _queue_metrics(queues: Sequence[QueueView]) -> Iterable[Metric]:
     waiting = sum(queue.scheduled + queue.ready + queue.retrying for queue in queues)
     running = sum(queue.running for queue in queues)
-    yield gauge("jobs_pending_total", "Jobs that are waiting", waiting)
-    yield gauge("jobs_running_total", "Jobs that are running", running)
-    depth = gauge("queue_depth", "Jobs by queue and state", labels=["queue", "state"])
+    yield GaugeMetricFamily("jobs_pending_total", "Jobs that are waiting", waiting)
+    yield GaugeMetricFamily("jobs_running_total", "Jobs that are running", running)
+    depth = GaugeMetricFamily("queue_depth", "Jobs by queue and state", labels=["queue", "state"])
     for queue in _largest(queues):
         for name in ("scheduled", "ready", "retrying", "running"):
             depth.add_metric([queue.name, name], getattr(queue, name))
@@ -409,4 +419,12 @@ GAUGE_HELP = {
 
 
 def _described_gauge(name: str, value: float) -> Metric:
-    return gauge(name, GAUGE_HELP.get(name, f"This node's {name}"), value)
+    return GaugeMetricFamily(name, GAUGE_HELP.get(name, f"This node's {name}"), value)
+
+
+def render_metrics(families: Iterable[Metric]) -> bytes:
+    """Renders these families and the process metrics in Prometheus' text format."""
+    page: Any = SimpleNamespace(
+        collect=lambda: [*families, *ProcessCollector(registry=None).collect()]
+    )
+    return generate_latest(page)

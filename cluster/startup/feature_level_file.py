@@ -59,7 +59,7 @@ class FeatureLevelFile:
         except FileNotFoundError:
             is_new = not joins and not (self._folder / JOURNAL_FOLDER).exists()
             self._contents.born = self._highest if is_new else 0
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except (OSError, msgspec.MsgspecError) as error:
             raise FeatureLevelError(
                 f"The feature-level file {self._path} cannot be read ({error}): {ADVICE}"
             ) from error

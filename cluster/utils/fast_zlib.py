@@ -1,4 +1,4 @@
-"""Drop-in zlib functions that use ISA-L if it is installed.
+"""Drop-in zlib functions that use ISA-L.
 
 ISA-L computes checksums 3 times, compresses 5 times and decompresses 8 times as fast as zlib. Each
 library reads what the other writes.
@@ -9,29 +9,20 @@ from collections.abc import Callable
 from io import RawIOBase
 from typing import Any
 
-try:
-    from isal import isal_zlib
-    from isal.isal_zlib import compress, crc32
-except ImportError:
-    from zlib import compress, crc32, decompress
-
-    _library: Any = zlib
-else:
-    _library = isal_zlib
-
-    def decompress(data: bytes, /) -> bytes:  # type: ignore[misc]
-        """Decompress `data`. Raises zlib.error on bad input, as zlib does."""
-        try:
-            return isal_zlib.decompress(data)
-        except isal_zlib.IsalError as error:  # type: ignore[misc]
-            raise zlib.error(str(error)) from error
-
-
-compressobj = _library.compressobj
+from isal import isal_zlib
+from isal.isal_zlib import compress, compressobj, crc32
 
 __all__ = ["DecompressingReader", "compress", "compressobj", "crc32", "decompress"]
 
 READ_BYTES = 64 << 10
+
+
+def decompress(data: bytes, /) -> bytes:
+    """Decompress `data`. Raises zlib.error on bad input, as zlib does."""
+    try:
+        return isal_zlib.decompress(data)
+    except isal_zlib.error as error:  # type: ignore[misc]
+        raise zlib.error(str(error)) from error
 
 
 class DecompressingReader(RawIOBase):
@@ -39,7 +30,7 @@ class DecompressingReader(RawIOBase):
 
     def __init__(self, read: Callable[[int], bytes]) -> None:
         self._read_compressed = read
-        self._decompressor = _library.decompressobj()
+        self._decompressor = isal_zlib.decompressobj()
 
     def readable(self) -> bool:
         return True
@@ -50,7 +41,7 @@ class DecompressingReader(RawIOBase):
             data = self._decompressor.unconsumed_tail or self._read_compressed(READ_BYTES)
             try:
                 content = self._decompressor.decompress(data, len(buffer))
-            except _library.error as error:
+            except isal_zlib.error as error:  # type: ignore[misc]
                 raise zlib.error(str(error)) from error
             if not (data or content or self._decompressor.eof):
                 raise zlib.error("the compressed data is cut off")

@@ -3,13 +3,9 @@
 import errno
 import logging
 import os
+import resource
 
 import psutil
-
-try:
-    import resource
-except ImportError:  # On platforms without it, the limit is unknown.
-    resource = None  # type: ignore[assignment]
 
 log = logging.getLogger("quorate.vitals")
 
@@ -20,17 +16,13 @@ RESERVED_SHARE_MAX = 0.05  # of a low limit
 
 
 def limit() -> int:
-    """Return the soft limit on descriptors, or 0 if it is unlimited or unknown."""
-    if resource is None:
-        return 0
+    """Return the soft limit on descriptors, or 0 if it is unlimited."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return 0 if soft == resource.RLIM_INFINITY else soft
 
 
 def raise_limit() -> None:
     """Raise the soft limit to the hard limit. The low default exists only for legacy programs."""
-    if resource is None:
-        return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == hard:
         return

@@ -19,7 +19,7 @@ __all__ = ["main"]
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command line and returns its exit code."""
     words = sys.argv[1:] if argv is None else [*argv]
-    defers_hangup = words[:1] == ["node"] and hasattr(signal, "SIGHUP")
+    defers_hangup = words[:1] == ["node"]
     if defers_hangup:
         # A request to reload must not end a node that is starting. The mask outlasts exec.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])

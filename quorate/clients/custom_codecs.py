@@ -5,7 +5,6 @@ pydantic and Django are optional, and are used only if the program has imported 
 """
 
 import dataclasses
-import inspect
 import logging
 import re
 import sys
@@ -235,16 +234,12 @@ def pydantic_reader(
         adapter = TypeAdapter[Any](outer, config={"val_json_bytes": "base64"})
     else:
         adapter = TypeAdapter[Any](annotation)
-    supports_by_name = (
-        "by_name" in inspect.signature(adapter.validate_json).parameters
-    )  # from 2.11 on
-    options: dict[str, Any] = {"by_alias": True, "by_name": True} if supports_by_name else {}
 
     def read(raw: Any) -> Any:
         try:
             if not from_json:
-                return adapter.validate_python(raw, strict=False, **options)
-            return adapter.validator.validate_json(raw, **options)
+                return adapter.validate_python(raw, strict=False, by_alias=True, by_name=True)
+            return adapter.validator.validate_json(raw, by_alias=True, by_name=True)
         except ValidationError as error:
             raise ModelError(error) from error
 

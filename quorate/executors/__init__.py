@@ -11,7 +11,6 @@ import inspect
 import logging
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from importlib import import_module
 from typing import Any
 
 from .. import extension_registry
@@ -26,21 +25,14 @@ from .engine_settings import ContainerRules, Engines
 from .http import Http
 from .simulate import Simulate
 from .thread_function import ThreadFunction
+lazy from .external_engine_function import DelegatedFunction
+lazy from .process_function import ProcessFunction
 
 logger = logging.getLogger("quorate.worker")
 
 
-def _lazy_factory(module: str, name: str) -> Callable[..., Any]:
-    """Returns a factory that imports an executor on first use, because few workers need it."""
-
-    def make(*args: Any, **options: Any) -> Any:
-        return getattr(import_module(f".{module}", __name__), name)(*args, **options)
-
-    return make
-
-
 def _hook_factory(name: str) -> Callable[..., Any]:
-    """Does what `_lazy_factory` does, for an executor of the engines extension."""
+    """Returns a factory that loads an executor of the engines extension on first use."""
 
     def make(*args: Any, **options: Any) -> Any:
         return extension_registry.hook(name)(*args, **options)
@@ -48,15 +40,23 @@ def _hook_factory(name: str) -> Callable[..., Any]:
     return make
 
 
+# A table that named these two classes would import them, although few workers need them.
+def _in_process(task: Task[Any], tools: Tools) -> Executor:
+    return ProcessFunction(task, tools)
+
+
+def _on_engine(task: Task[Any], tools: Tools, job: Callable[..., Any]) -> Executor:
+    return DelegatedFunction(task, tools, job=job)
+
+
 _ENGINES = {
     name: _hook_factory(f"{name}.executor") for name in ("container", "kubernetes", "ray", "dask")
 }
-_ON_ENGINE = _lazy_factory("external_engine_function", "DelegatedFunction")
 KINDS: dict[str, Callable[[Task[Any], Tools], Executor]] = {
     "async": AsyncFunction,
     "thread": ThreadFunction,
-    "process": _lazy_factory("process_function", "ProcessFunction"),
-    **{name: partial(_ON_ENGINE, job=job) for name, job in _ENGINES.items()},
+    "process": _in_process,
+    **{name: partial(_on_engine, job=job) for name, job in _ENGINES.items()},
 }
 BUILT_IN: dict[str, Callable[[Tools], Executor]] = {
     "simulate": Simulate,

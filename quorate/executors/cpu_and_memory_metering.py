@@ -5,7 +5,7 @@ worker.
 """
 
 import os
-import sys
+import resource
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
@@ -118,10 +118,6 @@ def unshared_bytes(process: psutil.Process) -> int:
 
 
 def _cpu_us() -> int:
-    if sys.platform == "win32":
-        return time.process_time_ns() // 1000
-    import resource
-
     targets = resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN
     usages = [resource.getrusage(who) for who in targets]
     return round(sum(each.ru_utime + each.ru_stime for each in usages) * 1e6)

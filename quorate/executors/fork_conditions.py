@@ -73,7 +73,7 @@ def _pth_files() -> Iterator[Path]:
     for folder in folders:
         with suppress(OSError):  # Python skips a folder that it cannot read.
             yield from Path(folder).glob("*.pth")
-            yield from Path(folder).glob("*.start")  # entry points, from Python 3.15 on
+            yield from Path(folder).glob("*.start")  # entry points
 
 
 def _runs_unknown_code(path: Path, environment: Mapping[str, str]) -> bool:

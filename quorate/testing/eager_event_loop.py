@@ -30,7 +30,7 @@ def without_loop() -> Iterator[None]:
     """Hides the running event loop inside the block. A worker runs synchronous functions without an
     event loop, and libraries rely on that."""
     loop = asyncio._get_running_loop()
-    # Since Python 3.14, a thread has one current task for all loops. It would block a nested loop.
+    # A thread has one current task for all loops. It would block a nested loop.
     task = None if loop is None else asyncio.current_task(loop)
     if task is not None:
         asyncio._leave_task(task.get_loop(), task)

@@ -59,7 +59,7 @@ def share_with_group(path: Path) -> None:
     process is not in the group, or if the file system has no permissions."""
     parent = path.parent.stat()
     is_public = parent.st_mode & stat.S_ISVTX and parent.st_mode & stat.S_IWOTH
-    if os.name != "posix" or is_public or not parent.st_mode & stat.S_IWGRP:
+    if is_public or not parent.st_mode & stat.S_IWGRP:
         return
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         # Another member of the group could have replaced the path with a link.

@@ -18,8 +18,7 @@ def is_django_in_use() -> bool:
 def _connections_outside_transaction() -> list[Any]:
     """Returns this thread's connections, except those in a transaction, as in a test."""
     handler = sys.modules["django.db"].connections
-    is_old = sys.modules["django"].VERSION < (4, 1)
-    connections = handler.all() if is_old else handler.all(initialized_only=True)
+    connections = handler.all(initialized_only=True)
     return [each for each in connections if not each.in_atomic_block]
 
 

@@ -5,11 +5,9 @@ On macOS, `fsync` only hands the data to the drive's cache, and `os.fdatasync` d
 """
 
 import errno
+import fcntl
 import os
 import sys
-
-if sys.platform != "win32":
-    import fcntl
 
 # Some file systems, such as network shares, have no F_FULLFSYNC. Any other error is a failed sync.
 _UNSUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
@@ -17,7 +15,7 @@ _UNSUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.E
 
 def sync_file(descriptor: int) -> None:
     """Syncs the contents and metadata of a file or directory. Raises OSError."""
-    if sys.platform != "win32" and hasattr(fcntl, "F_FULLFSYNC"):
+    if hasattr(fcntl, "F_FULLFSYNC"):
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
             return

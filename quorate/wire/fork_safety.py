@@ -130,9 +130,8 @@ def _after_fork() -> None:
 
 
 # Hooks run in reverse order. This one must run before that of `logging`, whose lock imports need.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_before_fork,
-        after_in_parent=lambda: fork_lock().release(),
-        after_in_child=_after_fork,
-    )
+os.register_at_fork(
+    before=_before_fork,
+    after_in_parent=lambda: fork_lock().release(),
+    after_in_child=_after_fork,
+)

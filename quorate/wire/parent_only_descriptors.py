@@ -34,5 +34,4 @@ def _drop_in_child() -> None:
         os.close(null)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_drop_in_child)
+os.register_at_fork(after_in_child=_drop_in_child)

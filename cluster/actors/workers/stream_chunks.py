@@ -533,5 +533,5 @@ def _canonical(name: bytes) -> bytes:
     """Remove differences in spaces and escapes from the JSON of a name."""
     try:
         return json.encode(json.decode(name))
-    except DecodeError, UnicodeDecodeError, RecursionError:
+    except DecodeError, RecursionError:
         return name

@@ -1,10 +1,10 @@
 """/v1/stats and /metrics: the cluster's counts and this node's Prometheus metrics."""
 
 from aiohttp import web
+lazy from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Routes
-from cluster.projections.lazy_prometheus_client import content_type
 from cluster.services.access.role_permissions import READ
 from cluster.services.base.parameters import Query
 from cluster.services.nodes import counts_and_metrics as service
@@ -29,4 +29,4 @@ async def get_stats(call: ApiRequest[None, Query]) -> bytes:
 )
 async def get_metrics(call: ApiRequest[None, Query]) -> web.Response:
     text = await service.render_metrics(call.node)
-    return web.Response(body=text, headers={"Content-Type": content_type()})
+    return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_LATEST})

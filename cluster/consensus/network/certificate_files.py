@@ -114,7 +114,7 @@ def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> Chain
             except ssl.SSLWantReadError:
                 continue
             waiting.remove(side)
-    # The public method exists only from Python 3.13 on, and does not decode the certificates.
+    # The public method does not decode the certificates.
     chain = dialer._sslobj.get_verified_chain()  # type: ignore[attr-defined]
     return [certificate.get_info() for certificate in chain]
 

@@ -420,7 +420,7 @@ class FrameDecoder:
                 offset = end
                 try:
                     message = _decode(head)
-                except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                except (msgspec.DecodeError, RecursionError) as error:
                     raise FrameError("bad_message") from error
                 yield message, blob
         finally:

@@ -7,7 +7,7 @@ from heapq import nsmallest
 from typing import NamedTuple
 from zlib import crc32
 
-lazy from prometheus_client.core import Metric
+lazy from prometheus_client.core import GaugeMetricFamily, Metric
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.time_slicing import TimeSlicer
@@ -25,7 +25,6 @@ from cluster.machine.time.jobs_due_soon import JobProfile, count_due_until
 from cluster.machine.workers.job_requirements import RESOURCE_PREFIX
 from cluster.machine.workers.remembered_pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
-from cluster.projections.lazy_prometheus_client import gauge
 lazy from cluster.history.background_writer import History
 lazy from cluster.insight.scaling.arrival_prediction import ArrivalPredictor, ExpectedArrivals
 lazy from cluster.machine.effects import Effects
@@ -261,8 +260,12 @@ def _relevant_labels(kinds: Iterable[JobProfile]) -> set[str]:
 
 
 def _metrics(demands: PoolDemands) -> Iterable[Metric]:
-    slots = gauge("quorate_pool_slots", "Slots of a pool of workers", labels=["pool", "kind"])
-    workers = gauge("quorate_pool_workers", "Workers of a pool", labels=["pool", "kind"])
+    slots = GaugeMetricFamily(
+        "quorate_pool_slots", "Slots of a pool of workers", labels=["pool", "kind"]
+    )
+    workers = GaugeMetricFamily(
+        "quorate_pool_workers", "Workers of a pool", labels=["pool", "kind"]
+    )
     names = pool_names(demands)
     for key in nsmallest(POOLS_SHOWN_MAX, names, key=names.__getitem__):
         demand, name = demands[key], names[key]

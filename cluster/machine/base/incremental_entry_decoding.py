@@ -84,7 +84,7 @@ def _decode_large(raw: Raw) -> Yielding[Submission | None]:
         for start in range(0, len(submission.groups), GROUPS_PER_YIELD):
             yield
             groups += map(decode_group, submission.groups[start : start + GROUPS_PER_YIELD])
-    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
+    except msgspec.MsgspecError, RecursionError:
         return None
     return command(
         groups, submission.request_key, submission.fingerprint, submission.request_ttl_ms

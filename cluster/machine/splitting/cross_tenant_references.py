@@ -174,7 +174,7 @@ def _target(tenant: str, job: bytes) -> list[str]:
     is empty for a tenant's rule or webhook, and if the job is encrypted."""
     try:
         queue = "" if tenant else msgspec.json.decode(job, type=_Target).queue
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+    except msgspec.DecodeError, RecursionError:
         return []
     return [queue] if queue else []
 

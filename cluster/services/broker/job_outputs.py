@@ -27,7 +27,7 @@ def fill_in_outputs(node: NodeParts, items: list[DoneItem]) -> None:
     may_read = PRINCIPAL.get().may(READ_QUEUE_PAYLOADS)
     bytes_left = node.settings.request_max_bytes
     for item in items:
-        with suppress(DecodeError, UnicodeDecodeError, RecursionError):
+        with suppress(DecodeError, RecursionError):
             name, fallback = _decode(item.output or b"")
             item.output = bytes(fallback) if len(fallback) <= bytes_max else None
             is_readable = name and may_read and may_use([name])

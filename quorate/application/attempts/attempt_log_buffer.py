@@ -47,10 +47,8 @@ class BoundedLog:
 
 def apply_filters(logger: logging.Filterer, record: logging.LogRecord) -> logging.LogRecord | None:
     """Returns the record as the logger's filters have left it, or None if they drop it."""
-    verdict: object = logging.Filterer.filter(logger, record)
-    if isinstance(verdict, logging.LogRecord):  # From Python 3.12 on, a filter may replace it.
-        return verdict
-    return record if verdict else None
+    verdict = logging.Filterer.filter(logger, record)
+    return verdict if isinstance(verdict, logging.LogRecord) else None
 
 
 def with_traceback(record: logging.LogRecord, message: str) -> str:

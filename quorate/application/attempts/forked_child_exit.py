@@ -42,5 +42,4 @@ def _exit_code(error: BaseException | None) -> int:
     return code_or_error & 0xFF if isinstance(code_or_error, int) else EXIT_FAILED
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_note_fork)
+os.register_at_fork(after_in_child=_note_fork)

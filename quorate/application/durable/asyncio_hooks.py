@@ -127,8 +127,6 @@ def _add_done_callback(add: Callable[..., None], callback: Any, /, **options: An
         is_asyncio = getattr(function, "__module__", "") == "asyncio.tasks"
         if is_asyncio and not function.__qualname__.startswith("gather"):
             branch.scope.joins.add(joined := branch.futures[-1])
-            if function.__qualname__ == "_release_waiter":
-                branch.wait_for_target = getattr(add, "__self__", None)
             if function.__qualname__.startswith("shield"):  # The code may pass it to `wait_for`.
                 hook = partial(_add_done_callback, joined.add_done_callback)
                 joined.add_done_callback = hook  # type: ignore[method-assign]

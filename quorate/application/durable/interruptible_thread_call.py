@@ -61,7 +61,7 @@ class ThreadCall:
     def _consume_late_interrupt(self) -> None:
         """Consumes a late interrupt, so that it cannot hit the next job of this thread.
 
-        The interrupt is not withdrawn instead. Python 3.11 keeps checking for a withdrawn
+        The interrupt is not withdrawn instead. The interpreter may keep checking for a withdrawn
         exception, which makes a later profiler or debugger hang.
         """
         is_done = False
@@ -74,7 +74,7 @@ class ThreadCall:
                     self._thread_id = 0
                 is_sent = self._stopped
                 while is_sent:
-                    is_sent = _raise_in(threading.get_ident(), self._exception_class)
+                    _raise_in(threading.get_ident(), self._exception_class)
                 is_done = True
             except (
                 self._exception_class
@@ -89,11 +89,6 @@ class ThreadCall:
                 _raise_in(self._thread_id, self._exception_class)
 
 
-def _raise_in(thread_id: int, exception_class: type[BaseException]) -> bool:
-    """Raises `exception_class` in the thread. Returns False if the interpreter does not support
-    that."""
-    set_async_exc = getattr(ctypes.pythonapi, "PyThreadState_SetAsyncExc", None)
-    if set_async_exc is None:
-        return False
-    set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(exception_class))
-    return True
+def _raise_in(thread_id: int, exception_class: type[BaseException]) -> None:
+    raise_async = ctypes.pythonapi.PyThreadState_SetAsyncExc
+    raise_async(ctypes.c_ulong(thread_id), ctypes.py_object(exception_class))

@@ -22,7 +22,6 @@ _MOVES = {
     "delegation.base": "contrib.engines.base",
     "delegation.containers.engine": "contrib.engines.containers.engine",
     "delegation.containers.spec": "contrib.engines.containers.task_payload",
-    "django.tasks_api": "contrib.django.django_tasks_imports",
     "drill.step": "contrib.drill.step",
     "durable.function": "application.durable.function_attempt",
     "durable.mailbox": "application.durable.mailbox",

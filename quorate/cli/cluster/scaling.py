@@ -108,8 +108,7 @@ def run_actuator(args: argparse.Namespace) -> int:
             target_seconds=args.target, worker_slots=args.worker_slots, every_seconds=args.every,
         )  # fmt: skip
         actuator_task = asyncio.ensure_future(actuator.run())
-        with suppress(NotImplementedError):  # Windows
-            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, actuator_task.cancel)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, actuator_task.cancel)
         with suppress(asyncio.CancelledError):
             await actuator_task
 

@@ -22,8 +22,7 @@ def _exit_on_signal(signum: int, frame: FrameType | None) -> None:
 
 if __name__ == "__main__":
     wanted = sys.argv.pop(1)
-    if hasattr(os, "nice"):
-        os.nice(NICE)
+    os.nice(NICE)
     signal.signal(signal.SIGTERM, _exit_on_signal)
     signal_on_parent_exit(os.getppid(), signal.SIGTERM)
     try:

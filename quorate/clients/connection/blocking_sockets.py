@@ -14,6 +14,7 @@ import weakref
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
+from socket import socket as Socket
 from threading import get_native_id
 from time import monotonic
 from typing import Any
@@ -53,7 +54,7 @@ class Connection:
 
     __slots__ = ("_poll", "_timeout_seconds", "address", "parser", "socket", "used_at")
 
-    def __init__(self, opened: socket.socket, address: str | None = None) -> None:
+    def __init__(self, opened: Socket, address: str | None = None) -> None:
         self.address = address  # Set if the host name has several addresses.
         self.socket = opened
         self.parser = ResponseParser()

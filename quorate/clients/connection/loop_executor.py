@@ -15,7 +15,7 @@ class LoopExecutor(ThreadPoolExecutor):
     """A thread pool that starts a thread or a greenlet for each call where a pool cannot work.
 
     Python shuts all pools down when the main thread ends, although other threads and exit handlers
-    still run. Under gevent, a pool would keep greenlets that Python 3.14 cannot join at exit."""
+    still run. Under gevent, a pool would keep greenlets that Python cannot join at exit."""
 
     def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         if not gevent_monkey():
@@ -29,7 +29,7 @@ class LoopExecutor(ThreadPoolExecutor):
                     future.set_result(function(*args, **kwargs))
                 except BaseException as error:
                     future.set_exception(error)
-                # Python 3.14 assumes that a loop is awake if its own thread completes a future.
+                # asyncio assumes that a loop is awake if its own thread completes a future.
                 with suppress(RuntimeError):  # The loop is closed.
                     loop.call_soon_threadsafe(lambda: None)
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
-from celery import VERSION, current_app, signals, states
+from celery import current_app, signals, states
 from celery.app.task import Context
 from celery.exceptions import (
     Ignore,
@@ -319,9 +319,6 @@ class JobConsumer:
         cluster, pool = self._transport.cluster, worker and type(worker.pool).__module__
         # Only the pool of threads has a queue of its own, behind `execute_using_pool`.
         self.start_method = "on_accepted" if pool == THREAD_POOL else "execute_using_pool"
-        if pool == THREAD_POOL and VERSION < (5, 7) and worker.event_dispatcher is not None:
-            # Celery's buffer loses the events that other threads add while it is being sent.
-            worker.event_dispatcher.buffer_group = frozenset()
         if worker is not None:
             worker_state.revoked.update([*recently_revoked(cluster)])
         self.prefetches = worker is None or not self._app.conf.get("worker_disable_prefetch")

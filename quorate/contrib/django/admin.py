@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any, get_args
 from urllib.parse import urlencode
 
-from django import VERSION
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
@@ -92,7 +91,6 @@ class JobAdmin(admin.ModelAdmin):
             "next": page.next_cursor and _query_string(request, cursor=page.next_cursor),
             "is_first": "cursor" not in request.GET,
             "first": _query_string(request, cursor=None),
-            "is_inside": VERSION >= (6, 0),  # Django 6.0 moved the filters in the page.
         }
         return self._answer(request, "list", context, extra_context)
 

@@ -10,6 +10,10 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.core import checks
 from django.db import connections
+from django.tasks import TaskResultStatus, signals
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.base import TaskError
+from django.tasks.exceptions import InvalidTaskBackend, TaskResultDoesNotExist
 from django.utils import timezone
 from msgspec import Struct
 
@@ -29,14 +33,6 @@ from ..outbox.database_drivers import (
 from ..outbox.django_commits import followed_database, hold_in
 from ..outbox.held_jobs import HeldJobs
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
-from .django_tasks_imports import (
-    BaseTaskBackend,
-    InvalidTaskBackend,
-    TaskError,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    signal,
-)
 from .job_to_task_result import result, result_of
 from .options import FOR_WORKERS, options_of, read_options
 from .shared_client import scheduler_for
@@ -103,7 +99,7 @@ class TaskBackend(BaseTaskBackend):
             call.id = new_id(task.module_path)
             object.__setattr__(task_result, "id", call.id)
         request = self._request(task, call)
-        announce = partial(signal("task_enqueued").send, type(self), task_result=task_result)
+        announce = partial(signals.task_enqueued.send, type(self), task_result=task_result)
         if followed:
             hold_in(followed, HeldJobs(self.scheduler, [request], announce))
             return task_result

@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
+from django.tasks import TaskResult, TaskResultStatus
+from django.tasks.base import TaskError
+from django.tasks.exceptions import TaskResultDoesNotExist
 
 from ...clients.client import Client
 from ...clients.response_types import JobView, TimelineEvent
 from ...errors import AccessDenied
 from ...wire import decoders
-from .django_tasks_imports import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .task_payloads_and_discovery import Call, as_called
 
 STATUSES = {

@@ -7,21 +7,16 @@ from collections.abc import Callable
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.tasks import TaskContext, TaskResultStatus, signals, task_backends
+from django.tasks.base import TaskError
+from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
+from django.utils.json import normalize_json
 
 from ...application.context import Context
 from ...errors import NonRetryable, QuorateError, RetryLater
 from ...extend import end_task_call, short_traceback
 from ...wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
-from .django_tasks_imports import (
-    TaskContext,
-    TaskError,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    normalize_json,
-    signal,
-    task_backends,
-)
 from .job_to_task_result import result
 from .task_payloads_and_discovery import Call, as_called
 
@@ -36,12 +31,12 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
 
     def run(call: Call = WITHOUT_ARGUMENTS, *, ctx: Context) -> Any:
         attempt = Attempt(task, call, ctx, non_retryable)
-        attempt.send_signal("task_started")
+        attempt.send_signal(signals.task_started)
         try:
             value = normalize_json(task.func(*attempt.arguments, **attempt.result.kwargs))
         except BaseException as error:
             if attempt.has_failed(error):
-                attempt.send_signal("task_finished")
+                attempt.send_signal(signals.task_finished)
             raise
         end_task_call(ctx)
         attempt.has_returned(value)
@@ -90,15 +85,15 @@ class Attempt:
         self._non_retryable: tuple[type[BaseException], ...] = (NonRetryable, *non_retryable)
         self._is_last_attempt = ctx.failures >= ctx.max_retries
 
-    def send_signal(self, name: str) -> None:
+    def send_signal(self, signal: Any) -> None:
         """Sends a Django signal. A receiver's exception is logged, and does not fail the job."""
         backend = task_backends[self.result.backend]
-        signal(name).send_robust(type(backend), task_result=self.result)
+        signal.send_robust(type(backend), task_result=self.result)
 
     def has_returned(self, value: Any) -> None:
         object.__setattr__(self.result, "_return_value", value)
         self._end(TaskResultStatus.SUCCESSFUL)
-        self.send_signal("task_finished")
+        self.send_signal(signals.task_finished)
 
     def has_failed(self, error: BaseException) -> bool:
         """Records an error, and returns whether it is final. An interrupted attempt, or one that

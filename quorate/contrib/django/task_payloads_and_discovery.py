@@ -15,11 +15,12 @@ from typing import Any
 from uuid import uuid4
 
 from django.apps import apps
+from django.tasks import Task
+from django.tasks.exceptions import InvalidTask
 from django.utils.module_loading import autodiscover_modules
 from msgspec import Struct
 
 from ...extend import FrameworkCall
-from .django_tasks_imports import InvalidTask, Task
 
 HASH_DIGITS = 8
 

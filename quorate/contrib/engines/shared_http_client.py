@@ -138,7 +138,7 @@ class HttpApi:
 def tls_context(*, cafile: Path | None = None, cadata: str | None = None) -> ssl.SSLContext:
     """Verifies certificates as the Go clients of Docker and Kubernetes do, on any Python version.
 
-    Python 3.13 would reject certificates without key identifiers, which older clusters have."""
+    Strict checks would reject certificates without key identifiers, as older clusters have."""
     context = ssl.create_default_context(cafile=cafile, cadata=cadata)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -27,7 +27,6 @@ lazy from ...clients.job_request_builder import JobRequest
 lazy from ...wire.jobs import JobView, TimelineEvent
 
 ORIGIN = "auto.queue.quorate"
-RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])
 # Trace flags for each sampling decision of Sentry. The last leaves the decision to the worker.
 FLAGS = {"1": "01", "0": "00", "": "02"}
 FAILURE_EVENTS = ("failed", "timeout")  # in a job's timeline
@@ -48,8 +47,8 @@ class QuorateIntegration(Integration):
     @staticmethod
     def setup_once() -> None:
         """Installs the integration. Sentry calls this method."""
-        if RELEASE < (2, 35):
-            raise DidNotEnable("QuorateIntegration needs sentry-sdk 2.35 or newer")
+        if sentry_sdk.VERSION.startswith(("1.", "2.")):
+            raise DidNotEnable("QuorateIntegration needs sentry-sdk 3 or newer")
         add_global_event_processor(_without_logged_failure)
         watch(_Sentry())
 
@@ -167,8 +166,7 @@ class _Sentry(Watcher):
                 "messaging.destination.name": context.queue,
                 "messaging.message.retry.count": context.failures,
             }
-            header = _header(context)
-            with _span("queue.process", context.name, attributes, header):
+            with _span("queue.process", context.name, attributes, is_root=True):
                 try:
                     yield
                 except BaseException as error:
@@ -253,28 +251,15 @@ def _header(context: Context) -> str:
     return f"{trace_id}-{span_id}-{int(flags, 16) & 1}"
 
 
-def _span(operation: str, name: str, attributes: dict[str, Any], header: str | None = None) -> Any:
-    """Returns a new Sentry span as a context manager. If `header` is given, the span is this
-    process's root span in the trace.
-    """
+def _span(operation: str, name: str, attributes: dict[str, Any], *, is_root: bool = False) -> Any:
+    """Returns a new Sentry span as a context manager. `is_root` makes it this process's root
+    span in the trace."""
     attributes = {"messaging.system": "quorate", **attributes}
-    if RELEASE >= (3,):
-        attributes |= {"sentry.op": operation, "sentry.origin": ORIGIN}
-        if header is not None:
-            attributes["sentry.segment.name.source"] = "task"
-            return sentry_sdk.start_span(name=name, attributes=attributes, parent_span=None)
+    attributes |= {"sentry.op": operation, "sentry.origin": ORIGIN}
+    if not is_root:
         return sentry_sdk.start_span(name=name, attributes=attributes)
-    if header is not None:
-        headers = {"sentry-trace": header} if header else {}
-        transaction = sentry_sdk.continue_trace(
-            headers, op=operation, name=name, source="task", origin=ORIGIN
-        )
-        span = sentry_sdk.start_transaction(transaction)
-    else:
-        span = sentry_sdk.start_span(op=operation, name=name, origin=ORIGIN)
-    for key, value in attributes.items():
-        span.set_data(key, value)
-    return span
+    attributes["sentry.segment.name.source"] = "task"
+    return sentry_sdk.start_span(name=name, attributes=attributes, parent_span=None)
 
 
 def _capture(context: Context, error: BaseException) -> None:

@@ -14,7 +14,6 @@ from traceback import walk_stack
 from typing import Any
 
 from asgiref.sync import AsyncToSync
-from django import VERSION
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
 from django.db.backends.signals import connection_created
 
@@ -79,11 +78,10 @@ def hold_in(alias: str, held: HeldJobs) -> None:
 
 
 def _candidates(alias: str | None) -> list[Any]:
-    """Returns the named connection, or else this thread's connections. Django before 4.1 also
-    returns the unused ones."""
+    """Returns the named connection, or else this thread's connections."""
     if alias is not None:
         return [connections[alias]]
-    return [*(connections.all() if VERSION < (4, 1) else connections.all(initialized_only=True))]
+    return [*connections.all(initialized_only=True)]
 
 
 def watch(connection: Any, **_: object) -> ConnectionWatcher:
@@ -112,8 +110,6 @@ def _refuse_manual_commits(connection: Any) -> None:
 
 def _has_own_transaction(connection: Any) -> bool:
     """Whether a transaction is open that Django's `TestCase` has not opened."""
-    if not hasattr(connection, "atomic_blocks"):
-        raise QuorateError("after_commit needs Django 4.1 or later: use transaction.on_commit")
     blocks = connection.atomic_blocks if connection.in_atomic_block else []
     return any(not getattr(block, "_from_testcase", False) for block in blocks)
 

@@ -20,7 +20,7 @@ lazy from .patch_running_loop import SimulatedLoop
 WAIT_S = 10.0  # The real time for which a thread may be idle.
 WORK_S = 30.0  # The CPU time for which a thread may compute. Wall time would depend on the load.
 YEARS_S = 2 * 366 * 86_400.0  # How long the test may wait for the same thing.
-SIGNAL = getattr(signal, "SIGURG", None)  # A signal that programs rarely use.
+SIGNAL = signal.SIGURG  # A signal that programs rarely use.
 SourceLine = tuple[str, int, str]  # file, number, function
 
 
@@ -47,13 +47,13 @@ class StallDetector:
         self._loop.clock.on_leap.append(self._check_test)
         self._thread_scheduler.on_wait = self._check_thread
         is_main = threading.current_thread() is threading.main_thread()
-        if SIGNAL is not None and is_main:
+        if is_main:
             self._previous_handler = signal.signal(SIGNAL, _interrupt)
             threading.Thread(target=self._watch, name="quorate-stalls", daemon=True).start()
 
     def end(self) -> None:
         self._ended.set()
-        if self._previous_handler is not None and SIGNAL is not None:
+        if self._previous_handler is not None:
             signal.signal(SIGNAL, self._previous_handler)
 
     def stop(self, why: str) -> None:
@@ -173,7 +173,7 @@ class StallDetector:
                 location = _describe(_stack_lines(sys._current_frames().get(main_thread_id)))
                 self.why = f"async code blocks the event loop: {location}"
                 self._loop.call_soon_threadsafe(self._cancel)
-                signal.pthread_kill(main_thread_id, SIGNAL)  # type: ignore[arg-type]
+                signal.pthread_kill(main_thread_id, SIGNAL)
                 return
 
 

@@ -41,16 +41,15 @@ def patch_threading(stack: ExitStack, turns: ThreadScheduler) -> None:
     patch_attribute(stack, calls, "_raise_in", _stepped_raise(turns, calls._raise_in))
 
 
-def _stepped_raise(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
+def _stepped_raise(scheduler: ThreadScheduler, real: Callable[..., None]) -> Callable[..., None]:
     """Lets a resting thread raise its interrupt itself. While the interpreter has an exception
-    pending, Python 3.11 makes no progress in traced threads, so coverage or a debugger would hang
-    the loop."""
+    pending, traced threads may make no progress, so coverage or a debugger would hang the loop."""
 
-    def raise_in(thread_id: int, exception_class: type[BaseException]) -> bool:
+    def raise_in(thread_id: int, exception_class: type[BaseException]) -> None:
         if thread_id == threading.get_ident() or thread_id not in scheduler.interrupts:
-            return real(thread_id, exception_class)
-        scheduler.interrupts[thread_id] = exception_class
-        return True
+            real(thread_id, exception_class)
+        else:
+            scheduler.interrupts[thread_id] = exception_class
 
     return raise_in
 
@@ -175,10 +174,7 @@ class PoolCallRunner:
     """Runs the calls of one ThreadPoolExecutor in simulated threads."""
 
     def __init__(self, pool: Any) -> None:
-        if hasattr(pool, "_create_worker_context"):  # from Python 3.14 on
-            self._initializer_and_args = pool._create_worker_context().initialize, ()
-        else:
-            self._initializer_and_args = pool._initializer, pool._initargs
+        self._initialize = pool._create_worker_context().initialize
         self._free_threads = pool._max_workers
         self._waiting: deque[Call] = deque()
         self.pending: set[concurrent.futures.Future[Any]] = set()
@@ -195,10 +191,8 @@ class PoolCallRunner:
         return future
 
     def _work(self) -> None:
-        initializer, arguments = self._initializer_and_args
         try:
-            if initializer is not None:
-                initializer(*arguments)
+            self._initialize()
             while self._waiting:
                 future, call, process = self._waiting.popleft()
                 if process is not None and process.is_dead:

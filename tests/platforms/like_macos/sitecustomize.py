@@ -11,7 +11,7 @@ import os
 import sys
 
 LINUX_ONLY = {
-    "os": "fdatasync waitid pidfd_open posix_fallocate posix_fadvise memfd_create eventfd pipe2 "
+    "os": "fdatasync pidfd_open posix_fallocate posix_fadvise memfd_create eventfd pipe2 "
     "sched_getaffinity sched_setaffinity sched_setscheduler copy_file_range splice getrandom "
     "unshare getxattr setxattr listxattr O_DIRECT O_TMPFILE O_NOATIME O_PATH P_PIDFD",
     "time": "CLOCK_BOOTTIME pthread_getcpuclockid",

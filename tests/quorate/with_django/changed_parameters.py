@@ -28,9 +28,10 @@ CALLS = {"purge": ([365], {}), "ship": ([7, "Main Street"], {}), "notify": ([1],
 
 def release(source: str, url: str) -> Any:
     """Declares each function as a task of Django."""
-    from quorate.contrib.django import django_tasks_imports, task_payloads_and_discovery
+    from django import tasks
 
-    tasks = __import__(django_tasks_imports.Task.__module__.rpartition(".")[0], fromlist=["task"])
+    from quorate.contrib.django import task_payloads_and_discovery
+
     module = globals()
     exec(source, module)
     for name in CALLS:

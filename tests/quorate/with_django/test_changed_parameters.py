@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -11,8 +10,6 @@ import pytest
 @pytest.mark.real
 def test_jobs_keep_their_arguments_or_go_to_the_release_that_fits() -> None:
     pytest.importorskip("django")
-    if find_spec("django.tasks") is None:
-        pytest.importorskip("django_tasks")
     command = [sys.executable, "-m", "tests.quorate.with_django.changed_parameters"]
     root = Path(__file__).parents[3]
     result = subprocess.run(

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-from importlib.util import find_spec
 
 import pytest
 
@@ -19,11 +18,11 @@ settings.SETTINGS_MODULE = __name__
 django.setup()
 
 from quorate.application.manifest import manifest_of
-from quorate.contrib.django import django_tasks_imports, task_payloads_and_discovery
+from quorate.contrib.django import task_payloads_and_discovery
 from quorate.contrib.django.worker_app import Project
 from quorate.django import job_options
 
-tasks = __import__(django_tasks_imports.Task.__module__.rpartition(".")[0], fromlist=["task"])
+from django import tasks
 limits = Scheduler(name="shop")
 limits.limit("api", rate="5/s")
 other = Scheduler(name="shop")
@@ -48,8 +47,6 @@ print(json.dumps({name: json.loads(bytes(each.options)) for name, each in declar
 @pytest.mark.real
 def test_every_task_of_the_project_has_the_limits() -> None:
     pytest.importorskip("django")
-    if find_spec("django.tasks") is None:
-        pytest.importorskip("django_tasks")
     result = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=False
     )
@@ -92,8 +89,6 @@ except TaskDefinitionError as error:
 @pytest.mark.real
 def test_a_key_comes_from_a_default_and_a_misspelt_argument_is_refused() -> None:
     pytest.importorskip("django")
-    if find_spec("django.tasks") is None:
-        pytest.importorskip("django_tasks")
     command = [sys.executable, "-c", PROGRAM + ARGUMENT_KEYS]
     result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert result.returncode == 0, result.stderr

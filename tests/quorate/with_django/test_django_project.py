@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -17,8 +16,6 @@ pytestmark = pytest.mark.real
 
 
 pytest.importorskip("django", reason="pip install --group hosts")
-if find_spec("django.tasks") is None:
-    pytest.importorskip("django_tasks", reason="pip install --group hosts")
 
 SHOP = Path(__file__).with_name("shop")
 ROOT = Path(__file__).parents[3]
@@ -58,10 +55,9 @@ def test_a_project_of_django(quorate_node: str, tmp_path: Path) -> None:
 
 
 def test_a_project_may_have_only_the_tasks_of_a_scheduler() -> None:
-    """Without Django's tasks API, the worker still finds the outbox by its database alias."""
+    """Without a task backend, the worker still finds the outbox by its database alias."""
     program = """
 import sys
-sys.modules["django.tasks"] = sys.modules["django_tasks"] = None
 import django
 from django.conf import settings
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}

@@ -11,10 +11,7 @@ from pathlib import Path
 from quorate import current
 from quorate.django import job_options
 
-try:
-    from django.tasks import signals, task
-except ImportError:
-    from django_tasks import signals, task
+from django.tasks import signals, task
 
 signals.task_finished.connect(lambda **_: Path("finished").touch(), weak=False)
 

@@ -138,7 +138,7 @@ class _Stream:
                 for part in frames.decode_parts(message.data):
                     self._start(part, host)
                     await slicer.step()
-        except TimeoutError, msgspec.DecodeError, UnicodeDecodeError:
+        except TimeoutError, msgspec.DecodeError:
             pass
         finally:
             sender.cancel()

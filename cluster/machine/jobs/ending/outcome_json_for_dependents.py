@@ -80,7 +80,7 @@ def outcome_status(outcome: bytes) -> str:
     """Return the status in the output of `outcome_json`, or "" for any other data."""
     try:
         return msgspec.json.decode(outcome, type=JobEnd).status
-    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+    except msgspec.DecodeError, RecursionError:
         return ""
 
 

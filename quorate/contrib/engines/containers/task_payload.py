@@ -49,7 +49,7 @@ class ContainerOptions(
 
     def __post_init__(self) -> None:
         if not _IMAGE.fullmatch(self.image):
-            raise ValueError(f"{self.image!r} is not an image name, such as python:3.13-slim")
+            raise ValueError(f"{self.image!r} is not an image name, such as python:3.15-slim")
         for name in self.env:
             if not name or "=" in name or "\0" in name:
                 raise ValueError(f"{name!r} is not a valid name for an environment variable")

@@ -5,8 +5,6 @@ import os
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from django import VERSION
-
 FOLDER = Path(os.environ["SHOP_FOLDER"])
 SECRET_KEY = "of tests"
 USE_TZ = True
@@ -46,7 +44,6 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "quorate.django",
     "orders",
-    *(["django_tasks"] if VERSION < (6, 0) else []),
 ]
 # Skip the migrations of Django's own apps and create their tables directly, which is faster.
 MIGRATION_MODULES = dict.fromkeys(("admin", "auth", "contenttypes", "sessions"))

@@ -3,13 +3,9 @@
 import asyncio
 
 from django.contrib.auth.models import User
+from django.tasks import task
 
 from quorate.django import job_options
-
-try:
-    from django.tasks import task
-except ImportError:
-    from django_tasks import task
 
 
 class Refused(Exception):
