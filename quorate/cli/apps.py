@@ -8,6 +8,7 @@ from .command_helpers import Printer, add_client_command, table_printer, text_pr
 from .options import Subparsers, seconds
 from .output import format_count, print_json, print_rows, wants_json
 lazy from ..clients.client import Client
+lazy from ..errors import Conflict
 lazy from ..wire.applications import AppView
 
 APP_COLUMNS = ("name", "current", "release", "pinned", "workers", "unfinished_jobs", "problems")
@@ -156,7 +157,6 @@ async def _unpin(client: Client, args: Namespace) -> Printer:
 
 
 def _pin_printer(app: AppView) -> Printer:
-    from ..errors import Conflict
 
     if app.problem:
         raise Conflict(f"the pin was changed, but {app.problem}")

@@ -10,7 +10,7 @@ from .options import Subparsers, add_subcommand, seconds, with_client
 from .output import complain, print_done, print_remark
 from .plan_output import change_lines
 lazy from ..clients.client import Client
-lazy from ..wire.applications import FindingView, PromotionView
+lazy from ..wire.applications import FindingView, PromoteRequest, PromotionView
 
 UNFIT_EXIT_CODE = 3
 UNFIT_ADVICE = (
@@ -59,7 +59,6 @@ def add(verbs: Subparsers) -> None:
 
 def run_promote(args: Namespace) -> int:
     """Runs `quorate apps promote`. It changes no cell until the release is ready in all cells."""
-    from ..wire.applications import PromoteRequest
 
     deadline = time.monotonic() + args.wait
     left_behind: list[FindingView] = []

@@ -8,6 +8,7 @@ from .options import Subparsers, add_subcommand, option
 from .output import format_count, print_table
 from .server_code_subprocess import run_and_print
 lazy from ..clients.client import Client
+lazy from ..clients.upload_file_to_url import is_url, strip_credentials
 
 BACKUP = "cluster.backup"
 
@@ -75,7 +76,6 @@ def taking(parser: argparse.ArgumentParser) -> None:
 
 async def run_take(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate backup take` and `quorate cluster backup`."""
-    from ..clients.upload_file_to_url import is_url, strip_credentials
 
     take = client.backups.put if is_url(args.to) else client.backups.save
     consistency = getattr(args, "consistency", None)

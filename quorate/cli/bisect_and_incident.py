@@ -20,6 +20,7 @@ from .output import print_json, wants_json
 from .progress import doing
 from .server_code_subprocess import run_and_capture, run_and_print
 lazy from ..clients.client import Client
+lazy from ..errors import QuorateError
 
 REPLAY_MODULE = "cluster.insight.replay"
 HOURS = (1, 24)
@@ -157,7 +158,6 @@ def _replay(args: argparse.Namespace, show: Callable[[Any], None], *words: str) 
 async def _save_log(file: str, since: datetime, client: Client) -> list[str]:
     """Downloads the log to `file`, and returns the replay's --quiet arguments. They give the period
     from the last log entry until now, and are empty if that period is unknown."""
-    from ..errors import QuorateError
 
     quiet_arguments: list[str] = []
     with suppress(QuorateError):  # The log is available even without a leader.

@@ -12,7 +12,8 @@ from .options import Subparsers, UsageError, add_subcommand, option, with_client
 from .output import format_count, print_item, print_rows, print_table, wants_json
 lazy from ..clients.client import Client
 lazy from ..clients.resources.calendars import CalendarView, Days
-lazy from .calendar_files import ImportedDates
+lazy from ..errors import NotFound
+lazy from .calendar_files import CalendarOptions, CalendarRefused, ImportedDates, read_calendar
 
 COLUMNS = ("name", "day_count", "first", "last", "used_by", "description")
 DAY = ("date", "label")
@@ -199,7 +200,6 @@ async def _import_public(client: Client, args: Namespace, years: list[int]) -> P
 
 def _read_file(args: Namespace) -> ImportedDates:
     """Reads the calendar file. This runs before any request to the cluster."""
-    from .calendar_files import CalendarOptions, CalendarRefused, read_calendar
 
     if "://" in args.file:
         raise UsageError(f"{args.file} is a URL; download it first: curl -o days.ics ADDRESS")
@@ -226,7 +226,6 @@ def _read_file(args: Namespace) -> ImportedDates:
 async def _store_days(client: Client, args: Namespace, days: dict[date, str]) -> Printer:
     """Stores the days, creating the calendar if needed. Existing days stay, unless --replace is
     given."""
-    from ..errors import NotFound
 
     labels_by_date: Days = {day.isoformat(): label for day, label in days.items()}
     try:

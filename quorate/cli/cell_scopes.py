@@ -13,10 +13,14 @@ from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from functools import cache, partial
 from typing import NamedTuple
+lazy import asyncio
 
 from .options import UsageError, client_from, use_cell, with_client
 from .output import complain, wants_json
 lazy from ..clients.client import Client
+lazy from ..errors import NotFound, QuorateError, Unavailable
+lazy from ..wire.cluster import OWN_CELL_HEADER
+lazy from ..wire.cluster_identity import ALL_CELLS_HEADER
 lazy from .command_helpers import Printer
 
 Run = Callable[[Namespace], int | None]
@@ -126,8 +130,6 @@ def _names_a_tenant(args: Namespace) -> bool:
 
 async def _look_up(client: Client, *, may_be_stale: bool = False) -> _Cells:
     """Finds the cells. There are none for a tenant's key, or for a key that ends with `@cell`."""
-    from ..wire.cluster import OWN_CELL_HEADER
-    from ..wire.cluster_identity import ALL_CELLS_HEADER
 
     if client.transport.credentials.cell:
         return _Cells()
@@ -139,9 +141,6 @@ async def _look_up(client: Client, *, may_be_stale: bool = False) -> _Cells:
 async def _access_headers(client: Client, *, may_be_stale: bool) -> Mapping[str, str]:
     """Reads `/v1/access`, whose headers name the cells. The leader's answer is preferred, unless
     the user has asked for stale reads."""
-    import asyncio
-
-    from ..errors import Unavailable
 
     wants_stale = client.transport.consistency == "stale"
     client.transport.consistency = None
@@ -177,9 +176,6 @@ async def _all_names(client: Client, *, may_be_stale: bool = False) -> list[str]
 
 def _run_at_once(cells: Sequence[str], args: Namespace) -> int:
     """Like `_run_in`, but a cell that is down does not delay the requests to the others."""
-    import asyncio
-
-    from ..errors import NotFound
 
     unconcerned = set[str]()
 
@@ -221,7 +217,6 @@ async def lacks_application(client: Client, args: Namespace) -> bool:
 def _run_in(cells: Sequence[str], command: Run, args: Namespace) -> int:
     """Runs a command in one cell after another. A cell that fails does not stop the others, but the
     exit code is then 1."""
-    from ..errors import QuorateError
 
     code, stdin = 0, sys.stdin
     reads_secret = command_name(args) == "secrets set" and args.file is None

@@ -13,9 +13,14 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
+lazy import msgspec
+
 from .options import Subparsers, UsageError, add_subcommand, with_blocking_client, with_client
 from .output import complain, print_done, print_item, print_rows, wants_json
 lazy from ..clients.client import Client
+lazy from ..clients.pagination import iter_items
+lazy from ..errors import QuorateError, Unavailable
+lazy from ..wire.base import Page
 
 Printer = Callable[[argparse.Namespace], None]
 ClientHandler = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Printer]]
@@ -58,7 +63,6 @@ def text_printer(text: str, data: Any) -> Printer:
 
 def to_dicts(found: Any) -> Any:
     """Converts Structs to dicts, recursively."""
-    import msgspec
 
     return msgspec.to_builtins(found)
 
@@ -106,7 +110,6 @@ async def run_for_each(
 
     It stops early only if no node responds, because every remaining call would time out too.
     """
-    from ..errors import QuorateError, Unavailable
 
     code = 0
     for position, name in enumerate(names, 1):
@@ -148,8 +151,6 @@ async def fetch_first(
 
 async def fetch_all(client: Client, path: str, **params: int | str) -> list[dict[str, Any]]:
     """Returns all items of the list at `path`."""
-    from ..clients.pagination import iter_items
-    from ..wire.base import Page
 
     page_type = Page[dict[str, Any]]
     return [item async for item in iter_items(client.transport, path, page_type, **params)]

@@ -20,6 +20,7 @@ from .options import (
     use_key_file,
 )
 from .output import complain, discard_output, flush_stdout
+lazy from . import generated_crud_commands
 
 
 class Command(NamedTuple):
@@ -57,7 +58,6 @@ class Simple(NamedTuple):
     columns: str
 
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-        from . import generated_crud_commands
 
         generated_crud_commands.add(make_subparsers(parser), name, self.columns.split())
 

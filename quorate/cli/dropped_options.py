@@ -7,6 +7,8 @@ A `set` command replaces a whole resource. It therefore reads the resource first
 from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Mapping
 
+lazy from ..errors import NotFound, QuorateError
+
 
 def add_replace_flag(parser: ArgumentParser) -> None:
     """Adds --replace. It deliberately has no environment variable."""
@@ -24,7 +26,6 @@ async def refuse_dropped_options[V](
 ) -> None:
     """Raises QuorateError if the command would drop an option of the resource that `read` returns.
     `dropped` maps each flag to whether that would happen to its option."""
-    from ..errors import NotFound, QuorateError
 
     if args.replace:
         return

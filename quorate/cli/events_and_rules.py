@@ -3,6 +3,8 @@
 import argparse
 from typing import Any
 
+lazy import msgspec
+
 from ..errors import NotFound
 from ..wire import decoders
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
@@ -10,6 +12,7 @@ from .options import Subparsers, UsageError, add_subcommand, option, parse_json_
 from .output import format_count, print_done
 from .triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 lazy from ..clients.client import Client
+lazy from ..wire.workflows import WhenRequest
 
 COLUMNS = ("name", "event", "job", "when")
 
@@ -62,9 +65,6 @@ def add(verbs: Subparsers) -> None:
 
 async def run_on(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate events on`."""
-    import msgspec
-
-    from ..wire.workflows import WhenRequest
 
     try:
         when = decoders.convert([_condition(text) for text in args.when or ()], list[WhenRequest])
@@ -93,7 +93,6 @@ async def _require_same_event(client: Client, name: str, event: str) -> None:
 
 def _condition(text: str) -> dict[str, Any]:
     """Parses a --when condition such as `total=5` or `currency=EUR`."""
-    import msgspec
 
     name, equals, value = text.partition("=")
     if not (name and equals):
@@ -122,7 +121,6 @@ async def run_off(client: Client, args: argparse.Namespace) -> Printer:
 
 def run_send(args: argparse.Namespace) -> int:
     """Runs `quorate events send`."""
-    import msgspec
 
     payload = msgspec.UNSET if args.payload is None else parse_json_arg(args.payload)
     sent = with_client(args, lambda client: client.events.send(args.name, payload, ttl=args.ttl))

@@ -10,8 +10,9 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-lazy from msgspec import Struct
-lazy from msgspec.inspect import Field, Type
+lazy import msgspec
+lazy from msgspec import Struct, inspect
+lazy from msgspec.inspect import Field, StructType, Type, type_info
 
 from ..wire import decoders
 from .command_helpers import Printer, add_client_command, item_printer, table_printer, text_printer
@@ -89,7 +90,6 @@ def _resource(client: Client, resource_type: str) -> Any:
 async def _set(
     resource_type: str, request: type[Struct], client: Client, args: argparse.Namespace
 ) -> Printer:
-    import msgspec
 
     parsed = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
     given = {name: value for name, value in parsed.items() if value is not None}
@@ -115,7 +115,6 @@ async def _set(
 
 def _flags(request: type[Struct]) -> dict[str, tuple[str, dict[str, Any]]]:
     """Maps each field of the request to its flag and its argparse options."""
-    from msgspec.inspect import StructType, type_info
 
     info = type_info(request)
     assert isinstance(info, StructType)
@@ -125,7 +124,6 @@ def _flags(request: type[Struct]) -> dict[str, tuple[str, dict[str, Any]]]:
 def _flag(field: Field) -> tuple[str, dict[str, Any]]:
     """Returns the flag and argparse options for a field. Most values stay strings here, and are
     converted and validated with the whole request."""
-    from msgspec import inspect
 
     kind, text = _unwrap_type(field.type)
     name = field.name
@@ -148,7 +146,6 @@ def _flag(field: Field) -> tuple[str, dict[str, Any]]:
 
 def _unwrap_type(kind: Type) -> tuple[Type, str]:
     """Returns a field's type, without Optional and metadata, and its description."""
-    from msgspec import inspect
 
     text = ""
     while True:
@@ -165,7 +162,6 @@ def _unwrap_type(kind: Type) -> tuple[Type, str]:
 
 
 def _is_json(kind: Type) -> bool:
-    from msgspec import inspect
 
     structured_types = (inspect.AnyType, inspect.DictType, inspect.ListType, inspect.StructType)
     return isinstance(kind, (*structured_types, inspect.UnionType))

@@ -3,11 +3,15 @@
 from argparse import ArgumentParser, Namespace
 from typing import Any
 
+lazy import msgspec
+
 from ..errors import NotFound
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
 lazy from ..clients.client import Client
-lazy from ..clients.resources.mailbox_messages import Address, Recipient
+lazy from ..clients.job_request_builder import job_request
+lazy from ..clients.resources.mailbox_messages import Address, ByKey, Recipient
+lazy from ..wire.public_ids import is_public_id
 
 COLUMNS = ("id", "job_id", "topic", "status", "payload", "output", "sent_at")
 STATE_COLUMNS = ("name", "payload", "published_at")
@@ -69,8 +73,6 @@ def _add_address(parser: ArgumentParser) -> None:
 
 
 def _address(args: Namespace) -> Address:
-    from ..clients.resources.mailbox_messages import ByKey
-    from ..wire.public_ids import is_public_id
 
     if args.unique_key is not None:
         return ByKey(args.job, args.unique_key, args.queue)
@@ -80,9 +82,6 @@ def _address(args: Namespace) -> Address:
 
 
 def _recipient(args: Namespace) -> Recipient:
-    import msgspec
-
-    from ..clients.job_request_builder import job_request
 
     if args.submit is None:
         return _address(args)
@@ -100,7 +99,6 @@ def _message(args: Namespace) -> dict[str, Any]:
 
 def _json_printer(value: Any) -> Printer:
     """Returns a printer that shows the value as JSON, with or without --json."""
-    import msgspec
 
     return text_printer(msgspec.json.encode(value).decode(), value)
 
@@ -115,7 +113,6 @@ def run_send(args: Namespace) -> None:
 
 def run_request(args: Namespace) -> None:
     """Runs `quorate messages request`."""
-    import msgspec
 
     recipient, message = _recipient(args), {**_message(args), "timeout": args.timeout}
     reply = with_client(  # Raw, because a reply's markers are no reason for a warning here.

@@ -7,12 +7,19 @@ from collections.abc import Callable, Container, Coroutine
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
+lazy import asyncio
+
+lazy import msgspec
 
 from ..wire.parsing.booleans import parse_boolean
 from ..wire.parsing.durations import parse_duration
 from ..wire.parsing.env_value_cleanup import strip_quotes
 lazy from ..clients.client import Client
+lazy from ..clients.durations import to_rfc3339
+lazy from ..clients.sync import BlockingRunner
 lazy from ..clients.transport import Consistency
+lazy from ..wire.parsing.sizes import parse_size
+lazy from ..wire.parsing.text_encodings import decode_text
 
 LEVELS: tuple[Consistency, ...] = ("stale", "leader", "linearizable")
 
@@ -30,7 +37,6 @@ def seconds(text: str) -> float:
 
 def parse_size_flag(text: str) -> int:
     """Parses a size flag, such as 500MB, into bytes."""
-    from ..wire.parsing.sizes import parse_size
 
     try:
         return round(parse_size(text))
@@ -40,7 +46,6 @@ def parse_size_flag(text: str) -> int:
 
 def parse_time_flag(text: str) -> str:
     """Parses a timestamp flag in any unambiguous format, and returns it in RFC 3339."""
-    from ..clients.durations import to_rfc3339
 
     try:
         return to_rfc3339(text)
@@ -259,7 +264,6 @@ class Subcommands:
 
 def client_from(args: argparse.Namespace) -> Client:
     """Creates a client from the global options."""
-    from ..clients.client import Client
 
     retry_s = getattr(args, "retry_seconds", None)
     if retry_s is None:
@@ -289,7 +293,6 @@ def client_from(args: argparse.Namespace) -> Client:
 
 def with_client[T](args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
     """Creates a client from the global options, runs `work(client)` and returns its result."""
-    import asyncio
 
     async def main() -> T:
         async with client_from(args) as client:
@@ -303,7 +306,6 @@ def with_blocking_client[T](
 ) -> T:
     """Like `with_client`, but without an event loop, which saves the import of aiohttp. `work`
     must not use asyncio."""
-    from ..clients.sync import BlockingRunner
 
     client = client_from(args)
     runner = BlockingRunner(client)
@@ -324,7 +326,6 @@ def queue_names(text: str | None, flag: str = "--queues") -> list[str] | None:
 
 def parse_json_arg(text: str) -> Any:
     """Parses a JSON argument, or standard input for `-`. Raises UsageError for invalid JSON."""
-    import msgspec
 
     if text == "-":
         text = standard_input()
@@ -349,7 +350,6 @@ def value_or_input_line(text: str) -> str:
 
 def standard_input() -> str:
     """Reads all of standard input. Raises UsageError if it is not Unicode text."""
-    from ..wire.parsing.text_encodings import decode_text
 
     try:
         return decode_text(sys.stdin.buffer.read())

@@ -11,8 +11,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TextIO
 
+lazy import msgspec
+
 from .options import read_bool_env
 lazy from ..clients.client import Client
+lazy from ..clients.texts.secret_masking import mask_urls
+lazy from ..errors import QuorateError
 
 CELL_CHARS_MAX = 48
 WHOLE = ("why", "activity")  # Columns that are never truncated, because their end matters most.
@@ -33,7 +37,6 @@ def wants_json(args: argparse.Namespace) -> bool:
 
 def print_json(value: Any) -> None:
     """Prints one line of JSON. Non-ASCII characters are escaped if stdout is not Unicode."""
-    import msgspec
 
     text = msgspec.json.encode(value).decode()
     if not text.isascii() and not _is_unicode(sys.stdout):
@@ -139,7 +142,6 @@ def discard_output(stream: TextIO) -> None:
 async def whole_output(client: Client, output: Any) -> Any:
     """Returns a job's output, loading it if it is stored externally. If loading fails, prints the
     error and returns the reference."""
-    from ..errors import QuorateError
 
     try:
         return await client.large_outputs.load(output)
@@ -150,7 +152,6 @@ async def whole_output(client: Client, output: Any) -> Any:
 
 def complain(problem: object) -> None:
     """Prints a problem as a single line on stderr, with secrets masked."""
-    from ..clients.texts.secret_masking import mask_urls
 
     print_remark(f"quorate: {printable(mask_urls(' '.join(str(problem).split())))}")
 

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from .options import UsageError
+lazy from ..clients.secret_reference import Secret
+lazy from ..wire.parsing.stored_secret_references import NAME
 
 EXAMPLE = "'/headers/Authorization=Bearer {stripe}'"
 HELP = f"set a field of the payload to a text with secrets, e.g. {EXAMPLE}; may be repeated"
@@ -15,8 +17,6 @@ HELP = f"set a field of the payload to a text with secrets, e.g. {EXAMPLE}; may 
 
 def with_secrets(payload: Any, options: Sequence[str]) -> Any:
     """Returns the payload with the --secret fields set. Missing parent objects are created."""
-    from ..clients.secret_reference import Secret
-    from ..wire.parsing.stored_secret_references import NAME
 
     for option in options:
         pointer, _, text = option.partition("=")

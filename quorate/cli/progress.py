@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from .output import complain
+lazy from ..errors import OutcomeUnknown, Unavailable
 
 
 @contextmanager
@@ -25,7 +26,6 @@ def progress(rest: Callable[[], str]) -> Iterator[Callable[[int], None]]:
     """Yields a callback that shows the number of jobs done so far. The line is erased when the
     block ends. If Ctrl-C or a lost response interrupts the command, prints the advice from
     `rest()`."""
-    from ..errors import OutcomeUnknown, Unavailable
 
     width = done_count = 0
 

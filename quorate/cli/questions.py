@@ -3,6 +3,8 @@
 from argparse import Namespace
 from typing import Any
 
+lazy import msgspec
+
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_show
 from .options import Subparsers, option
@@ -45,7 +47,6 @@ async def run_answer(client: Client, args: Namespace) -> Printer:
 def _parse_answer(text: str, schema: Any) -> Any:
     """Parses the answer as JSON. Returns the text unchanged if it is not JSON, or if the schema
     expects a string and the text is not a JSON string."""
-    import msgspec
 
     try:
         value = msgspec.json.decode(text)

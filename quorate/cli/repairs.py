@@ -7,10 +7,25 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+lazy import asyncio
+
+lazy import msgspec
 
 from .output import ignore_broken_stdout, json_choice, print_remark, wants_json
 lazy from ..clients.client import Client
-lazy from ..wire.repairs import RepairedWork, RepairPreview
+lazy from ..clients.resources.repair_requests import logger
+lazy from ..errors import Conflict
+lazy from ..wire import decoders
+lazy from ..wire.repairs import (
+    ACTIONS,
+    CONFIRMATION_REQUIRED,
+    IF_UNMARKED,
+    MARKS,
+    UNCONFIRMED,
+    YES,
+    RepairedWork,
+    RepairPreview,
+)
 
 EXAMPLES_MAX = 30  # rows of a preview that covers several jobs
 SETTLE_SECONDS = 0.05  # The client notices the connections that closed during a question.
@@ -57,11 +72,6 @@ async def repair[T](
     """Calls `send` with a value for `confirm` until the cluster accepts it, and shows the preview.
     With `lists_jobs`, that includes a preview of only ordinary jobs. Raises Conflict if the repair
     needs a confirmation and gets none."""
-    import asyncio
-
-    from ..clients.resources.repair_requests import logger
-    from ..errors import Conflict
-    from ..wire.repairs import CONFIRMATION_REQUIRED, IF_UNMARKED, UNCONFIRMED, YES
 
     # A node of 0.7.0 refuses the value YES, and goes ahead without `confirm`.
     confirm = None if args.yes or (args.dry_run and not args.if_unmarked) else IF_UNMARKED
@@ -102,7 +112,6 @@ async def post_repair(
 
 def preview_field(answer: Any) -> dict[str, Any]:
     """Returns the preview of an answer, as a field for a command's JSON output."""
-    import msgspec
 
     preview = answer.get("preview") if isinstance(answer, dict) else answer.preview
     return {"preview": msgspec.to_builtins(preview)} if preview else {}
@@ -148,8 +157,6 @@ def _show(args: Namespace, answer: Any, *, lists_jobs: bool) -> None:
 
 
 def _typed(preview: Any) -> RepairPreview:
-    from ..wire import decoders
-    from ..wire.repairs import RepairPreview
 
     return decoders.convert(preview, RepairPreview)
 
@@ -166,8 +173,6 @@ def _is_at_terminal(args: Namespace) -> bool:
 
 def _confirmation(args: Namespace, preview: RepairPreview) -> str:
     """Returns the digest of a preview that a person has confirmed, or raises Conflict."""
-    from ..errors import Conflict
-    from ..wire.repairs import UNCONFIRMED
 
     if args.if_unmarked or not (args.ask or _is_at_terminal(args)):
         raise Conflict(MARKED, code=UNCONFIRMED) from None
@@ -212,7 +217,6 @@ def _table(preview: RepairPreview) -> Iterator[str]:
 
 
 def _cells(work: RepairedWork) -> tuple[str, ...]:
-    from ..wire.repairs import ACTIONS, MARKS
 
     name = f"{work.kind} {work.name}"
     if work.count > 1:

@@ -7,6 +7,9 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+lazy import tomllib
+
+lazy import msgspec
 
 from ..wire.parsing.text_encodings import read_text
 from .options import UsageError
@@ -18,7 +21,6 @@ YAML = (".yaml", ".yml")
 def read_document(path: str, *, has_yaml: bool = False) -> Any:
     """Parses a TOML or JSON file, or also a YAML file if `has_yaml` is set. The extension selects
     the format, ignoring case. If the extension is unknown, the first characters decide."""
-    import tomllib
 
     suffix = Path(path).suffix.lower()
     if suffix in YAML and not has_yaml:
@@ -39,7 +41,6 @@ def read_document(path: str, *, has_yaml: bool = False) -> Any:
 def _json(text: str) -> Any:
     """Parses one JSON value, or JSON lines with one object each. Raises ValueError, also for a
     duplicate key."""
-    import msgspec
 
     # `splitlines` would also split a string at U+2028.
     lines = [line for line in re.split(r"[\r\n]", text.strip()) if line.strip()]

@@ -3,9 +3,11 @@
 from argparse import ArgumentParser, Namespace
 from typing import Any
 
+lazy import msgspec
+
 from ..wire import decoders
 from .options import UsageError, option, parse_json_arg, parse_pairs
-lazy from ..wire.triggered_jobs import StartedRequest
+lazy from ..wire.triggered_jobs import PAYLOAD_IS_EVENT, StartedRequest
 
 
 def add_triggered_job_flags(parser: ArgumentParser, scope: str) -> None:
@@ -35,9 +37,6 @@ def add_triggered_job_flags(parser: ArgumentParser, scope: str) -> None:
 
 def triggered_job_from_args(args: Namespace) -> StartedRequest:
     """Builds the job description from the flags. Raises UsageError if they are invalid."""
-    import msgspec
-
-    from ..wire.triggered_jobs import PAYLOAD_IS_EVENT, StartedRequest
 
     if not isinstance(args.job, dict):
         raise UsageError('--job takes an object, such as {"max_retries": 9}')

@@ -4,6 +4,7 @@ import argparse
 from argparse import Namespace
 from functools import partial
 from typing import Any
+lazy import asyncio
 
 from .command_helpers import to_dicts
 from .options import UsageError, command, with_client
@@ -11,6 +12,7 @@ from .output import complain, print_done, print_rows, wants_json
 from .progress import progress
 from .repairs import add_repair_options, repair
 lazy from ..clients.client import Client
+lazy from ..errors import QuorateError
 lazy from ..wire.bulk_operations import ItemResult
 lazy from ..wire.undo import TakeBackAnswer
 
@@ -84,7 +86,6 @@ async def _undo(args: Namespace, client: Client, **options: Any) -> TakeBackAnsw
 async def _task_suffixes(jobs: list[ItemResult], client: Client) -> list[str]:
     """Returns a suffix with the task name for each job, such as ` (send_mail)`, because an id alone
     tells the user little. The suffix is empty if the job cannot be fetched."""
-    import asyncio
 
     views = await asyncio.gather(
         *(client.jobs.get(each.id) for each in jobs), return_exceptions=True
@@ -106,7 +107,6 @@ def undo_hint_after_interrupt(undo: str | None = None) -> str:
 
 def bulk_undo_hint(args: Namespace, undo: str | None) -> str:
     """Returns the undo hint for a bulk command, with the number of jobs that cannot be restored."""
-    from ..errors import QuorateError
 
     if not undo or wants_json(args):
         return ""

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+lazy import asyncio
 
 from ..wire.self_cleaning_temp_folders import LockedTempFolder
 from .bisect_and_incident import REPLAY_MODULE, SUPPORTED_FLAGS
@@ -19,7 +20,10 @@ from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
 from .progress import doing
 from .server_code_subprocess import CLEANUP_SECONDS, run_and_capture, run_and_print
+lazy from .. import __version__
 lazy from ..clients.client import Client
+lazy from ..errors import QuorateError, Unavailable
+lazy from .rehearsal_log_streaming import follow_in_rounds, nodes_to_read, single_node_client
 
 type Work = Callable[[Client], Coroutine[Any, Any, Any]]
 
@@ -146,9 +150,6 @@ def _rehearse_folder(args: argparse.Namespace, data: str) -> int:
 
 
 async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int:
-    import asyncio
-
-    from .rehearsal_log_streaming import follow_in_rounds
 
     codes, loop = list[int](), asyncio.get_running_loop()
 
@@ -171,8 +172,6 @@ async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int
 
 async def _node_digests(client: Client) -> list[dict[str, Any]]:
     """Returns the applied index and the state digest of each reachable node."""
-    from ..clients.client import Client
-    from ..errors import QuorateError
 
     digests = []
     for member in (await client.cluster())["members"]:
@@ -192,8 +191,6 @@ async def _node_digests(client: Client) -> list[dict[str, Any]]:
 
 async def _from_any_node(client: Client, fetch: Callable[[Client], Awaitable[None]]) -> None:
     """Calls `fetch` on each node until one succeeds. Raises the last node's error if none does."""
-    from ..errors import QuorateError, Unavailable
-    from .rehearsal_log_streaming import nodes_to_read, single_node_client
 
     error: QuorateError = Unavailable("the cluster lists no node that can be read from")
     for address in await nodes_to_read(client):
@@ -215,7 +212,6 @@ async def _fetch_state(file: Path, client: Client) -> None:
 async def _fetch_log(file: Path, tried: int, client: Client) -> None:
     """Downloads the recent part of the log to `file`. A retry (`tried` > 0) first waits a second,
     because the log may come from backups, which are updated once a second."""
-    import asyncio
 
     async def fetch(node: Client) -> None:
         now = datetime.now(UTC)
@@ -230,7 +226,6 @@ async def _fetch_log(file: Path, tried: int, client: Client) -> None:
 
 
 def _show(outcome: dict[str, Any]) -> None:
-    from .. import __version__
 
     print(f"release {__version__} has applied log entries {outcome['first']} to {outcome['last']}")
     if outcome["good"]:

@@ -5,6 +5,8 @@ import re
 from functools import cache
 from typing import Any, ClassVar
 
+lazy import yaml
+
 NEEDS = "reading YAML needs an extra package: pip install 'quorate-scheduler[yaml]'"
 
 _SCALAR_RESOLVERS = (
@@ -31,7 +33,6 @@ def read_yaml(text: str) -> Any:
 
 @cache
 def _loader() -> Any:
-    import yaml
 
     class Loader(yaml.SafeLoader):  # type: ignore[misc]
         """A loader without the implicit types of YAML 1.1, which rejects duplicate keys."""

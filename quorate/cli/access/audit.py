@@ -5,6 +5,8 @@ from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
+lazy import msgspec
+
 from ...wire import decoders
 from ...wire.parsing.text_encodings import read_text
 from ..command_helpers import Printer, add_client_command, fetch_first, table_printer
@@ -12,6 +14,7 @@ from ..options import Subparsers, UsageError, add_subcommand, with_client
 from ..output import print_done
 lazy from ...clients.client import Client
 lazy from ...clients.resources.access import AuditEntry
+lazy from ...clients.resources.audit_verification import find_audit_problems
 
 COLUMNS = ("number", "at", "by", "action", "target", "after")
 
@@ -73,7 +76,6 @@ async def run_deleted(client: Client, args: Namespace) -> Printer:
 
 def run_export(args: argparse.Namespace) -> int:
     """Runs `quorate audit export`."""
-    import msgspec
 
     exported = _read_export(args.file) if args.file.exists() else []
     last = exported[-1] if exported else None
@@ -87,7 +89,6 @@ def run_export(args: argparse.Namespace) -> int:
 
 def run_verify(args: argparse.Namespace) -> int:
     """Runs `quorate audit verify`."""
-    from ...clients.resources.audit_verification import find_audit_problems
 
     exported = _read_export(args.file) if args.file is not None else []
     cluster_entries = with_client(args, lambda client: _entries_since(client, None))
@@ -136,9 +137,6 @@ async def _entries_since(client: Client, last: AuditEntry | None) -> list[AuditE
 
 
 def _read_export(file: Path) -> list[AuditEntry]:
-    import msgspec
-
-    from ...clients.resources.access import AuditEntry
 
     try:
         lines = read_text(file).encode().splitlines()
@@ -148,7 +146,6 @@ def _read_export(file: Path) -> list[AuditEntry]:
 
 
 def _entry_row(entry: AuditEntry) -> dict[str, Any]:
-    import msgspec
 
     return {
         **msgspec.structs.asdict(entry),

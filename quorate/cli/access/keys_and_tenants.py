@@ -8,6 +8,8 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable
 
+lazy from msgspec.structs import replace
+
 from ...wire.api_keys import ROLES
 from ..command_helpers import (
     Printer,
@@ -230,7 +232,6 @@ async def run_tenants(client: Client, args: Namespace) -> Printer:
 
 async def run_quotas(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access quotas`. Quotas that are not given stay unchanged."""
-    from msgspec.structs import replace
 
     changes = {
         field: getattr(args, name) for name, field in QUOTA_FIELDS.items() if hasattr(args, name)

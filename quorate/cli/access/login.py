@@ -19,7 +19,9 @@ from ..command_helpers import (
 )
 from ..options import Subparsers, UsageError, add_subcommand, seconds, standard_input, with_client
 lazy from ...clients.client import Client
-lazy from ...clients.resources.access import Grant
+lazy from ...clients.resources.access import Grant, SignOn
+lazy from ...wire.api_keys import ROLES
+lazy from .keys_and_tenants import make_output_private, print_key
 
 COLUMNS = ("name", "issuer", "client_id", "grants", "session_seconds")
 WAIT_SECONDS = 300.0
@@ -76,7 +78,6 @@ def add(verbs: Subparsers) -> None:
 
 def run_login(args: argparse.Namespace) -> int:
     """Runs `quorate access login`."""
-    from .keys_and_tenants import make_output_private, print_key
 
     if args.token:
         token = os.environ.get(TOKEN_VARIABLE, "").strip() or standard_input().strip()
@@ -136,7 +137,6 @@ def _sign_on_in_browser(node: str, name: str) -> str:
 
 async def run_sign_on(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate access sign-on`."""
-    from ...clients.resources.access import SignOn
 
     if args.name is None:
         providers = to_dicts(await client.access.sign_ons())
@@ -167,8 +167,6 @@ def _grant_row(grant: dict[str, Any]) -> tuple[str, str]:
 
 
 def _parse_grant(claim_text: str, role_text: str) -> Grant:
-    from ...clients.resources.access import Grant
-    from ...wire.api_keys import ROLES
 
     claim, equals, value = claim_text.partition("=")
     role, _, tenant = role_text.partition("@")

@@ -16,6 +16,7 @@ from unicodedata import category
 from msgspec import Struct
 
 from ...wire.parsing.text_encodings import ENCODING_FLAG_REMEDY, decode_text, encoding_of
+lazy from . import email_attachments
 
 DAY_LABEL_CHARACTERS_MAX = 128
 SHOWN_MAX = 5
@@ -73,7 +74,6 @@ def read_calendar(raw: bytes, wanted: CalendarOptions, this_year: int) -> Import
     for magic, advice in NO_CALENDARS:
         if raw.startswith(magic):
             raise CalendarRefused(f"the file is not a calendar, but {advice}")
-    from . import email_attachments
 
     notes: list[str] = []
     parts = email_attachments.calendar_parts(raw)

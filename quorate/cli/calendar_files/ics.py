@@ -12,7 +12,8 @@ from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
-lazy from icalendar import Component
+lazy from icalendar import Calendar, Component
+lazy from icalendar.timezone import tzp
 
 from . import CalendarOptions, CalendarRefused, Event, decode_calendar, one_line
 from .csv_holidays import days_between
@@ -76,7 +77,6 @@ def parse_ics_events(
 def _components(text: str, encoding: str, zones: set[str]) -> list[Component]:
     """Returns the events of all calendars in the text. Adds the calendars' time zones to
     `zones`."""
-    from icalendar import Calendar
 
     text = re.sub(r"\r\n?", "\n", text)
     text = re.sub(r"[ \t]+\n(?![ \t])", "\n", text)  # trailing blanks, except before a fold
@@ -146,7 +146,6 @@ def _is_endless(event: Component) -> bool:
 
 def _zone(name: str) -> tzinfo | None:
     """Returns the zone with this IANA or Windows name, or None if the name is unknown."""
-    from icalendar.timezone import tzp
 
     return tzp.timezone(name) if name else None
 

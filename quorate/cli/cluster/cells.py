@@ -8,6 +8,7 @@ from argparse import Namespace
 from functools import partial
 from pathlib import Path
 from typing import Any
+lazy import asyncio
 
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ...wire.parsing.text_encodings import read_text
@@ -24,6 +25,7 @@ from ..command_helpers import (
 from ..options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
 from ..output import complain, print_rows, wants_json
 lazy from ...clients.client import Client
+lazy from ...errors import NotFound, QuorateError, Unavailable
 lazy from ...wire.cells import CellView, SplitView
 lazy from ...wire.shards import ShardMapView
 
@@ -185,7 +187,6 @@ def _described(shards: ShardMapView) -> str:
 
 async def run_split(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells split`."""
-    from ...errors import QuorateError
 
     split_flags = [args.into, args.tenants, args.members]
     if any(split_flags) and (args.cancel or not all(split_flags)):
@@ -214,9 +215,6 @@ async def run_split(client: Client, args: Namespace) -> Printer:
 async def _await_split(client: Client, args: Namespace, into: str) -> SplitView | None:
     """Waits until the split ends, and meanwhile prints what the split is waiting for. Returns the
     finished split, or None if the split was cancelled."""
-    import asyncio
-
-    from ...errors import NotFound, QuorateError, Unavailable
 
     deadline, last_message = time.monotonic() + args.timeout, ""
     while time.monotonic() < deadline:

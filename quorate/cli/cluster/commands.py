@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
+lazy import asyncio
 
 from ...errors import Conflict, HistoryAtRisk, QuorateError
 from .. import backup
@@ -138,7 +139,6 @@ def add(verbs: Subparsers) -> None:
 
 async def run_status(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster status`."""
-    import asyncio
 
     view = await client.transport.json("GET", "/v1/cluster")
     if not view.get("is_leader") and view.get("leader"):
@@ -244,7 +244,6 @@ async def run_add(client: Client, args: Namespace) -> Printer:
 
 
 async def _connects_soon(client: Client, member_id: str) -> bool:
-    import asyncio
 
     for _ in range(CONNECT_CHECKS):
         if any(each.id == member_id and each.connected for each in await client.members.list()):

@@ -7,12 +7,18 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+lazy import subprocess
+lazy from subprocess import CalledProcessError
 
 from ...errors import AccessDenied, QuorateError
 from ...run_installed_module import module_command_line
 from ..options import Subparsers, add_subcommand, option, with_client
 from ..output import complain, print_done, print_records, wants_json
 lazy from ...clients.client import Client
+lazy from ...clients.switchover_and_failover import node_views
+lazy from ...wire.lost_work import OTHER_CLUSTER
+lazy from ...wire.self_cleaning_temp_folders import LockedTempFolder
+lazy from .lost_work_copies import submit_copies
 
 View = dict[str, Any]
 
@@ -73,7 +79,6 @@ def add(verbs: Subparsers) -> None:
 def run_lost(args: Namespace) -> int:
     """Runs `quorate cluster lost`. The command contacts the cluster only to import, or to ask for
     past failovers if none of the data folders has been fenced yet."""
-    from subprocess import CalledProcessError
 
     arguments = [*args.data, *["--with-finished"] * args.with_finished]
     arguments += _path_arguments(args, "encryption_key_file")
@@ -106,7 +111,6 @@ def _path_arguments(args: Namespace, *names: str) -> list[str]:
 
 
 def _replay(*arguments: str) -> View:
-    import subprocess
 
     # Unlike the analyses of the log, a recovery does not run at a low priority.
     command = module_command_line("cluster.recovery", *arguments)
@@ -116,9 +120,6 @@ def _replay(*arguments: str) -> View:
 
 def _recover(args: Namespace, arguments: list[str], exports: list[str]) -> View:
     """Imports the lost work. Submits copies if the API key or the cluster allows no import."""
-    from ...wire.lost_work import OTHER_CLUSTER
-    from ...wire.self_cleaning_temp_folders import LockedTempFolder
-    from .lost_work_copies import submit_copies
 
     with LockedTempFolder("quorate-lost-") as scratch:
         parts, copies = scratch / "parts.ndjson", scratch / "copies.ndjson"
@@ -146,7 +147,6 @@ def _read(path: Path) -> Iterator[View]:
 
 async def failover_arguments(client: Client) -> list[str]:
     """Returns the cluster's past failovers, as arguments for the replay."""
-    from ...clients.switchover_and_failover import node_views
 
     newest = max((await node_views(client)).values(), key=lambda view: view.get("generation", 0))
     regions = newest.get("regions") or {}
@@ -160,7 +160,6 @@ async def failover_arguments(client: Client) -> list[str]:
 async def import_losses(client: Client, losses: View, parts: Callable[[], Iterable[View]]) -> None:
     """Sends the parts to the cluster, and to the cells to which their tenants have moved since.
     Notes the outcomes in `losses`."""
-    from ...clients.client import Client
 
     outcomes = await _import_into(client, parts())
     transport = client.transport

@@ -4,6 +4,8 @@ last day, week or month."""
 import argparse
 from typing import get_args
 
+lazy import msgspec
+
 from ...wire.outcome_and_cost_report import By, Order, Span
 from ..options import command, option, with_client
 from ..output import complain, money, print_csv, print_rows, wants_json
@@ -57,7 +59,6 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Runs `quorate report`."""
-    import msgspec
 
     params = {"span": args.span, "order": args.order or ("cost" if args.cost else "jobs")}
     if args.csv:

@@ -2,11 +2,15 @@
 
 import argparse
 from contextlib import suppress
+lazy import asyncio
+lazy import signal
 
 from ..command_helpers import to_dicts
 from ..options import UsageError, add_subcommand, command, option, seconds, with_client
 from ..output import print_rows
 lazy from ...clients.client import Client
+lazy from ...wire.parsing.pool_minimum_schedule import parse_pool_minimums
+lazy from .autoscaler import PoolResizer, ResizeCommand, ScalingLimits
 
 COLUMNS = (
     "pool", "wanted_workers", "workers", "wanted_slots", "present_slots", "busy_slots", "why",
@@ -80,11 +84,6 @@ def run(args: argparse.Namespace) -> int:
 
 def run_actuator(args: argparse.Namespace) -> int:
     """Runs `quorate scaling run`."""
-    import asyncio
-    import signal
-
-    from ...wire.parsing.pool_minimum_schedule import parse_pool_minimums
-    from .autoscaler import PoolResizer, ResizeCommand, ScalingLimits
 
     if not 0 <= args.min <= args.max:
         raise UsageError("the number of workers in --min must be from 0 to --max")

@@ -2,6 +2,7 @@
 
 from argparse import Namespace
 from collections.abc import Sequence
+lazy import asyncio
 
 from ..cell_scopes import Scope, contacted_cell, covered_cells, in_cell, run_with_scope
 from ..command_helpers import to_dicts
@@ -17,6 +18,7 @@ from ..options import (
 )
 from ..output import complain, print_json, print_rows, wants_json
 lazy from ...clients.client import Client
+lazy from ...errors import QuorateError
 lazy from ...wire.scrubs import ScrubStatus
 
 NOT_COVERED = (
@@ -78,7 +80,6 @@ def _run_in_one_cell(args: Namespace) -> int:
 
 def _wait_for_all(cells: Sequence[str], args: Namespace) -> int:
     """Prints a result only if every cell is clean, because scripts keep the output as a proof."""
-    import asyncio
 
     contacted = contacted_cell(args)
     clean = asyncio.run(_clean_cells(cells, args))
@@ -101,9 +102,6 @@ def _wait_for_all(cells: Sequence[str], args: Namespace) -> int:
 
 async def _clean_cells(cells: Sequence[str], args: Namespace) -> dict[str, ScrubStatus]:
     """Waits for all cells at once, so that they share the timeout. Reports each cell that fails."""
-    import asyncio
-
-    from ...errors import QuorateError
 
     async def wait(cell: str) -> ScrubStatus | None:
         with in_cell(cell):

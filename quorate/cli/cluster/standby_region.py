@@ -8,6 +8,7 @@ from ..command_helpers import Printer, add_client_command, text_printer
 from ..options import Subparsers, UsageError, option, seconds
 from . import lost_work
 lazy from ...clients.client import Client
+lazy from ...clients.switchover_and_failover import node_views, single_node_client
 
 View = dict[str, Any]
 
@@ -105,7 +106,6 @@ async def run_failover(client: Client, args: Namespace) -> Printer:
 
 async def run_lease(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster lease`."""
-    from ...clients.switchover_and_failover import node_views, single_node_client
 
     try:
         period = 0.0 if args.period == "off" else seconds(args.period)

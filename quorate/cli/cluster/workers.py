@@ -2,6 +2,7 @@
 
 from argparse import Namespace
 from typing import Any
+lazy import asyncio
 
 from ...clients.connection.url_paths import path_of
 from ...wire.parsing.app_release_label import RELEASE_LABEL
@@ -116,7 +117,6 @@ async def run_drain(client: Client, args: Namespace) -> Printer:
 async def _drain_release(client: Client, release: str) -> int:
     """Drains a release's workers once no job waits for that release, because no other worker could
     run such a job. Returns the number of workers."""
-    import asyncio
 
     is_reported = False
     while waiting := sum(

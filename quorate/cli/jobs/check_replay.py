@@ -7,6 +7,8 @@ from contextlib import redirect_stdout
 
 from ..options import Subparsers, UsageError, add_subcommand, seconds, with_client
 from ..output import format_count, print_json, wants_json
+lazy from ...testing.replay_check import replay_jobs
+lazy from ..processes.worker import load_app
 
 
 def add(verbs: Subparsers) -> None:
@@ -23,8 +25,6 @@ def add(verbs: Subparsers) -> None:
 
 def run(args: Namespace) -> int:
     """Runs the command. It exits with 1 if a job would stop or could not be replayed."""
-    from ...testing.replay_check import replay_jobs
-    from ..processes.worker import load_app
 
     with redirect_stdout(sys.stderr):  # The application may print.
         app = load_app(args.app)

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any
 
 from ..options import UsageError, option, parse_pairs, parse_resources
+lazy from ...clients.app_release import resolve_release_strict
 
 OPERATORS = "!<>~"  # Other systems allow expressions like zone!=eu, which we reject.
 NOTES = ("description", "metadata")
@@ -62,7 +63,6 @@ def notes_from_args(args: argparse.Namespace) -> dict[str, Any]:
 
 def release_from_args(args: argparse.Namespace) -> dict[str, Any] | None:
     """Returns the `release` field of a retry request, or None without --release."""
-    from ...clients.app_release import resolve_release_strict
 
     if args.release is None:
         return None

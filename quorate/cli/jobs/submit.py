@@ -3,15 +3,22 @@
 import argparse
 from datetime import datetime
 from typing import Any
+lazy import asyncio
 lazy from collections.abc import AsyncIterator
+
+lazy import msgspec
+lazy from msgspec import UNSET
+lazy from msgspec.structs import replace
 
 from .. import payload_secret_references
 from ..options import UsageError, command, option, parse_json_arg, seconds, with_client
 from ..output import complain, print_done, print_json, wants_json, whole_output
 from .job_options import add_needs_options, add_notes_options, needs_from_args, notes_from_args
 lazy from ...clients.client import Client
-lazy from ...clients.job_request_builder import JobRequest
+lazy from ...clients.durations import to_rfc3339
+lazy from ...clients.job_request_builder import JobRequest, job_request
 lazy from ...clients.response_types import JobView
+lazy from ...errors import BatchRefused, QuorateError
 
 SLICE_JOBS = 5_000  # Jobs per batch, which bounds memory for any --count.
 WAIT_JOBS_MAX = 100_000
@@ -128,9 +135,6 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _request(args: argparse.Namespace) -> JobRequest:
-    from msgspec import UNSET
-
-    from ...clients.job_request_builder import job_request
 
     payload: Any = UNSET
     if args.payload is not None:
@@ -164,9 +168,6 @@ def _request(args: argparse.Namespace) -> JobRequest:
 
 
 async def _submit(client: Client, args: argparse.Namespace, request: JobRequest) -> int:
-    import asyncio
-
-    from msgspec.structs import replace
 
     id_batches = _submit_batches(client, request, args.count)
     if not args.wait:
@@ -184,7 +185,6 @@ async def _submit(client: Client, args: argparse.Namespace, request: JobRequest)
 async def _warn_if_blocked(client: Client, args: argparse.Namespace, job_id: str) -> None:
     """Warns if the job is blocked, for example by a paused queue or because no worker has its task.
     The client itself warns about requirements that no worker meets."""
-    from ...errors import QuorateError
 
     if wants_json(args) or any((args.resource, args.require, args.avoid, args.release)):
         return
@@ -202,7 +202,6 @@ async def _submit_batches(
 ) -> AsyncIterator[list[str]]:
     """Submits the jobs in batches and yields the ids of each. If a batch is partly refused, yields
     its accepted ids before raising BatchRefused."""
-    from ...errors import BatchRefused
 
     for start in range(0, count, SLICE_JOBS):
         jobs = [request] * min(SLICE_JOBS, count - start)
@@ -233,9 +232,6 @@ async def _print_ids(args: argparse.Namespace, id_batches: AsyncIterator[list[st
 
 def _view_to_json(view: JobView) -> dict[str, Any]:
     """Converts the view to a dict, with timestamps in the API's format."""
-    import msgspec
-
-    from ...clients.durations import to_rfc3339
 
     fields = msgspec.to_builtins(view, builtin_types=(datetime,))
     return {k: to_rfc3339(v) if isinstance(v, datetime) else v for k, v in fields.items()}

@@ -9,8 +9,10 @@ import contextlib
 import os
 import tempfile
 from pathlib import Path
+lazy import asyncio
 
 from ..options import UsageError, option, parse_json_arg, queue_names
+lazy from .dev_cluster import DevCluster
 
 CELLS_MAX = 64
 
@@ -78,9 +80,6 @@ def run(args: argparse.Namespace) -> int:
     count = args.node_count * args.cells
     http = http_ports(args.http_base, count)
     raft = raft_ports(args.raft_base, count, Path(args.data) if args.data else None)
-    import asyncio
-
-    from .dev_cluster import DevCluster
 
     with contextlib.ExitStack() as stack:
         folder = args.data or stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-"))

@@ -21,6 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+lazy import aiohttp
+
 from ...clients.client import Client
 from ...clients.texts.dev_debugger import terminal_variable
 from ...clients.transport import DEFAULT_NODES
@@ -352,7 +354,6 @@ class DevCluster:
 
     async def _wait_until_ready(self) -> bool:
         """Waits until every node is ready. Returns False if the cluster is stopped first."""
-        import aiohttp
 
         loop = asyncio.get_running_loop()
         deadline = loop.time() + READY_SECONDS

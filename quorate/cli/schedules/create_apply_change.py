@@ -11,7 +11,9 @@ from ..options import Subparsers, UsageError, add_subcommand, option, with_clien
 from ..output import complain, print_done
 from . import flags as schedule_flags
 from .definition_file import read_schedules
+lazy from ...clients import payloads
 lazy from ...clients.client import Client
+lazy from ...errors import NotFound, ValidationError
 
 TARGET_FIELDS = {"name", "workflow", "template"}
 TRIGGERS = ("schedule", "every_seconds", "at", "any_of")
@@ -115,7 +117,6 @@ def run_apply(args: argparse.Namespace) -> int:
 
 async def _check(client: Client, schedule_id: str, definition: dict[str, Any]) -> None:
     """Validates a schedule's timing, so that a bad file is rejected before any of it is stored."""
-    from ...errors import NotFound, ValidationError
 
     try:
         await client.transport.json("POST", "/v1/schedules/preview", {**definition, "count": 1})
@@ -170,7 +171,6 @@ def _require_names(file: str | None, number: int, definition: dict[str, Any]) ->
 async def _send(
     client: Client, args: argparse.Namespace, method: str, schedule_id: str, body: dict[str, Any]
 ) -> dict[str, Any]:
-    from ...clients import payloads
 
     response = await client.transport.request(
         method,

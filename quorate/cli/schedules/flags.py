@@ -6,9 +6,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+lazy import msgspec
+lazy from msgspec import Raw
+
 from .. import payload_secret_references
 from ..options import UsageError, option, parse_json_arg
 from .definition_file import read_workflow
+lazy from ...clients.schedule_options import schedule_fields
 
 SCOPE = "schedule"
 OVERLAPS = ("skip", "buffer_one", "buffer_all", "cancel_other", "terminate_other", "allow_all")
@@ -178,7 +182,6 @@ def add_file(parser: argparse.ArgumentParser, help: str) -> None:
 
 def fields(args: argparse.Namespace) -> dict[str, Any]:
     """Returns the flags as fields of the API. Raises UsageError for an invalid value."""
-    from ...clients.schedule_options import schedule_fields
 
     try:
         return schedule_fields(
@@ -219,7 +222,6 @@ def _flag_values(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], An
 def _payload(secrets: Sequence[str], text: str) -> Any:
     """Parses the payload. JSON null is returned as `Raw`, because None would mean no payload was
     given."""
-    from msgspec import Raw
 
     value = payload_secret_references.with_secrets(parse_json_arg(text), secrets)
     return Raw(b"null") if value is None else value
@@ -227,7 +229,6 @@ def _payload(secrets: Sequence[str], text: str) -> Any:
 
 def _parameters(pairs: Sequence[str]) -> dict[str, Any]:
     """Parses NAME=VALUE pairs. Each value is parsed as JSON, or else kept as a string."""
-    import msgspec
 
     values: dict[str, Any] = {}
     for pair in pairs:

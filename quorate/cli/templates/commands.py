@@ -5,6 +5,8 @@ import shlex
 from argparse import Namespace
 from typing import Any
 
+lazy import msgspec
+
 from ...wire import decoders
 from ..command_helpers import (
     Printer,
@@ -28,9 +30,14 @@ from ..repairs import add_repair_options, repair
 from . import file_sync
 from .file_sync import diff_lines
 lazy from ...clients.client import Client
+lazy from ...clients.connection.url_paths import path_of
 lazy from ...clients.handle import Handle
 lazy from ...clients.resources.workflows import Run
-lazy from ...wire.templates import ActivatedTemplate, TemplateView
+lazy from ...errors import Conflict
+lazy from ...wire.repairs import IF_UNMARKED
+lazy from ...wire.schedules import ScheduleView
+lazy from ...wire.template_parameters import Parameter
+lazy from ...wire.templates import ActivatedTemplate, TemplateView, version_before
 
 COLUMNS = ("name", "kind", "active_version", "parameters", "tags", "description")
 HISTORY = ("at", "version", "active", "tags", "by", "reason")
@@ -202,9 +209,6 @@ async def run_diff(client: Client, args: Namespace) -> Printer:
 
 async def run_rollback(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates rollback`."""
-    from ...errors import Conflict
-    from ...wire.repairs import IF_UNMARKED
-    from ...wire.templates import version_before
 
     version, if_version = args.to, args.if_version
     if version is None and args.replay_failed:  # A confirmed request must go no further back.
@@ -352,8 +356,6 @@ def _pair(text: str) -> tuple[str, str]:
 
 
 async def _run(client: Client, args: argparse.Namespace, parameter_texts: dict[str, str]) -> int:
-    from ...clients.handle import Handle
-    from ...wire.schedules import ScheduleView
 
     view = await _version(client, args)
     values = {name: value_of(view, name, text) for name, text in parameter_texts.items()}
@@ -385,7 +387,6 @@ async def _run(client: Client, args: argparse.Namespace, parameter_texts: dict[s
 
 async def _wait_for_outcome(handle: Handle[Any] | Run) -> tuple[str, Any, str | None]:
     """Waits for the job or workflow, and returns its status, output and failure reason."""
-    from ...clients.handle import Handle
 
     if isinstance(handle, Handle):
         job = await handle.wait()
@@ -405,7 +406,6 @@ async def _version(client: Client, args: argparse.Namespace) -> TemplateView:
 def value_of(view: TemplateView, name: str, text: str) -> Any:
     """Converts an argument to its parameter's type. An invalid value stays a string, so that the
     cluster rejects it with its own message."""
-    import msgspec
 
     kind = view.parameters.get(name, {}).get("type", "string")
     if kind in ("string", "date", "time"):
@@ -434,10 +434,6 @@ async def run_curl(client: Client, args: argparse.Namespace) -> Printer:
 def curl_line(node: str, view: TemplateView, *, key: str = "", version: str | None = None) -> str:
     """Returns a curl command for any POSIX shell. `key` is a shell expression that yields the API
     key, so the key itself is never printed."""
-    import msgspec
-
-    from ...clients.connection.url_paths import path_of
-    from ...wire.template_parameters import Parameter
 
     parameters = decoders.convert(view.parameters, dict[str, Parameter])
     samples = {name: each.sample() for name, each in parameters.items()}

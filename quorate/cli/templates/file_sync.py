@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+lazy from msgspec import to_builtins
 
 from ...clients.failure_rule import with_workflow_rule
 from ...errors import QuorateError, Unavailable, ValidationError
@@ -164,8 +165,6 @@ async def _store(
     content: bytes,
     if_version: int | None,
 ) -> None:
-    import msgspec
-
     view = await client.templates.set(
         step.name, **msgspec.json.decode(content), reason=args.reason, draft=args.draft,
         if_version=if_version,
@@ -203,9 +202,6 @@ def run_export(args: argparse.Namespace) -> int:
 async def _export(
     client: Client, args: argparse.Namespace, folder: Path, existing_files: list[TemplateFile]
 ) -> int:
-    from msgspec import to_builtins
-
-    from ...errors import QuorateError
 
     stored = [] if args.names else await client.templates.list()
     names = args.names or [view.name for view in stored if not view.shared_by]
