@@ -1,6 +1,6 @@
-# Every target makes its own .venv; nothing but python3 (>= 3.11, with venv) and make is needed.
-IS_RIGHT = -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1
-PYTHON ?= $(shell for each in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do $$each $(IS_RIGHT) && echo $$each && break; done)
+# Every target makes its own .venv; nothing but Python 3.15 (with venv) and make is needed.
+IS_RIGHT = -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 15))' >/dev/null 2>&1
+PYTHON ?= $(shell for each in python3 python3.15; do $$each $(IS_RIGHT) && echo $$each && break; done)
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
@@ -84,12 +84,10 @@ lab: setup  ## the scheduler lab: a cluster at http://localhost:8000 and two wor
 setup: $(STAMP)  ## create .venv with everything the other targets need
 
 $(STAMP): pyproject.toml requirements.lock package.json package-lock.json hatch_build.py
-	$(if $(PYTHON),,$(error Quorate needs Python 3.11 or newer with venv (Debian: apt install python3-venv). To name one: make PYTHON=/path/to/python3 $(MAKECMDGOALS)))
+	$(if $(PYTHON),,$(error Quorate needs Python 3.15 or newer with venv. Install it, or name it: make PYTHON=/path/to/python3.15 $(MAKECMDGOALS)))
 	@$(BIN)/python $(IS_RIGHT) && $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
 	@echo "installing into $(VENV), which takes a minute ..."
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
-	@# The distribution's former name owns the same files, so it must go first.
-	@$(BIN)/python -m pip uninstall --quiet --quiet --yes quorate
 	@$(INSTALL) --editable . --group dev
 	@touch $@
 
@@ -106,7 +104,7 @@ dist: setup  ## build the wheel and the sdist in dist/, and try them and a git U
 # This target does not depend on `setup`, which fails while the lock file contradicts pyproject.toml.
 lock:  ## update requirements.lock after a change of pyproject.toml; UPGRADE=yes takes the newest versions
 	@test -x build/lock/bin/uv || { $(PYTHON) -m venv build/lock && build/lock/bin/pip install --quiet --disable-pip-version-check 'uv>=0.9'; }
-	@build/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
+	@build/lock/bin/uv pip compile --quiet --universal --python-version 3.15 --no-annotate --custom-compile-command 'make lock' \
 		$(if $(UPGRADE),--upgrade) pyproject.toml $(addprefix --group ,ci dist profile rq rivals) --output-file requirements.lock
 
 api: setup  ## add new names, commands, flags, settings and routes to the snapshots of the public API, and update the Python reference

@@ -15,13 +15,6 @@ ALLOWED = {
         "QUORATE_TEST_NAMESPACE names no namespace",
     ),
     "Ray is too large for CI. The other Ray tests use a stand-in for its API.": ("ray is large",),
-    "The run on the other version of Python covers these tests.": (
-        "the snapshot is that of Python 3.15",
-        "counts are those of Python 3.11",
-        "needs Python 3.12",
-        "Python has no eager tasks yet",
-        "before Python 3.14",
-    ),
     "A container may forbid mounts, namespaces and a change of user.": (
         "mounting a small file system is not allowed",
         "mounting a volume is not possible",

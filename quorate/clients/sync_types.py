@@ -402,7 +402,7 @@ class SyncCheckins:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[CheckinView]:
         """Returns all items, ordered by name."""
         ...
-    def set[**P](self, name: str, schedule: str | None=..., every_seconds: Seconds | None=..., timezone: str=..., grace_seconds: Seconds=..., longest_seconds: Seconds | None=..., note: str=...) -> CheckinView:
+    def set(self, name: str, schedule: str | None=..., every_seconds: Seconds | None=..., timezone: str=..., grace_seconds: Seconds=..., longest_seconds: Seconds | None=..., note: str=...) -> CheckinView:
         """Creates the item with this name, or replaces it entirely."""
         ...
 
@@ -417,7 +417,7 @@ class SyncHooks:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[HookView]:
         """Returns all items, ordered by name."""
         ...
-    def set[**P](self, name: str, sender: Sender, secret: Secret, job: StartedRequest, old_secret: Secret | None=..., events: builtins.list[EventName]=..., deduplicate_by: DeduplicateBy=..., headers: bool=..., encoding: str=...) -> HookView:
+    def set(self, name: str, sender: Sender, secret: Secret, job: StartedRequest, old_secret: Secret | None=..., events: builtins.list[EventName]=..., deduplicate_by: DeduplicateBy=..., headers: bool=..., encoding: str=...) -> HookView:
         """Creates the item with this name, or replaces it entirely."""
         ...
 
@@ -432,7 +432,7 @@ class SyncEventRules:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[RuleView]:
         """Returns all items, ordered by name."""
         ...
-    def set[**P](self, name: str, event: RuleEvent, job: StartedRequest, when: builtins.list[WhenRequest]=..., past: bool=...) -> RuleView:
+    def set(self, name: str, event: RuleEvent, job: StartedRequest, when: builtins.list[WhenRequest]=..., past: bool=...) -> RuleView:
         """Creates the item with this name, or replaces it entirely."""
         ...
 

@@ -3,7 +3,7 @@
 Counts are the same on a busy machine, so the limits can be tight. If you make something cheaper,
 lower its budget to the new measurement. If you have to raise a budget, say why in the commit. The
 workload is one batch of 1,000 no-op jobs of 100 bytes, on three nodes with one worker, all in one
-process (`budget_rig`), with Python 3.11. `test_python_calls` limits the work of a single job.
+process (`budget_rig`), with Python 3.15. `test_python_calls` limits the work of a single job.
 """
 
 from dataclasses import dataclass

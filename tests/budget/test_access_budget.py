@@ -1,6 +1,5 @@
 """Tests how much API keys, idempotency keys and declared options add to a submission's cost."""
 
-import sys
 from pathlib import Path
 from uuid import uuid4
 
@@ -63,7 +62,6 @@ async def measured(
     return taken.total
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @pytest.mark.parametrize(
     ("path", "body", "most"), [("/v1/jobs", JOB, 1.06), ("/v1/jobs/batch", BATCH, 1.03)]
 )
@@ -76,7 +74,6 @@ async def test_asking_for_keys_costs_little(
     assert asked <= most * without
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 async def test_a_job_of_the_client_library_costs_no_more_than_a_plain_one(tmp_path: Path) -> None:
     plain = await measured(tmp_path / "a", "/v1/jobs", JOB)
     path, body = "/v1/jobs/batch", b"[%b]" % JOB
@@ -84,7 +81,6 @@ async def test_a_job_of_the_client_library_costs_no_more_than_a_plain_one(tmp_pa
     assert sent <= plain
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @pytest.mark.parametrize(
     ("path", "body", "most"),
     [("/v1/jobs", JOB, 1.08), ("/v1/jobs/batch", BATCH, 1.04)],

@@ -1,7 +1,5 @@
 """Compares the Python calls of one job in each role with the counts that are recorded."""
 
-import sys
-
 import pytest
 
 from bench.cost.recorded import count_calls, recorded_calls
@@ -11,7 +9,6 @@ RISE_MAX = 1.03
 
 @pytest.mark.real
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 def test_no_role_makes_more_python_calls_than_recorded() -> None:
     counted, recorded = count_calls(), recorded_calls()
     assert counted.keys() == recorded.keys()

@@ -73,7 +73,7 @@ class Operator:
         for host in self.hosts:
             for file in (wheel, *self._checkout.glob("config/systemd/*")):
                 shutil.copy(file, host.root / "root")
-        self.everywhere(page["python3 -m venv"])
+        self.everywhere(page["python3.15 -m venv"])
         self.first.shell(page[makes_secrets])
         for host in self.hosts[1:]:
             host.copy_from(self.first, "etc/quorate", "etc/quorate")
@@ -323,6 +323,8 @@ def install(host: Host, page: Page, wheel: Path) -> None:
 
 def rehearse(host: Host, page: Page, wheel: Path) -> None:
     run("cp", wheel, host.root / "var/tmp")
-    host.shell(f"/usr/bin/python3 -m venv /opt/new; /opt/new/bin/pip install /var/tmp/{wheel.name}")
+    host.shell(
+        f"/usr/bin/python3.15 -m venv /opt/new; /opt/new/bin/pip install /var/tmp/{wheel.name}"
+    )
     script = page["quorate rehearse"].replace("NODE:", "n2.quorate.internal:").replace("1h", "5s")
     host.shell(f"(cd /etc/quorate; PATH=/opt/new/bin:$PATH\n{script})")

@@ -51,7 +51,6 @@ class Part:
     arguments: Sequence[str]  # They select tests, together with `markers`.
     markers: str = "nightly"
     environment: dict[str, str] = field(default_factory=dict)
-    python: str = ""  # An environment of `.ci/install`. The default is this interpreter.
     installs: Sequence[str] = ()  # The parts of `.ci/install` that only this part needs.
     runs_alone: bool = False  # It measures CPU time, or needs two cores to end in time.
     mostly_waits: bool = False  # Its tests sleep on the real clock.
@@ -142,10 +141,7 @@ def all_parts() -> list[Part]:
         Part("bench", ["tests/bench", *_ignoring([full_node])]),
         *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
         Part("released-programs", ["tests/docs/test_released_programs.py"]),
-        # The last release's tests were written for Python 3.11 with `os.pidfd_open`.
-        *in_shards(
-            3, Part("released-tests", [released_tests], python="python3.11", mostly_waits=True)
-        ),
+        *in_shards(3, Part("released-tests", [released_tests], mostly_waits=True)),
     ]
     named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
     seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]
@@ -165,11 +161,6 @@ def all_parts() -> list[Part]:
             "not nightly",
             {"TEST_BROWSER": "firefox", "PYTHONPATH": str(ROOT / "build/firefox/site-packages")},
             installs=["firefox"],
-        ),
-        # The worker patches asyncio, which differs in every version. Other runs have 3.11 and 3.15.
-        *(
-            Part(name, ["tests/quorate"], "not nightly", python=name, installs=[name])
-            for name in ("python3.12", "python3.13", "python3.14")
         ),
     ]
 
@@ -195,7 +186,6 @@ def run_part(part: Part, folder: Path, limit_s: float = LIMIT_S) -> Outcome:
     """Runs one part. Its output goes to a file in `folder`."""
     file, log_file = folder / f"{part.name}.json", folder / f"{part.name}.log"
     file.unlink(missing_ok=True)
-    python = f"build/{part.python}/bin/python" if part.python else sys.executable
     options = ["-m", part.markers, f"--results={file}", f"--timeout={limit_s}", "--durations=3"]
     began_s = time.monotonic()
     with log_file.open("w") as log:
@@ -203,9 +193,9 @@ def run_part(part: Part, folder: Path, limit_s: float = LIMIT_S) -> Outcome:
         if part.installs and start([".ci/install", *part.installs]).wait():
             verdict = "NOT INSTALLED"
         else:
-            command = [python, "-m", "pytest", *options, *part.arguments]
+            command = [sys.executable, "-m", "pytest", *options, *part.arguments]
             verdict = _verdict_of(start(command, env=os.environ | part.environment), limit_s)
-    results = read_results(file) if file.exists() else Results(python, {})
+    results = read_results(file) if file.exists() else Results(sys.executable, {})
     if verdict == "passed" and not results.passed:
         verdict = "SKIPPED"
     print(f"{part.name}: {verdict}; its output is in {log_file}", flush=True)

@@ -3,7 +3,7 @@
 # Each process imports only the tests of its part. `make test-api`, `make full-api` and
 # `make real-api` run one part of `make test`, `make test-full` and `make test-real`.
 
-.PHONY: bytecode scenario test-oldest test-lowest test-native after-test
+.PHONY: bytecode scenario test-unlocked test-pidfd after-test
 
 # The folders of tests lie in memory where there is enough: they wait for the disk a third of their time.
 IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/dev/shm' if shutil.disk_usage('/dev/shm').free > 4 << 30 else '')" 2>/dev/null)
@@ -21,7 +21,6 @@ IN_SCOPE = not nightly$(if $(filter ci,$(SCOPE)), and not extended and not needs
 QUICK = not real and not slow and not nightly
 FULL = not real and slow and $(IN_SCOPE)
 REAL = real and $(IN_SCOPE)
-OTHER_VERSIONS = $(IN_SCOPE) and not (real and slow)
 
 # -- parts -----------------------------------------------------------------------------------------
 
@@ -63,7 +62,7 @@ RUN_QUICK = $(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix test-,$(QUICK_PA
 RUN_SERVER = $(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) test-api test-machine test-cluster test-sim
 RUN_FULL = $(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix full-,$(FULL_PARTS))
 RUN_REAL = rm -rf $(RESULTS); \
-	$(MAKE) $(SIDE_BY_SIDE) --jobs=$(REAL_JOBS) REPEAT=yes $(FIRST_PARTS) $(addprefix real-,$(REAL_PARTS)) $(LAST_PARTS); \
+	$(MAKE) $(SIDE_BY_SIDE) --jobs=$(REAL_JOBS) REPEAT=yes $(addprefix real-,$(REAL_PARTS)) $(LAST_PARTS); \
 	parts=$$?; $(IN_MEMORY) $(BIN)/python -m tests.lanes.repeats $(RESULTS) && exit $$parts
 
 # Otherwise the first parts would all compile the same modules at the same time.
@@ -83,52 +82,30 @@ full-%: setup
 real-%: setup
 	@echo "make $@"; $(PYTEST) -m "$(REAL)" $(RECORD) $(TESTS_$*)
 
-# -- other versions --------------------------------------------------------------------------------
-# These parts have tests of both lanes. `.ci/install` installs what they need.
+# -- other environments ----------------------------------------------------------------------------
+# These parts have tests of both lanes.
 
-OLDEST_PYTEST = $(IN_MEMORY) build/python3.11/bin/python -m pytest --hypothesis-profile=ci
-
-oldest-%:
-	@echo "make $@"; $(OLDEST_PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_$*)
-
-test-oldest: oldest-sdk oldest-features oldest-cluster ;
-
-# The tests of what the worker patches in asyncio and in the classes of processes and threads.
-TESTS_hooks = $(patsubst %,tests/quorate/%.py, \
-	durable/test_event_loops durable/test_leaving durable/test_races \
-	worker/test_attempt_boundaries worker/test_shared_process worker/test_shared_task \
-	executors/test_job_threads executors/test_thread_call)
-
-# The tests that exercise the dependencies most: codecs, the HTTP server, time zones and metrics.
-TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_validation.py \
-	tests/api/workers/test_api_worker_stream.py tests/api/test_openapi_names.py \
-	tests/machine/test_golden_log.py tests/policy/timing/test_timing_zones.py tests/projections \
-	tests/test_fast_zlib.py tests/quorate/clients/test_values.py tests/quorate/application/test_tasks.py \
-	tests/quorate/clients/test_real_node.py tests/quorate/durable/test_event_loops.py \
-	tests/quorate/cli/test_tls_cli.py tests/services/tenants/test_api_encryption.py tests/broker
-test-lowest: setup
-	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
-	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(OLDEST_PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
+# Users have no lock file, and no test library holds their libraries back. These tests exercise the
+# dependencies most: codecs, the HTTP server, cron, time zones and metrics.
+TESTS_unlocked = tests/api/http/test_api_msgpack_json.py tests/machine/test_golden_log.py \
+	tests/policy/timing/test_timing_cron.py tests/policy/timing/test_timing_zones.py tests/projections \
+	tests/test_fast_zlib.py tests/quorate/clients/test_values.py tests/quorate/clients/test_real_node.py
+test-unlocked:
+	@test -d build/unlocked || { echo 'The environment is not installed. Run: .ci/install unlocked'; exit 2; }
+	@echo "make $@"; $(IN_MEMORY) build/unlocked/bin/python -m pytest --hypothesis-profile=ci \
+		-m "$(IN_SCOPE) and not slow" $(RECORD) $(TESTS_unlocked)
 
 # conda-forge's Python lacks os.pidfd_open and os.memfd_create, so workers use their fallbacks there.
-# The tests of that code also run on the machine's Python 3.11, as do the budgets, whose counts are
-# those of that version.
-TESTS_native = tests/budget tests/quorate/executors/test_executors.py \
-	tests/quorate/utils/test_stop_signal_races.py \
-	$(patsubst %,tests/quorate/worker/test_%.py,shared_process watchdog worker_edges worker_harm)
-test-native:
-	@echo "make $@"; $(OLDEST_PYTEST) -m "$(IN_SCOPE)" $(RECORD) $(TESTS_native)
+# This part adds both functions, which most users have.
+TESTS_pidfd = tests/quorate/executors/test_executors.py tests/quorate/worker/test_watchdog.py
+test-pidfd: setup
+	@echo "make $@"; PYTHONPATH="$(CURDIR)/tests/platforms/with_pidfd" $(PYTEST) -m "$(IN_SCOPE)" $(RECORD) $(TESTS_pidfd)
 
 # -- what `.ci/run` and `make test-all` run after `make test` --------------------------------------
-
-FIRST_ci =
-LAST_ci = oldest-hooks test-native
-FIRST_all = oldest-sdk
-LAST_all = oldest-features oldest-cluster test-lowest test-native
 
 # One queue of parts keeps all cores busy. The parts that never wait come last, where they use the
 # time that the last real tests leave idle.
 SCOPE ?= all
 after-test:
-	@$(MAKE) --no-print-directory test-real SLOW=$(filter all,$(SCOPE)) FIRST_PARTS="$(FIRST_$(SCOPE))" \
-		LAST_PARTS="$(LAST_$(SCOPE)) check $(addprefix full-,$(FULL_PARTS))"
+	@$(MAKE) --no-print-directory test-real SLOW=$(filter all,$(SCOPE)) \
+		LAST_PARTS="test-unlocked test-pidfd check $(addprefix full-,$(FULL_PARTS))"

@@ -124,6 +124,7 @@ class Method:
             ast.arg(ast.unparse(field.target), Plain().visit(field.annotation)) for field in fields
         ]
         defaults = [None if field.value is None else ast.Constant(...) for field in fields]
+        self.node.type_params = []
         own = self.node.args
         own.args, own.vararg, own.kwarg = [ast.arg("self"), *own.args[1:]], None, None
         if is_named:

@@ -40,8 +40,6 @@ def unpack(commit: str, folder: Path, *paths: str) -> Path:
 def python_of_old_releases() -> str:
     """Returns Python 3.11, because the workers of the oldest releases do not start on 3.15. Skips
     the test if there is none."""
-    if sys.version_info[:2] == (3, 11):
-        return sys.executable
     python = ROOT / "build/python3.11/bin/python"
     if not python.exists():
         pytest.skip("needs `.ci/install python3.11`")

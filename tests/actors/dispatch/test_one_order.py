@@ -222,6 +222,4 @@ async def test_a_fair_queue_takes_little_memory_for_each_task_of_a_customer() ->
         sizes[fair_by] = tracemalloc.get_traced_memory()[0] // count
         tracemalloc.stop()
         await rig.resign()
-    # The same objects take 528 bytes on Python 3.11, and 572 on 3.15.
-    bytes_max = 550 if sys.version_info < (3, 12) else 595
-    assert sizes["customer"] - sizes[""] < bytes_max, sizes
+    assert sizes["customer"] - sizes[""] < 595, sizes

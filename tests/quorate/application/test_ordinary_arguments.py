@@ -6,15 +6,17 @@ from dataclasses import dataclass
 from datetime import UTC, date, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum
-from typing import Any, Literal, NotRequired, Required, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, Required, TypedDict
 from zoneinfo import ZoneInfo
-lazy from collections.abc import Sequence
 
 import pytest
 
 from quorate import Context, PayloadInvalid, Scheduler, TaskDefinitionError, Worker
 from quorate.clients import one_time_warnings
 from quorate.testing import local_node, run_task
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 
 @pytest.fixture

@@ -75,6 +75,5 @@ def test_functions_replay_on_every_loop(scenario: Any, loop: str) -> None:
     module = pytest.importorskip("uvloop") if loop == "uvloop" else asyncio
     with asyncio.Runner(loop_factory=module.new_event_loop) as runner:
         if loop == "eager":
-            factory = getattr(asyncio, "eager_task_factory", None)
-            runner.get_loop().set_task_factory(factory or pytest.skip("needs Python 3.12"))
+            runner.get_loop().set_task_factory(asyncio.eager_task_factory)
         runner.run(scenario())

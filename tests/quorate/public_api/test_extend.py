@@ -273,7 +273,6 @@ def test_bundled_extensions_import_only_public_names() -> None:
             module = resolve_name("." * node.level + (node.module or ""), parent)
             if module.startswith((*core, "quorate.extend")):
                 public = {*getattr(import_module(module), "__all__", ()), *quorate.__all__}
-                public.add("TaskOptions")  # `quorate.extend` has it only for type checkers.
                 internal += [
                     f"{path.relative_to(package)}: {module}.{each.name}"
                     for each in node.names

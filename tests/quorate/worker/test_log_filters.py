@@ -18,8 +18,7 @@ def hide(record):
     if "password" in text or (record.job, text) in seen:
         return False
     seen.add((record.job, text))
-    if sys.version_info >= (3, 12):
-        record = copy.copy(record)
+    record = copy.copy(record)
     record.msg, record.args = text.replace("4111-1111", "****"), ()
     if record.exc_info:
         record.exc_text = "(traceback)"

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context as Variables
 from contextvars import ContextVar, copy_context
@@ -259,7 +258,6 @@ def test_a_job_sees_no_state_that_others_attached_to_their_asyncio_task() -> Non
 
 
 @pytest.mark.real
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="Python has no eager tasks yet")
 def test_the_eager_task_factory_blocks_no_job() -> None:
     ended = []
 

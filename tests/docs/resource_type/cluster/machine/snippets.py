@@ -1,5 +1,7 @@
 """Snippets: texts that jobs are made from."""
 
+from typing import TYPE_CHECKING
+
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_18
@@ -11,7 +13,9 @@ from cluster.machine.base.named_resources import (
     named_resource_type,
 )
 from cluster.machine.base.schedule_timing_types import Count, Ms
-lazy from cluster.machine.state import State
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
 
 
 class Snippet(Struct, array_like=True, frozen=True, gc=False):
