@@ -19,6 +19,7 @@ RELEASES = {
     "0.5.0": "d43703f3c",
     "0.6.0": "1c82d4ab8",
     "0.7.0": "e31f9795e",
+    "0.8.0": "d795e41f7",
 }
 LAST_RELEASE = [*RELEASES][-1]
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates

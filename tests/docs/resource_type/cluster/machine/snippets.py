@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.named_resources import (
     Delete,
     NamedTable,
@@ -41,4 +41,4 @@ def snippets(state: State) -> Snippets:
     return state.tables[Snippets]
 
 
-RESOURCE_TYPE = named_resource_type("snippet", LEVEL_18, Snippets, PutSnippet, DeleteSnippet)
+RESOURCE_TYPE = named_resource_type("snippet", LEVEL_19, Snippets, PutSnippet, DeleteSnippet)
