@@ -39,11 +39,11 @@ def last_release_source() -> Path:
         SOURCES.mkdir(parents=True, exist_ok=True)
         unfinished = Path(tempfile.mkdtemp(dir=SOURCES))
         unpack(commit, unfinished, "quorate", "cluster").rename(source)
-    # The release looks up its version under the distribution's former name.
-    metadata = source / f"quorate-{LAST_RELEASE}.dist-info/METADATA"
+    # The release looks up its version in the metadata of its distribution.
+    metadata = source / f"quorate_scheduler-{LAST_RELEASE}.dist-info/METADATA"
     if not metadata.exists():
         metadata.parent.mkdir(exist_ok=True)
-        metadata.write_text(f"Name: quorate\nVersion: {LAST_RELEASE}\n")
+        metadata.write_text(f"Name: quorate-scheduler\nVersion: {LAST_RELEASE}\n")
     return source
 
 

@@ -1,7 +1,6 @@
 """The SDK and API tests of the last release pass against today's wheel, if they use only public
 names. `expected_failures.toml` explains the exceptions."""
 
-import re
 import shutil
 from pathlib import Path
 
@@ -19,10 +18,6 @@ AREAS = {
 }
 # Today's snapshots of the API replace those of the release, which predate the deliberate breaks.
 OF_SNAPSHOTS = ("test_aliases.py", "test_released_interfaces.py", "test_released_names.py")
-# Many tests pass a deleted option to `access init`, only to get today's behaviour.
-NO_GRACE = re.compile(
-    r'(?<=access\.init\()grace=(0|"0s")|(?<=access/init", \{)"grace_seconds": 0,?'
-)
 NODE_MODULES = ("tests/api/clients/node_modules", "tests/api/access/provider/node_modules")
 
 
@@ -51,8 +46,6 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
         (folder / name).symlink_to(ROOT / name)
     for name in OF_SNAPSHOTS:
         (folder / "tests/quorate/public_api" / name).unlink()
-    for path in (folder / "tests").rglob("*.py"):
-        path.write_text(NO_GRACE.sub("", path.read_text(encoding="utf-8")), encoding="utf-8")
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
@@ -70,4 +63,4 @@ def test_the_public_tests_pass(python: Path, tmp_path: Path, area: str) -> None:
     if not paths:
         pytest.skip(f"the last release predates this folder of tests: {tests}")
     files = [path.relative_to(folder).as_posix() for path in paths]
-    check_failures(python, folder, files, ["-p", "tests.releases.upgrade_steps"])
+    check_failures(python, folder, files)
