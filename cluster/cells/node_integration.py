@@ -431,8 +431,6 @@ class CellRuntime:
             cell, self.urls_of(cell), ("POST", SETTINGS_PATH),
             key=self._keyring.node_token() or "", headers=self.headers_for(cell),
         )  # fmt: skip
-        if reply.status in (404, 405):
-            return f"{cell} runs release 0.7.0, and cannot be compared" if shard_key else ""
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
         other = decoders.decode_msgpack(reply.body, type=PausesAndSecrets)
@@ -575,10 +573,6 @@ class CellRuntime:
         if self._subscriber is not None:
             return {HOME: self.ages_s()[self.name]}
         return self.ages_s()
-
-    def cells_below(self, level: int) -> list[str]:
-        """Return the cells that have not reported this feature level to `home`'s leader."""
-        return [] if self.publisher is None else self.publisher.cells_below(level)
 
     def differences_of(self, cell: str) -> str:
         """Return the pauses and secrets for which a cell is unconfirmed, or ""."""

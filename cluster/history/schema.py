@@ -33,7 +33,7 @@ CHECKED_BYTES_MAX = 64 << 20  # a larger file takes seconds to read; damage show
 
 # Columns of `progress`:
 # * `complete_to`: all jobs finished up to this log entry are in the file, except for gaps.
-# * `index_known`: unused. Release 0.7.0 writes it, so it must exist after a rollback.
+# * `index_known`: unused. Releases up to 0.7.0 wrote it.
 # * `pruned_ms`: jobs that finished before this time may have been deleted.
 # * `successes_dropped_ms`, `failures_dropped_ms`: see `Dropped`.
 # * `chunk_last`: the last chunk id. Ids are never reused, because readers cache chunks by id.

@@ -23,8 +23,6 @@ LOG_MEMORY_DIVISOR = (
 LOG_GROWTH_DIVISOR = 12  # A leader waits 1.5 times as long for a snapshot, which gives that 1/8.
 LOG_VOLUME_DIVISOR = 32
 MERGES = "merges"  # In a node's metadata, its `merge_protocol`.
-# A node of 0.7.0 sends these kinds of messages only to a peer whose metadata names them.
-KNOWN_MESSAGES = {"snapshot_turns": "1", "health_reports": "1", "scrub_reports": "1"}
 REPLAY_S = 2.0  # A longer replay of the log is worth an interim snapshot.
 
 
@@ -136,7 +134,6 @@ def consensus_config(
             "name": settings.name,
             **({"tls": "1"} if settings.http_tls_cert is not None else {}),
             **({MERGES: merge_protocol()} if settings.fast_paths else {}),
-            **KNOWN_MESSAGES,
             **support.meta(),
             **_region_meta(settings),
         },

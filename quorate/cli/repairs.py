@@ -72,18 +72,17 @@ async def repair[T](
     """Calls `send` with a value for `confirm` until the cluster accepts it, and shows the preview.
     With `lists_jobs`, that includes a preview of only ordinary jobs. Raises Conflict if the repair
     needs a confirmation and gets none."""
-
-    # A node of 0.7.0 refuses the value YES, and goes ahead without `confirm`.
-    confirm = None if args.yes or (args.dry_run and not args.if_unmarked) else IF_UNMARKED
+    confirm: str | None = IF_UNMARKED
+    if args.yes:
+        confirm = YES
+    elif args.dry_run and not args.if_unmarked:
+        confirm = None
     shown: RepairPreview | None = None
     while True:
         logger.disabled = True  # The command prints the warnings itself.
         try:
             answer = await send(confirm)
         except Conflict as error:
-            if error.code == CONFIRMATION_REQUIRED and args.yes:
-                confirm = YES
-                continue
             show_refusal(error.preview)
             if error.code not in (UNCONFIRMED, CONFIRMATION_REQUIRED) or error.preview is None:
                 raise

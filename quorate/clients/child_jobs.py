@@ -151,7 +151,7 @@ async def _run_again(
         new_ids = await submit_all(transport, [requests[position] for position in failed])
         found.update(zip(failed, new_ids, strict=True))
         failed = await _failed_positions(jobs, requests, [*found.values()])
-    # Below feature level 18, every dead job keeps its key.
+    # A job that died under release 0.7.0 or earlier still has its key.
     replacements = [replace(requests[position], on_conflict="replace") for position in failed]
     found.update(zip(failed, await submit_all(transport, replacements), strict=True))
     return [*found.values()]

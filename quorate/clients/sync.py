@@ -14,7 +14,6 @@ import os
 import sys
 import threading
 import time
-import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from contextvars import copy_context
@@ -280,17 +279,6 @@ class BlockingRunner(LoopThread):
         super().stop()
         self._is_stopped = True
         self._client.transport.close_sockets()
-
-
-def weak_call(method: Callable[[], None]) -> Callable[[], None]:
-    """Wraps a bound method weakly, so that a permanent callback does not keep its object alive."""
-    weak_method = weakref.WeakMethod(method)
-
-    def call() -> None:
-        if (bound_method := weak_method()) is not None:
-            bound_method()
-
-    return call
 
 
 class _OwnedClient:

@@ -24,9 +24,7 @@ MARKS = {
 IF_UNMARKED = "if_unmarked"
 YES = "yes"
 UNCONFIRMED = "unconfirmed"  # The error code if a request's `confirm` does not accept the preview.
-# The error code if a request has no `confirm`. After UNCONFIRMED, the command line of 0.7.0 would
-# send the same request again for ever.
-CONFIRMATION_REQUIRED = "confirmation_required"
+CONFIRMATION_REQUIRED = "confirmation_required"  # The error code if a request has no `confirm`.
 
 DryRun = Annotated[bool, Meta(description="Only return the preview, and change nothing.")]
 Confirm = Annotated[

@@ -252,7 +252,7 @@ class HeartbeatAnswer(Answer, omit_defaults=True):
 class OutputLimitAnswer(Answer):
     """The output size limit. An output above `bytes` should go to the external store, and the job
     should return a reference. For `mark`, see `StoreView`. With `encrypt`, the file must be
-    encrypted. The cluster refuses an output above `bytes_max`, which nodes of 0.7.0 leave out."""
+    encrypted. The cluster refuses an output above `bytes_max`."""
 
     bytes: int
     mark: str = ""

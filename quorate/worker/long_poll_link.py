@@ -406,9 +406,6 @@ class PollLink:
             except NotFound:
                 pass
             except QuorateError as error:
-                if isinstance(report, FailRequest) and report.keeps_backoff:
-                    report = replace(report, keeps_backoff=False)  # Nodes of 0.7.0 refuse it.
-                    continue
                 logger.error(
                     "the cluster refused the result that this worker reported for job %s: %s",
                     result.key[0],

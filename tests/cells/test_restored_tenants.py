@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ from cell_rig import Cells, running_cells, until
 
 from cluster.machine import views
 from cluster.machine.access.tenant_records import tenant_names
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate.wire.cluster import WARNINGS_HEADER
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
@@ -86,7 +88,7 @@ async def test_the_restored_work_of_a_deleted_tenant_is_kept_and_reported(cells:
     assert "quorate cells stranded" in " ".join(view["warnings"])
 
 
-@pytest.mark.parametrize("levels", [(17, 18), (18, 17)])
+@pytest.mark.parametrize("levels", [*permutations((OLDEST_SERVED_LEVEL, HIGHEST_LEVEL))])
 async def test_cells_at_different_levels_agree(tmp_path: Path, levels: tuple[int, int]) -> None:
     async with running_cells(tmp_path, has_tls=False) as cells:
         await cells.nodes["home"].stop()

@@ -220,15 +220,6 @@ async def test_a_request_that_found_its_cell_before_the_change_is_not_stored_aft
     assert cell_of_job((await submission).id) == shop.cell_of(MOVING) != "home"
 
 
-async def test_a_cell_below_level_18_stops_only_the_changes_that_move_buckets(shop: Shop) -> None:
-    await shop.cells.add("c4", feature_level_max=17)
-    await shop.deploy()
-    await shop.shard("home")
-    with pytest.raises(Conflict, match=r"the cell c4 has not held back.*feature level 18"):
-        await shop.shard()
-    assert cell_of_job((await shop.web.ship.submit(MOVING, 1, key=MOVING)).id) == "home"
-
-
 async def test_a_rollback_does_not_hide_a_waiting_function_from_the_map(shop: Shop) -> None:
     await shop.shard()
     far, account = shop.customer_in("c2"), shop.web.account

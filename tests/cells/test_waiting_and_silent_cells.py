@@ -10,7 +10,6 @@ from cell_rig import ADMIN, until
 from msgspec.structs import replace
 from sharded_shop import Shop, running_shop
 
-from cluster.cells import node_integration
 from cluster.machine.cells import UNCONFIRMED, Identities
 from cluster.services.problems.survey import critical_problems
 from quorate.cli.command_line import run
@@ -129,15 +128,6 @@ async def test_settings_that_concern_only_home_keep_no_cell_waiting(shop: Shop) 
     await home.secrets.set("token", "a long secret value", tasks=["*"])
     await become_unconfirmed(shop, "c2")
     assert await is_ready(shop, "c2")
-
-
-async def test_a_shard_waits_for_an_operator_if_home_runs_the_last_release(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(node_integration, "SETTINGS_PATH", "/v1/cells/unknown-route")
-    await become_unconfirmed(shop, "c2")
-    assert "cannot be compared" in (await critical_in(shop, "home"))["cell_differs c2"]
-    await shop.cells.add("c3")  # It is not in the map.
 
 
 @pytest.mark.real

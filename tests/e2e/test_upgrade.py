@@ -73,7 +73,7 @@ async def until_level(cluster: LocalCluster, level: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "cap"),
-    [("0.6.0", []), pytest.param("0.7.0", ["--feature-level-max=16"], marks=pytest.mark.nightly)],
+    [("0.7.0", []), pytest.param("0.8.0", ["--feature-level-max=17"], marks=pytest.mark.nightly)],
 )
 async def test_the_level_of_an_older_cluster_rises_only_once_no_older_node_answers(
     tmp_path: Path, release: str, cap: list[str]
@@ -95,7 +95,7 @@ async def test_the_level_of_an_older_cluster_rises_only_once_no_older_node_answe
 
         await restart(second, ROOT)
         await until_logged(cluster, [first, second], f"still runs on {third.raft}")
-        assert all(node.is_running and level_on_disk(node) == 16 for node in cluster.nodes)
+        assert all(node.is_running and level_on_disk(node) == 17 for node in cluster.nodes)
         for path in ("/readyz", "/v1/jobs?consistency=stale"):
             assert (await cluster.request("GET", path, second))[0] == 503
 

@@ -130,14 +130,11 @@ class AssignedJobs:
         checks: FitChecks | None = None,
         with_locks: Mapping[int, object] = {},
         without_retries: str = "",
-        has_overtime: bool = False,
     ) -> None:
         """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
         job has a `JobTiming`. The keys of `with_locks` are the ids of the jobs that have locks.
-        `without_retries` is the result of `tasks_without_retries` for the worker. `has_overtime`
-        says that a deadline cancels a running durable function."""
+        `without_retries` is the result of `tasks_without_retries` for the worker."""
         self._without_retries = without_retries
-        self._has_overtime = has_overtime
         self._with_locks = with_locks
         self._jobs = jobs
         self._checks = checks
@@ -241,7 +238,7 @@ class AssignedJobs:
     def _with_locks_and_overtime(self, job: Job, row: Assignment) -> Assignment:
         if job.id in self._with_locks:
             row = replace(row, has_locks=True)
-        if row.deadline_ms and self._has_overtime:
+        if row.deadline_ms:
             row = replace(row, overtime_ms=max(job.spec_row.spec.timeout_ms - row.timeout_ms, 0))
         return row
 

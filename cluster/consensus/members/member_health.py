@@ -71,9 +71,9 @@ class MemberHealth(RaftComponent):
         self._publish(self.own)
 
     def has_probing_voter(self) -> bool:
-        """Return whether a connected voter follows `request_probe`."""
+        """Return whether a connected voter has reported, and so can follow `request_probe`."""
         reports = map(self.report_of, self._member_tracker.voters)
-        return any(each is not None and each.probe_requests is not None for each in reports)
+        return any(each is not None for each in reports)
 
     def _publish(self, report: HealthReport) -> None:
         self.own = replace(report, probe_requests=self._probe_requests)
@@ -85,7 +85,7 @@ class MemberHealth(RaftComponent):
     def on_report(self, peer: str, message: HealthReport) -> None:
         previous = self.report_of(peer) or HEALTHY
         self._received[peer] = self._network.epoch(peer), message
-        is_request = (message.probe_requests or 0) > (previous.probe_requests or 0)
+        is_request = message.probe_requests > previous.probe_requests
         if is_request and self._member_tracker.is_voter:
             self.on_probe_request(peer)
 

@@ -175,8 +175,8 @@ class HealthReport(msgspec.Struct, tag=34, array_like=True, frozen=True):
     # By member, why the sender cannot connect to its API, or "" if the API has answered.
     api_errors: dict[str, str] = {}
     disk_fill: float = 0.0  # 0 unless the disk is full.
-    # Each increase asks the receiver to try the sender's API now. None from 0.7.0, which does not.
-    probe_requests: int | None = None
+    # Each increase asks the receiver to try the sender's API now.
+    probe_requests: int = 0
 
 
 class ScrubQuery(msgspec.Struct, tag=35, array_like=True, frozen=True):

@@ -10,7 +10,7 @@ import ssl
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
-from urllib.parse import quote, unquote
+from urllib.parse import unquote
 
 from cluster.consensus.network.certificate_files import (
     CertificateFiles,
@@ -36,11 +36,6 @@ _REASONS = (
     ("HTTP_REQUEST", "tls_on_one_side"),
     ("ALERT", "tls_refused_by_peer"),
 )
-
-
-def node_uri(node_id: str) -> str:
-    """Return the name of a node in its certificate."""
-    return NODE_URI + quote(node_id, safe=":")
 
 
 def certificate_node_ids(certificate: Mapping[str, Any] | None) -> frozenset[str]:

@@ -7,13 +7,11 @@ the workers that lack it.
 from quorate.wire.applications import SCHEDULES_LABEL, VERSION_LABEL
 from quorate.wire.frames import (
     ALL_REPORTS,
-    AWAITED_LABEL,
     ENCRYPTED,
     LACKS_SANDBOX,
     ONCE_LABEL,
     SECRETS,
     STORED,
-    TURNS_LABEL,
 )
 from quorate.wire.workflow_graphs import GRAPHS_LABEL
 
@@ -29,10 +27,10 @@ GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
 VERSION_PREFIX = f"{VERSION_LABEL}."
 CELERY_LABEL = "quorate.celery"  # The worker has the capability `broker`.
 HIDDEN = (
-    AWAITED_LABEL,
+    "quorate.awaited",  # Workers up to 0.8.0 send these two, which nothing reads.
+    "quorate.turns",
     CELERY_LABEL,
     ONCE_LABEL,
-    TURNS_LABEL,
     PREFIX,
     GRAPHS_LABEL,
     VERSION_PREFIX,

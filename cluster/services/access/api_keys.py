@@ -15,7 +15,6 @@ from cluster.machine.access.api_keys import (
     RevokeKey,
     RotateKey,
 )
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.command_results import Rejected
 from cluster.machine.state import State
 from cluster.services.access.principals import (
@@ -36,7 +35,6 @@ from cluster.services.access.tenant_work import reject_adoption
 from cluster.services.base.errors import (
     ProblemError,
     problem_from_rejection,
-    require_level,
 )
 from cluster.services.base.name_validation import check_label, validation_error
 from cluster.services.base.pagination import collect_in_slices
@@ -88,17 +86,6 @@ def new_key_view(node: NodeParts, key_id: str, secret: ApiKeySecret) -> FurtherK
 def _queues_without_prefix(row: Key) -> tuple[str, ...]:
     prefix = prefix_for_tenant(row.tenant)
     return tuple(queue.removeprefix(prefix) for queue in row.queues if queue != f"{prefix}*")
-
-
-def _require_level_for_answers(node: NodeParts) -> None:
-    """Every cell copies the keys, and could not store this one."""
-    require_level(node.raft.feature_level, LEVEL_18, "a key with `answers` needs")
-    if node.cells is not None and (cells := node.cells.cells_below(LEVEL_18)):
-        raise ProblemError(
-            "feature_level",
-            f"a key with `answers` needs feature level {LEVEL_18} in every cell, but these have "
-            f"not reported it: {', '.join(cells)}. See `quorate cluster status --cell all`",
-        )
 
 
 def _caller_manages(row: Key) -> bool:
@@ -191,8 +178,6 @@ async def create_key(node: NodeParts, request: KeyRequest) -> FurtherKey:
         raise validation_error(
             "/queues", "an admin key cannot be limited to some queues: choose another role"
         )
-    if request.answers:
-        _require_level_for_answers(node)
     expires_s = request.expires_seconds
     tenant = _tenant(request)
     await reject_adoption(node, tenant)

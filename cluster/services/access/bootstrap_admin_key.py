@@ -11,9 +11,8 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.machine import cells, views
-from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, has_had_key
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.access.role_types import Role
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.command_results import Rejected
 from cluster.services.access.principals import KEY_PREFIX, SECRET_BYTES, hash_secret
 from cluster.startup.preflight import NodeStartError
@@ -25,7 +24,6 @@ log = logging.getLogger("quorate.access")
 FIRST_KEY_SETTING, RECOVERY_KEY_SETTING = "access_key_file", "access_recovery_key_file"
 WORKER_KEY_SETTING = "worker_key_file"
 POLL_S = 0.1
-LEVEL_POLL_S = 10.0
 # Shell commands that print a key. Any key but the first needs an id that no key of the cluster has.
 KEYGEN_COMMANDS = {
     FIRST_KEY_SETTING: 'echo "qrt_0_$(openssl rand -hex 32)"',
@@ -101,8 +99,7 @@ async def enable_access_control(node: NodeParts, first: Key) -> None:
 
 async def add_worker_key(node: NodeParts, key: Key) -> None:
     """Adds the workers' key once this node leads a cluster that requires keys, unless the cluster
-    has had that key. Below level 18, the cluster forgets a revoked key after some time, so the
-    key's id is recorded as soon as the level allows it. A cell gets its keys from `home`."""
+    has had that key. A cell gets its keys from `home`."""
     raft = node.raft
     SIGNER.set(f"{key.name} ({key.id})")
     while cells.own_cell(raft.state) == cells.HOME:
@@ -110,13 +107,9 @@ async def add_worker_key(node: NodeParts, key: Key) -> None:
         if activation is not None and key.id in activation.added_once:
             _warn_unless_valid(node, key)
             return
-        can_record = raft.feature_level >= LEVEL_18
-        if has_had_key(raft.state, key.id) and not can_record:
-            await asyncio.sleep(LEVEL_POLL_S)
-            continue
         if raft.is_leader and activation is not None:
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
-                result = await node.proposer.propose(AddKey(key, is_once=can_record))
+                result = await node.proposer.propose(AddKey(key, is_once=True))
                 if result is Rejected.FULL:
                     log.error(
                         "the key from the setting %s was not added, because the cluster has as "

@@ -46,7 +46,7 @@ def _with_options(flow: Workflow, plan: StepPlan) -> StepPlan:
 def with_input(node: NodeParts, flow: Workflow, plan: StepPlan, is_fixed: bool) -> StepPlan:
     """Gives a declared step what the submission had given to the run's step of the same name."""
     if is_fixed or plan.is_whole:
-        return with_constant_wait(node.raft.feature_level, plan)
+        return with_constant_wait(plan)
     old = _namesake(flow, plan)
     if plan.wait is not None:
         if old is None or old.wait is None:

@@ -312,7 +312,7 @@ class Switch:
         is_changed = before is None or not create_and_update.is_unchanged(before, put)
         if not is_changed and action == "change":
             if before is not None and own_retries_of(before) != own_retries_of(put):
-                self._changes.append(put)  # It was stored below level 18, for example.
+                self._changes.append(put)  # An earlier release has stored it, for example.
             return
         if before is not None:
             require_queue_access(before.spec.queue)

@@ -14,7 +14,6 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable.step_journal import (
     ENDED,
@@ -40,7 +39,6 @@ from cluster.services.base.errors import (
     ProblemError,
     enforce_rules,
     problem_from_rejection,
-    require_level,
 )
 from cluster.services.base.job_ids import parse_job_id
 from cluster.services.jobs.admission import admit_call, ahead_of_backlog, count_by_queue, quotas_of
@@ -157,7 +155,6 @@ async def _call_command(node: NodeParts, move: wire.Move) -> Call:
             raise ProblemError("validation", "`must_finish` needs an `undo`")
         call = replace(call, must_finish=True)
     if request.stream:
-        require_level(node.raft.feature_level, LEVEL_18, "a call that streams needs")
         next_number = node.live.streams.next_chunk_number(call.job_id, move.attempt)
         call = replace(call, streams_after=next_number - 1)
     return replace(call, other_names=await other_names(node, call.job_id, wait.name))

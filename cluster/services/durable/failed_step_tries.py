@@ -11,10 +11,8 @@ from msgspec.structs import replace
 
 from cluster.actors.dispatch.past_failures import avoided_workers
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.durable.step_journal import FailedTries, Leave
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.lock_retention import has_exclusive_step
 from cluster.machine.jobs.storage.rows import Job
 from cluster.services.base.errors import ProblemError
 from cluster.services.durable.step_outages import outage_error, waits_for_breaker
@@ -25,7 +23,7 @@ from quorate.wire.durable_values import FailedOn, Suspension
 
 
 class _Report(Struct):
-    """The fields of a move's value that matter here. Workers of 0.7.0 send only `type`."""
+    """The fields of a move's value that matter here."""
 
     type: str = ""
     failed_on: FailedOn | None = None
@@ -47,9 +45,6 @@ def answer_failed_try(
         node.registry.note_outage(job)
     if move.kind != "tried" and not answer.uses_no_retry:
         return answer
-    state = node.raft.state
-    if state.level < LEVEL_18 and has_exclusive_step(state.tables, job):
-        return answer  # At that level, a suspension releases the function's locks.
     if _must_suspend(node, job, report, answer):
         return replace(answer, suspends=True)
     return answer

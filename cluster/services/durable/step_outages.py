@@ -10,7 +10,6 @@ from msgspec import UNSET, DecodeError, Struct, UnsetType, json
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
 from cluster.machine.durable.step_journal import FREE_TRY_MARK, TRIED, Close, JournalOperation, Save
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -61,7 +60,7 @@ def outage_error(move: wire.Move) -> StepError | None:
 
 def waits_for_breaker(state: State, job: Job) -> bool:
     """Returns whether an open breaker holds back the retries of this function's steps."""
-    if state.level < LEVEL_18 or is_cleaning_up(state, job.id):
+    if is_cleaning_up(state, job.id):
         return False
     return breakers.has_open_breaker(state.tables, job)
 
@@ -123,8 +122,7 @@ class StepOutages:
         row = state.tables.functions.find(job.id)
         last_applied = (0, 0) if row is None else (row.attempt, row.move_number)
         is_repeated = (save.attempt, save.number) <= last_applied
-        for_breakers = state.level >= LEVEL_18 and breakers.has_breaker(state.tables, job)
-        for_breakers = for_breakers and not is_repeated
+        for_breakers = breakers.has_breaker(state.tables, job) and not is_repeated
         if for_breakers or adaptive.limits_to_lower(state.tables, job):
             await propose(self._node, LowerLimits(save.job_id, save.attempt, for_breakers))
 

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads import encryption_envelopes
 from cluster.actors.proposals.quota_reservations import QuotaDemand
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
@@ -345,7 +344,7 @@ def _operation_of(
                 now_ms % FAR_DEADLINE_ROUNDING_MS
             )  # Rounding lets thousands of jobs share one timer.
         leave = Leave(*move_identity, move.known, now_ms + took_ms)
-        if move.value is not UNSET and node.raft.state.level >= LEVEL_18:
+        if move.value is not UNSET:
             leave = with_waiting_steps(leave, move)
         return leave, 0
     if move.kind == "wait":
@@ -379,14 +378,12 @@ def _operation_of(
         pause_ms = _pause_ms(retry, move)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
     known = move.known if move.kind == "completed" else 0
-    record = replace(record, event_number=mark_of(name, known, node.raft.state.level))
+    record = replace(record, event_number=mark_of(name, known))
     return Save(*move_identity, record), pause_ms
 
 
-def mark_of(name: bytes, known: int, level: int) -> int:
+def mark_of(name: bytes, known: int) -> int:
     """`known` is what the worker reports about a result, such as `RANDOM_RESULT`."""
-    if known == TIME_RESULT and level < LEVEL_18:
-        known = NO_KEY_READ
     is_reserved = b')"' in name  # Every reserved name is in parentheses.
     mark = _mark_of_name(name) if is_reserved else 0
     if mark == records.UNDO_MARK and known == KEYLESS_RESULT:

@@ -10,7 +10,6 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import cells
 from cluster.machine.access.views import is_tenant
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.broker_records import records_of
 from cluster.machine.erasures.resource_type import EraseWork, RequestScrub
 from cluster.machine.erasures.table import Erasure, erasures
@@ -218,8 +217,6 @@ async def _keys_to_keep(node: NodeParts, part: Sequence[Work]) -> dict[int, str]
     """Returns the unique keys that the end of this work may have freed, by the holder's id. Other
     keys stay out of the log, because a key may be personal data too."""
     state = node.raft.state
-    if state.level < LEVEL_18:
-        return {}
     uniques, flows = state.tables.uniques, state.tables.workflows.by_id
     records = [(each.unique_key, uniques.get(each.unique_key)) for each in part if each.unique_key]
     if evicted := {each.id for each in part if each.kind == "workflow" and each.id not in flows}:

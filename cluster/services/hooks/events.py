@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import published_event_table, views
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected, Result
 from cluster.machine.durable import event_retention as retention
@@ -73,7 +72,7 @@ async def publish_event(
         job_ids,
         origin,
         sent_by=PRINCIPAL.get().label,
-        outlasts_ttl=request.ttl_seconds is None and state.level >= LEVEL_18,
+        outlasts_ttl=request.ttl_seconds is None,
     )
     result = await _propose(node, command)
     if isinstance(result, EventAlreadyDelivered):

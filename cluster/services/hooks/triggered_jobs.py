@@ -241,7 +241,7 @@ class TriggeredJobOptions(Struct, frozen=True, omit_defaults=True):
     headers: bool = False
     keys_per_queue: bool = False
     queues: tuple[str, ...] = ()
-    encoding: str = ""  # Of a hook's bodies. It needs feature level 18.
+    encoding: str = ""  # Of a hook's bodies.
 
 
 class StoredTriggeredJob(NamedTuple):

@@ -10,7 +10,6 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.encryption_at_rest import Encryption
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import RetryJobs
 from cluster.machine.incoming_webhooks import (
@@ -30,7 +29,7 @@ from cluster.services.access.quota_enforcement import (
 )
 from cluster.services.access.secrets_for_jobs import secret_value
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
+from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import BODY_BYTES_MAX
@@ -121,13 +120,11 @@ async def put_hook(
     require_below_count_limit("hooks", stored_name, table.by_name, TRIGGER_RESOURCES_MAX)
     sent_secrets = [each for each in (request.secret, request.old_secret) if each is not None]
     definition = validated_definition(node, request.job, f"{HOOK_TAG}{without_tenant(stored_name)}")
-    if request.encoding:
-        require_level(node.raft.feature_level, LEVEL_18, "`encoding` needs")
-        if not is_charset(request.encoding):
-            raise validation_error(
-                "/encoding",
-                f"The encoding {request.encoding!a} is not known. Use a name like windows-1252.",
-            )
+    if request.encoding and not is_charset(request.encoding):
+        raise validation_error(
+            "/encoding",
+            f"The encoding {request.encoding!a} is not known. Use a name like windows-1252.",
+        )
     options = TriggeredJobOptions(
         request.deduplicate_by, request.headers, encoding=request.encoding
     )

@@ -12,7 +12,6 @@ from msgspec import Struct
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
@@ -107,8 +106,7 @@ async def _within_shard(
             f"{shards.own_cell}.",
         ) from None
     is_divided = is_from_relay or names_shard or PRINCIPAL.get().is_pinned
-    # A sharded client of release 0.7.0 does not say that it divides its batches.
-    if not is_divided and node.raft.feature_level >= LEVEL_18:
+    if not is_divided:
         shards.require_one_value()
     return checked
 

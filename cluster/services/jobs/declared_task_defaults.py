@@ -27,7 +27,6 @@ from msgspec.structs import asdict, replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs.keys.argument_keys import ArgumentKey, argument_keys
 from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, marked_costs
@@ -285,15 +284,15 @@ def with_defaults[R: LaterRequest](
         changes = _undeclared_changes(node, request)
     if only is not None:
         changes = {name: value for name, value in changes.items() if name in only}
-        changes = given_costs(node, getattr(request, "costs", None)) | changes
+        changes = given_costs(getattr(request, "costs", None)) | changes
     return cast(R, _apply_changes(request, changes))
 
 
 def _undeclared_changes(node: NodeParts, request: Any) -> dict[str, Any]:
     """Like `_changes`, where no declaration applies."""
     options = (_MANIFEST_TASKS.get() or {}).get(request.name)
-    changes = _own_retries(node, request.max_retries, options)
-    changes |= given_costs(node, getattr(request, "costs", None))
+    changes = _own_retries(request.max_retries, options)
+    changes |= given_costs(getattr(request, "costs", None))
     for name in FOLLOW_UPS:
         follow_up = getattr(request, name, None)
         if follow_up is not None and (inner := _undeclared_changes(node, follow_up)):
@@ -301,17 +300,17 @@ def _undeclared_changes(node: NodeParts, request: Any) -> dict[str, Any]:
     return changes
 
 
-def _own_retries(node: NodeParts, given: Any, options: TaskOptions | None) -> dict[str, Any]:
+def _own_retries(given: Any, options: TaskOptions | None) -> dict[str, Any]:
     """Returns the change that marks a request's own `max_retries`, if it has one."""
     declared = None if options is None else options.max_retries
-    if are_own_retries(given, declared) and node.raft.feature_level >= LEVEL_18:
+    if are_own_retries(given, declared):
         return {"max_retries": OwnRetries(given)}
     return {}
 
 
-def given_costs(node: NodeParts, costs: Mapping[str, int] | None) -> dict[str, Any]:
+def given_costs(costs: Mapping[str, int] | None) -> dict[str, Any]:
     """Returns the change that marks each cost of 1, so that it differs from no cost."""
-    if costs and 1 in costs.values() and node.raft.feature_level >= LEVEL_18:
+    if costs and 1 in costs.values():
         return {"costs": marked_costs(costs)}
     return {}
 
@@ -353,7 +352,7 @@ def _changes(
     job. `may_extend` says whether the job may get declared follow-up jobs."""
     task = request.name
     costs = getattr(request, "costs", None)
-    changes = given_costs(node, costs) if costs else {}
+    changes = given_costs(costs) if costs else {}
     for name in FOLLOW_UPS:
         if (follow_up := getattr(request, name, None)) is not None:
             inner = _changes(node, follow_up, (*chain, task), may_extend=may_extend)
@@ -366,7 +365,7 @@ def _changes(
     )
     if requested_queue is None and queue != DEFAULT_QUEUE:
         changes["queue"] = queue
-    changes |= _own_retries(node, request.max_retries, variant.options if variant else None)
+    changes |= _own_retries(request.max_retries, variant.options if variant else None)
     if variant is None:
         return changes
     # The prefix that this principal needs in order to name something in the job's tenant.
@@ -391,7 +390,7 @@ def _changes(
                 changes[name] = allowed
     if not defaults.keys() <= SPEC_OPTIONS.keys():
         _reconcile(node, request, defaults)
-        defaults |= given_costs(node, defaults.get("costs"))
+        defaults |= given_costs(defaults.get("costs"))
     return changes | defaults
 
 
@@ -646,7 +645,7 @@ def spec_with_defaults(
     _, queue, variant = _resolve_declaration(node, spec.name, requested_queue)
     options = variant.options if variant else None
     is_given = "max_retries" in explicit_options and spec.name != "command"
-    if is_given and _own_retries(node, spec.max_retries, options):
+    if is_given and _own_retries(spec.max_retries, options):
         spec = replace(spec, has_own_retries=True)
     return _filled_spec(
         spec, explicit_options, variant, spec.queue if requested_queue else prefix + queue

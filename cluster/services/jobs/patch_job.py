@@ -123,7 +123,7 @@ async def patch_job(
     node: NodeParts, job_id: int, patch: JobPatchRequest, expected_version: int
 ) -> wire.JobView:
     """Changes a pending job, if it has the expected version. 0 stands for any version."""
-    patch = replace(patch, **given_costs(node, patch.costs))
+    patch = replace(patch, **given_costs(patch.costs))
     old = await find_job(node, job_id)  # also checks that the caller may see the job
     changes = retry_command(node, [], patch, old).changes
     jobs_by_queue = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Any
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
 from cluster.services.access.decryption import decrypt_payload
@@ -33,8 +32,7 @@ class JobEvents:
         first, _, rest = last_id.partition("-")
         if first.startswith("p"):
             last_id = rest
-        state = node.raft.state
-        self._incarnation = state.first_id_after_restore if state.level >= LEVEL_18 else 0
+        self._incarnation = node.raft.state.first_id_after_restore
         position = StreamPosition.parse(first)
         # A restored cluster gives the same positions to other chunks.
         self.is_position_lost = position is not None and position.incarnation != self._incarnation

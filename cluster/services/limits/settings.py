@@ -126,7 +126,7 @@ def breaker_and_adaptive_settings(change: NameChange | KeyLimitChange) -> ExtraL
 def _budget_settings(
     node: NodeParts, subject: LimitSubject, body: LimitRequest | KeyLimitChange
 ) -> ExtraLimitSettings:
-    """Raises ProblemError. A request without a budget also works below feature level 18."""
+    """Raises ProblemError."""
     if isinstance(body.budget, str) and body.budget not in (UNLIMITED, NO_BUDGET):
         defaults = replaced_budget(node.raft.state, subject)
         return {"budgets": (budget_from(body.budget, body.timezone, body.when_spent, defaults),)}

@@ -65,7 +65,6 @@ from cluster.services.workflows.management import (
     render_workflow,
     require_readable_data,
 )
-from cluster.services.workflows.new_events import require_level_for_waits
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
 from quorate.wire import workflows as wire
@@ -365,7 +364,6 @@ async def _rerun_command(
         problem.pointer = "/graph" + (problem.pointer or "").removeprefix("/steps")
         raise
     require_readable_data(node, plans)
-    require_level_for_waits(node.raft.feature_level, plans)
     plans = _with_rule_of_runs(node, plans, workflows)
     return RerunWithGraph((), *options, plans=with_run_metadata(plans, workflows))
 

@@ -43,7 +43,6 @@ from cluster.services.template_filling import filling
 from cluster.services.template_filling.lookup import find, version_of
 from cluster.services.workflows.failure_rules import text_with_effective_rule
 from cluster.services.workflows.management import require_readable_data
-from cluster.services.workflows.new_events import require_level_for_waits
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
 from quorate.wire.parsing.job_fields import CallbackRequest, RetryRequest
@@ -173,7 +172,6 @@ async def _steps_of(node: NodeParts, workflow: WorkflowRequest) -> tuple[StepPla
     )
     steps = with_waits_in_tenant(node, steps)
     require_readable_data(node, steps)
-    require_level_for_waits(node.raft.feature_level, steps)
     for step in steps:
         _check_placeholders(step)
         await slicer.step()

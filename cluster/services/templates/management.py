@@ -5,7 +5,6 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.templates import (
     BYTES_MAX,
     ActivateTemplate,
@@ -267,7 +266,7 @@ async def _instantiate_template(
         detail = f"{error.name:.64}{type_text} of template {label}: {why}"
         pointer = f"/parameters/{escape_pointer_segment(error.name)}"
         raise ProblemError("validation", detail, pointer=pointer) from None
-    if content.workflow and "steps" in filled_fields and node.raft.feature_level >= LEVEL_18:
+    if content.workflow and "steps" in filled_fields:
         steps = with_constant_waits(content.workflow.get("steps"), filled_fields["steps"])
         filled_fields["steps"] = steps
     return kind, version.number, _with_options(kind, filled_fields, request)

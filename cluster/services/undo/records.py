@@ -5,7 +5,6 @@ from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.undo.commands import BeginUndo
 from cluster.machine.undo.log import UndoEntry
 from cluster.services.access.principals import PRINCIPAL
@@ -57,6 +56,5 @@ async def open_undo(
     entry = node.raft.state.tables.undo_log.entries.get(int(earlier_id or 0))
     if entry is not None and entry.action == action and is_visible_to_caller(entry):
         return UndoHandle(entry.id)
-    covered = covered if node.raft.feature_level >= LEVEL_18 else ""
     command = BeginUndo(action, SIGNER.get(), PRINCIPAL.get().tenant, covered)
     return UndoHandle((await propose(node, command)).number)

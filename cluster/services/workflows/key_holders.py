@@ -31,7 +31,7 @@ def _difference(state: State, command: SubmitWorkflow, holder_id: int) -> str:
         return f"of the workflow {name}"
     if flow is None and name:  # It was pruned.
         return ""
-    if flow is None:  # It has ended below level 18.
+    if flow is None:  # It has ended under release 0.7.0 or earlier.
         final_steps = {step_id for step_id, _ in end_of_key(state, command.key)[1]}
         step_ids = {plan.id for plan in command.steps}
         return "with other final steps" if _differ(final_steps, step_ids) else ""

@@ -62,7 +62,6 @@ from cluster.services.jobs.tenant_placement import placed
 from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.workflow_plans import TRIES_MAX, WorkflowPlan, keeps_changing
 from cluster.services.workflows.key_holders import require_same_workflow
-from cluster.services.workflows.new_events import require_level_for_waits
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
 from quorate.wire import workflows as wire
@@ -103,7 +102,6 @@ async def plans_of_request(node: NodeParts, request: wire.WorkflowRequest) -> tu
     plans = await TimeSlicer(node.clock).run(build_step_plans(request, node.settings, fill))
     plans = with_waits_in_tenant(node, plans)
     require_readable_data(node, plans)
-    require_level_for_waits(node.raft.feature_level, plans)
     return plans
 
 

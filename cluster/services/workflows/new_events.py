@@ -5,26 +5,17 @@ that with `new_only`, and a template or a manifest shows it. For the runs of sch
 machine decides: see `wait_steps`.
 """
 
-from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_18
 from cluster.machine.workflows.commands import StepPlan
-from cluster.services.base.errors import require_level
 
 
-def require_level_for_waits(level: int, plans: Iterable[StepPlan]) -> None:
-    """Raises ProblemError if the cluster cannot store `new_only` yet."""
-    if any(plan.needs_new_event for plan in plans):
-        require_level(level, LEVEL_18, "`new_only` needs")
-
-
-def with_constant_wait(level: int, plan: StepPlan) -> StepPlan:
+def with_constant_wait(plan: StepPlan) -> StepPlan:
     """Returns a step that the code has fixed, as a submission of that code would have it."""
     is_constant = plan.wait is not None and plan.wait.event and not plan.wait.takes
-    return replace(plan, needs_new_event=True) if is_constant and level >= LEVEL_18 else plan
+    return replace(plan, needs_new_event=True) if is_constant else plan
 
 
 def with_constant_waits(template: Any, filled: Any) -> Any:

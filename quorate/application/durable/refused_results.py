@@ -6,8 +6,7 @@ stops at that record too, until the code reads the JSON as the original value, o
 form, or needs no result, or an operator accepts the loss.
 
 The record is saved as a step, not as a decision. A worker that does not know it therefore finds
-saved work that its code does not reach, and also stops. The exception is a worker of 0.7.0 whose
-application has no name. It skips such work, and so repeats a step whose result is lost.
+saved work that its code does not reach, and also stops.
 """
 
 from collections.abc import Iterable

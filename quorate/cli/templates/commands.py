@@ -34,7 +34,6 @@ lazy from ...clients.connection.url_paths import path_of
 lazy from ...clients.handle import Handle
 lazy from ...clients.resources.workflows import Run
 lazy from ...errors import Conflict
-lazy from ...wire.repairs import IF_UNMARKED
 lazy from ...wire.schedules import ScheduleView
 lazy from ...wire.template_parameters import Parameter
 lazy from ...wire.templates import ActivatedTemplate, TemplateView, version_before
@@ -224,7 +223,7 @@ async def run_rollback(client: Client, args: Namespace) -> Printer:
             if_version=if_version,
             pending=args.pending,
             replay_failed=args.replay_failed,
-            confirm=None if confirm == IF_UNMARKED else confirm,  # 0.7.0 lacks the field.
+            confirm=confirm,
         )
 
     view = await repair(args, send)

@@ -10,9 +10,6 @@ sides ignore unknown types. A newer type is sent only to a peer that lists the c
 
 import msgspec
 
-# Only nodes of release 0.7.0 read these two labels. Later nodes treat every worker like this.
-TURNS_LABEL = "quorate.turns"  # The queues of a worker with this label take turns.
-AWAITED_LABEL = "quorate.awaited"  # If such a worker is lost, its last attempts wait for it.
 ONCE_LABEL = "quorate.once"  # A JSON array of the worker's tasks that have `on_shutdown="fail"`.
 NO_RETRIES_LABEL = "quorate.once.no_retries"  # The same for the tasks that declare `max_retries=0`.
 # The worker runs commands without a sandbox, and its owner has not named their queues.

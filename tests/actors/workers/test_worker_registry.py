@@ -615,18 +615,6 @@ async def test_an_outage_does_not_repeat_a_job_without_retries(
     assert (tables.jobs.get(job_id) is not None) == runs_again
 
 
-@virtual
-async def test_a_job_can_be_handed_back_with_its_log() -> None:
-    rig = Rig()
-    await rig.lead([rig.dispatcher])
-    worker_id, _, job_id = await running(rig, spec=JobSpec("work", max_retries=0))
-    report = AttemptError(job_id, 1, "handed_back", "", log="saved", postpones=True)
-    await rig.registry.fail(worker_id, [report])
-    job = rig.raft.state.tables.jobs[job_id]
-    (attempt,) = job.extra.attempts
-    assert (job.failures, attempt.outcome, attempt.log) == (0, "released", "saved")
-
-
 @pytest.mark.parametrize(
     ("apart_ms", "failures"), [(GRACE_MS // 2 - 10, 0), (GRACE_MS // 2 + 10, 1)]
 )

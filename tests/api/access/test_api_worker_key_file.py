@@ -8,9 +8,7 @@ from api_fakes import Api, serving
 
 from cluster.api.auth.auth_middleware import AUTH_MIDDLEWARE
 from cluster.machine.access.key_activity import REVOKED_RETENTION_MS
-from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18
 from cluster.services.access.bootstrap_admin_key import (
-    LEVEL_POLL_S,
     WORKER_KEY_SETTING,
     add_worker_key,
     read_first_key,
@@ -39,13 +37,11 @@ async def opened(api: Api) -> dict[str, str]:
     return {"Authorization": f"Bearer {(await api('POST', '/v1/access/init')).json['key']}"}
 
 
-@pytest.mark.parametrize("first_level", [LEVEL_17, LEVEL_18])
 @pytest.mark.parametrize("is_revoked", [True, False])
 async def test_an_ended_key_is_never_revived(
-    tmp_path: Path, first_level: int, is_revoked: bool, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, is_revoked: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(tmp_path) as api:
-        api.node.raft.state.level = first_level
         admin = await opened(api)
         (await start_with_file(api, tmp_path)).cancel()
         assert (await api.get("/v1/access", **WORKER))["role"] == "worker"
@@ -55,8 +51,7 @@ async def test_an_ended_key_is_never_revived(
             await api("POST", "/v1/keys/w1/rotate", {"overlap_seconds": 0}, **admin)
         restarted = await start_with_file(api, tmp_path)
         assert (await api("GET", "/v1/jobs", **WORKER)).status == 401
-        api.node.raft.state.level = LEVEL_18
-        await asyncio.wait_for(restarted, 2 * LEVEL_POLL_S)
+        await asyncio.wait_for(restarted, 1)
         api.node.wall.advance(2 * REVOKED_RETENTION_MS)
         await api("POST", "/v1/jobs", {"name": "t"}, **admin)
         assert (await start_with_file(api, tmp_path)).done()

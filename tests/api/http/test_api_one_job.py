@@ -403,11 +403,3 @@ async def test_a_unique_key_covers_one_queue_of_a_tenant(served: Served) -> None
         )
         ids += answer["ids"]
     assert ids[0] == ids[2] != ids[1]
-
-
-async def test_the_job_of_an_application_without_a_name_is_refused(served: Served) -> None:
-    admin = await open_access(served)
-    await new_key(served, admin, tenant="red")
-    for tenant, status in (("red", 403), ("mail", 201)):
-        sender = f"X-Quorate-Job-Tenant: {tenant}; compatible"
-        assert (await submit(await served.connect(), b'{"name":"t"}', admin, sender))[0] == status

@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from consensus_helpers import free_addresses, running, until
@@ -33,7 +34,6 @@ from cluster.consensus.network.message_format import Append, Blob
 from cluster.consensus.network.tls import (
     TlsContexts,
     certificate_node_ids,
-    node_uri,
 )
 from quorate.cli.access import certificates
 
@@ -313,10 +313,9 @@ def test_a_key_with_a_password_is_refused_instead_of_asking(authority: Authority
     "node_id", ["10.0.0.1:7001", "[::1]:7001", "knöten.example:1", "a b/?#%:1"]
 )
 def test_any_node_id_fits_into_a_certificate(node_id: str, authority: Authority) -> None:
-    uri = node_uri(node_id)
+    uri = certificates.NODE_URI + quote(node_id, safe=":")
     assert uri.isascii()
     assert certificate_node_ids({"subjectAltName": (("URI", uri), ("DNS", "x"))}) == {node_id}
-    assert certificates.NODE_URI + uri.removeprefix("quorate://node/") == uri
 
 
 def test_only_the_uri_names_a_node() -> None:

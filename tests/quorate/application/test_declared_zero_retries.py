@@ -1,16 +1,13 @@
 """The `max_retries=0` of the code that runs a job wins, unless the submission has set its own."""
 
 import asyncio
-from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
 
 import pytest
 
-from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.services.jobs import declared_task_defaults
 from quorate import Context, Scheduler
-from tests.quorate.application import application_site
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.pipeline_steps import admit, roll_out
 
@@ -119,17 +116,6 @@ async def test_the_retries_that_an_operator_sets_apply(site: Site) -> None:
     assert site.ran == [0, 1, 1]
 
 
-async def test_below_level_18_a_job_keeps_its_retries() -> None:
-    node = application_site.local_node(feature_level_max=LEVEL_17)
-    async with node as url, AsyncExitStack() as stack:
-        held = Site(url, stack)
-        worker = await held.start(app := with_payout(held, max_retries=0))
-        await app.tasks["payout"].submit(max_retries=1)
-        await asyncio.sleep(120)
-        await held.stop(worker)
-    assert held.ran == [1, 1]
-
-
 FOLLOWED = {"name": "payout", "max_retries": 1, "on_failure": {"name": "ship", "max_retries": 2}}
 
 
@@ -141,7 +127,7 @@ async def test_a_schedule_from_level_17_is_unchanged_and_keeps_its_own_retries(
 ) -> None:
     put = partial(site.client.transport.json, "PUT", "/v1/schedules/pay")
     with monkeypatch.context() as below_level_18:
-        below_level_18.setattr(declared_task_defaults, "LEVEL_18", 99)
+        below_level_18.setattr(declared_task_defaults, "are_own_retries", lambda *_: False)
         await put({"every_seconds": 86_400, **work})
     version = (await site.client.schedules.get("pay")).version
     await put({"every_seconds": 86_400, **work})
@@ -161,7 +147,7 @@ async def test_a_deploy_gives_a_declared_schedule_from_level_17_its_own_retries(
     app = with_payout(site, max_retries=0)
     app.cron("0 0 1 7 *", id="pay", max_retries=1)(app.tasks["payout"])
     with monkeypatch.context() as below_level_18:
-        below_level_18.setattr(declared_task_defaults, "LEVEL_18", 99)
+        below_level_18.setattr(declared_task_defaults, "are_own_retries", lambda *_: False)
         await roll_out(site, "1", app)
     await roll_out(site, "2", app)
     await site.client.schedules.trigger("pay")

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from quorate import Scheduler
-from quorate.testing import local_node
 from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
@@ -74,11 +73,3 @@ async def test_a_computed_or_consumed_name_matches_an_earlier_event(site: Site, 
     await app.client.events.send("approved")
     await (await flow.submit()).result(timeout=5)
     assert shipped == ["shipped"]
-
-
-async def test_a_cluster_at_level_17_takes_the_workflow() -> None:
-    async with local_node(feature_level_max=17) as node:
-        app = Scheduler(node, name="shop")
-        run = await deployment(app, []).submit()
-        assert (await app.client.workflows.get(run.id)).status == "running"
-        await app.close()

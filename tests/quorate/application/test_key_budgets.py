@@ -10,16 +10,13 @@ import pytest
 from quorate import (
     Argument,
     BudgetSpent,
-    Client,
     Context,
     NonRetryable,
-    QuorateError,
     Retry,
     Scheduler,
 )
-from quorate.deploys.deploying import deploy
 from quorate.errors import TaskDefinitionError, ValidationError
-from quorate.testing import eager, local_node
+from quorate.testing import eager
 from tests.quorate.application.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
@@ -411,20 +408,6 @@ async def test_a_cost_of_one_counts(site: Site, way: str) -> None:
             await flow.submit()
     await asyncio.sleep(5)
     assert await spent(site) == 2
-
-
-async def test_level_17_refuses_budgets_and_accepts_a_cost_of_one() -> None:
-    async with local_node(feature_level_max=17) as url, Client(url) as client:
-        await client.submit("note", {}, keys={"customer": "ann"}, costs={"customer": 1})
-        await client.limits.set("customer", concurrency=1)
-        await client.limits.delete("customer")
-        with pytest.raises(QuorateError, match="level 18"):
-            await client.limits.set("customer", budget="5/d")
-        app = Scheduler(url, name="shop")
-        metered(app)
-        with pytest.raises(QuorateError, match="level 18"):
-            await deploy(app, client, release="1")
-        await app.close()
 
 
 async def test_a_job_that_waits_for_a_held_job_is_no_deadlock(site: Site) -> None:

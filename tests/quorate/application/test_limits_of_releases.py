@@ -8,14 +8,12 @@ from typing import Any
 import pytest
 from msgspec import Raw, json
 
-from cluster.machine.base.feature_levels import LEVEL_17
 from quorate import Client, Scheduler
 from quorate.application.manifest import manifest_of
 from quorate.application.task_defaults import manifest_options
 from quorate.clients.payloads import encode_payload
 from quorate.testing import simulated
 from quorate.wire.applications import DeployRequest, VersionRequest
-from tests.quorate.application import application_site
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.limited_service import (
     BY_CUSTOMER,
@@ -209,19 +207,6 @@ async def test_a_canarys_limit_holds_through_a_change_of_leader(on: str) -> None
         world.kill_leader()
         await finish(jobs)
     assert service.peak["shop"] == 2
-
-
-async def test_below_level_18_the_current_release_decides() -> None:
-    service = Service()
-    node = application_site.local_node(feature_level_max=LEVEL_17)
-    async with node as url, AsyncExitStack() as stack:
-        site = Site(url, stack)
-        await roll_out(site, "1", calling(site.app(), service, concurrency=3))
-        await start_canary(site, "2", calling(site.app(), service, concurrency=1))
-        peak = await peak_of(site, service)
-        for worker in [*site.workers]:
-            await site.stop(worker)
-    assert peak == 3
 
 
 async def test_key_limits_are_stored_once(site: Site) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from cluster.machine import snapshot
-from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.machine.invariants import check_invariants
 from quorate import Conflict, Context, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.testing import local_node, simulated
@@ -502,21 +501,6 @@ async def test_a_blocked_task_does_not_block_its_queue(obstacle: str) -> None:
             await deliveries.app.client.task_names.pause("deliver")
             await world.run(2)
         assert deliveries.posted == ["notice"]
-
-
-@pytest.mark.parametrize(("backoff", "balance"), [(0, 3), (100, 1)])
-async def test_below_level_18_only_a_long_backoff_releases_the_lock(
-    backoff: int, balance: int
-) -> None:
-    async with local_node(feature_level_max=LEVEL_17) as url, AsyncExitStack() as stack:
-        site = Site(url, stack)
-        account = Account("lock", [Refused(backoff)], site.app(), max_retries=1)
-        workers = [await site.start(account.app) for _ in range(2)]
-        await account.submit_three()
-        await asyncio.sleep(120)
-        for worker in workers:
-            await site.stop(worker)
-    assert account.balance == balance
 
 
 # -- what users see -------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from observed_nodes import ObservedNode, StartWorker
 from quorate import Scheduler, Worker, WorkerRefused
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
-from quorate.worker.worker_labels import STANDARD_LABELS
 
 LIMITS = JobLimits(memory_bytes=2 << 30, cpu_seconds=1, open_files=64, file_bytes=1_000_000)
 HERE = Path(__file__).parent  # a sandbox lets nobody write here
@@ -186,7 +185,7 @@ async def test_commands_can_be_bound_to_queues(
     offers = {link.offer["name"]: link.offer for link in observed.streams}
     assert (offers["w"]["queues"], offers["w"]["tasks"]) == (["default"], ["simulate"])
     assert (offers["w-command"]["queues"], offers["w-command"]["tasks"]) == (["ops"], ["command"])
-    labels = {"zone": "eu", **STANDARD_LABELS}
+    labels = {"zone": "eu"}
     assert offers["w-command"]["labels"] == labels  # The resources are not offered twice.
     assert len(offers["w"]["labels"]) == len(labels) + 1
     worker.stop()

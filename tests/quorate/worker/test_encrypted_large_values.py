@@ -79,14 +79,6 @@ async def test_a_key_without_a_tenant_encrypts_only_for_encrypted_queues(site: S
     assert site.is_plain() == [False, False, True]
 
 
-async def test_files_stay_readable_for_the_last_release_until_the_level_rises(
-    tmp_path: Path,
-) -> None:
-    async with serve(tmp_path, feature_level_max=17) as site:
-        await site.app.client.submit("same", {"text": LARGE})
-        assert site.is_plain() == [True]
-
-
 async def waits_for_a_worker_that_decrypts(site: Site, job_id: str) -> bool:
     return "quorate-scheduler[secrets]" in str(await site.app.client.jobs.why(job_id))
 

@@ -159,16 +159,6 @@ async def test_a_failure_says_whether_it_is_an_outage(canned: CannedNode, parts:
     assert [body["is_outage"] for body in canned.bodies(FAIL)] == [True]
 
 
-async def test_a_node_that_refuses_keeps_backoff_still_gets_the_failure(
-    canned: CannedNode, parts: Parts
-) -> None:
-    canned.on(FAIL, INVALID, NO_CONTENT)
-    parts.reports.add_failure(KEY, "HTTPError", "429", True, None, 2_000, keeps_backoff=True)
-    await parts.run(PollLink(parts), 1)
-    sent = [(body["retry_after_seconds"], "keeps_backoff" in body) for body in canned.bodies(FAIL)]
-    assert sent == [(2, True), (2, False)]
-
-
 async def test_a_lost_worker_offers_its_attempts_until_a_node_accepts_it(
     canned: CannedNode, parts: Parts
 ) -> None:
@@ -824,16 +814,3 @@ async def test_stop_hooks_run_only_after_a_graceful_end(
     getattr(worker, end)()
     await asyncio.gather(running, return_exceptions=True)
     assert called == hooks
-
-
-@pytest.mark.parametrize("has_application", [False, True])
-@pytest.mark.usefixtures("parts")
-async def test_every_worker_sends_the_labels_that_the_last_release_needs(
-    canned: CannedNode, has_application: bool
-) -> None:
-    canned.on(ANNOUNCE, ANNOUNCED)
-    app = Scheduler(canned.url, name="shop") if has_application else None
-    async with Worker(app, nodes=canned.url, protocol="poll") as worker:
-        await worker.registered.wait()
-    labels = canned.bodies(REGISTER)[0]["labels"]
-    assert (labels[frames.TURNS_LABEL], labels[frames.AWAITED_LABEL]) == ("true", "true")

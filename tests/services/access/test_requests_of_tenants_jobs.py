@@ -18,30 +18,15 @@ async def post(tenants: Tenants, sender: str, path: str, body: Any) -> Answer:
     return await tenants("cluster", "POST", path, body, **{TENANT_HEADER: sender})
 
 
-async def test_the_job_of_an_application_without_a_name_is_refused(tenants: Tenants) -> None:
-    writes = tenants.api.node.writes
-    for path, body in (("/v1/jobs", INVOICE), ("/v1/events/paid", {})):
-        refused = await post(tenants, "red; compatible", path, body)
-        assert (refused.status, refused.code) == (403, "forbidden")
-        for part in UPGRADE_STEPS, "`command` job", "red.default":
-            assert part in refused.json["detail"]
-    assert tenants.api.node.writes == writes
-
-
-@pytest.mark.parametrize("sender", ["mail; compatible", "mail; no-job", "mail; strict"])
+@pytest.mark.parametrize("sender", ["mail; no-job", "mail; strict"])
 async def test_a_dotted_queue_is_no_tenant(tenants: Tenants, sender: str) -> None:
     assert (await post(tenants, sender, "/v1/jobs", INVOICE)).json["queue"] == "billing"
 
 
-@pytest.mark.parametrize("sender", ["mail; compatible", "*; no-job"])
+@pytest.mark.parametrize("sender", ["mail; strict", "*; no-job"])
 async def test_a_cluster_without_tenants_refuses_no_worker(api: Api, sender: str) -> None:
     answer = await api("POST", "/v1/jobs", INVOICE, **{TENANT_HEADER: sender})
     assert (answer.status, answer.json["queue"]) == (201, "billing")
-
-
-async def test_a_worker_with_a_tenants_own_key_needs_no_name(tenants: Tenants) -> None:
-    answer = await tenants("red", "POST", "/v1/jobs", INVOICE, **{TENANT_HEADER: "red; compatible"})
-    assert answer.status == 201
 
 
 @pytest.mark.parametrize("sender", ["red,mail; no-job", "*; no-job-strict"])

@@ -12,7 +12,6 @@ import pytest
 from api_fakes import Answer, Api, continuing
 
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.machine.base.feature_levels import LEVEL_17
 from cluster.services.hooks.webhooks import DEDUPLICATION_MS
 
 SECRET = "known to the sender"
@@ -174,12 +173,6 @@ async def test_a_body_that_cannot_be_decoded_is_refused_with_the_option(
     assert (await post(api, body, type=content_type)).status == 401
     assert (await post(api, body, type=content_type, **BEARER)).status == 400
     assert "--encoding" in (await api.get("/v1/hooks/h"))["refusal"]
-
-
-async def test_the_encoding_of_a_hook_needs_level_18(api: Api) -> None:
-    api.node.set_level(LEVEL_17)
-    assert (await hook(api, "token", encoding="latin-1")).code == "feature_level"
-    assert (await hook(api, "token")).status == 200
 
 
 async def test_a_hook_refuses_an_unknown_encoding(api: Api) -> None:

@@ -1,4 +1,4 @@
-"""From level 18 on, the events of a pipeline's dates are protected without an application too."""
+"""The events of a pipeline's dates are protected without an application too."""
 
 import pytest
 from backfill_helpers import DAY, ONE_STEP
@@ -10,14 +10,11 @@ from cluster.services.base.times import time_text
 WAITING = {"name": "report", "steps": [{"id": "wait", "wait_for": {"event": "loaded"}}]}
 
 
-@pytest.fixture(params=[(17, False, False), (17, True, True), (18, False, True)], ids=str)
-async def is_protected(api, request):
-    level, is_owned, is_protected = request.param
-    api.node.set_level(level)
+@pytest.fixture(autouse=True, params=[False, True], ids=["without an owner", "with an owner"])
+async def pipeline(api, request):
     await store(api, ONE_STEP)
-    if is_owned:
+    if request.param:
         own(api)
-    return is_protected
 
 
 async def announce(api, job):
@@ -25,17 +22,17 @@ async def announce(api, job):
     assert (await api("POST", "/v1/events/loaded", {"logical_time": logical})).status < 300
 
 
-async def test_repeating_a_date_withdraws_its_events(api, is_protected):
+async def test_repeating_a_date_withdraws_its_events(api):
     worker = await api.worker()
     job = await night(api, worker)
     await announce(api, job)
     later(api, 1)
     assert (await api("POST", f"{X}/backfill", dates_of(job))).status == 201
     flow = (await api("POST", "/v1/workflows", WAITING)).json
-    assert (flow["status"] != "completed") == is_protected
+    assert flow["status"] != "completed"
 
 
-async def test_a_scheduled_workflow_ignores_the_event_of_a_triggered_run(api, is_protected):
+async def test_a_scheduled_workflow_ignores_the_event_of_a_triggered_run(api):
     worker = await api.worker()
     await night(api, worker)
     await api("PUT", "/v1/schedules/y", TIMING | {"workflow": WAITING})
@@ -46,4 +43,4 @@ async def test_a_scheduled_workflow_ignores_the_event_of_a_triggered_run(api, is
     await complete(api, worker, job)
     assert (await api("POST", "/v1/schedules/y/backfill", DAY)).status == 201
     run = (await api.get("/v1/workflows"))["items"][0]
-    assert (run["name"], run["status"] != "completed") == ("report", is_protected)
+    assert (run["name"], run["status"] != "completed") == ("report", True)

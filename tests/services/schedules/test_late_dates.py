@@ -347,10 +347,9 @@ async def test_too_many_dropped_failures_become_a_range(api, worker, monkeypatch
     assert not failures(api).value
 
 
-@pytest.mark.parametrize(("level", "is_owned"), [(17, False), (17, True), (18, False)])
+@pytest.mark.parametrize("is_owned", [False, True])
 @pytest.mark.parametrize("verb", ["trigger", "backfill"])
-async def test_tonights_run_waits_for_a_manual_run(api, worker, verb, level, is_owned):
-    api.node.set_level(level)
+async def test_tonights_run_waits_for_a_manual_run(api, worker, verb, is_owned):
     await store(api, ONE_STEP)
     if is_owned:
         own(api)
@@ -361,8 +360,7 @@ async def test_tonights_run_waits_for_a_manual_run(api, worker, verb, level, is_
     await fire(api)
     await complete(api, worker, *await take(worker))
     tonight = (await api.get(f"{X}/dates"))["items"][0]
-    waits = is_owned or level == 18
-    assert (tonight["reason"] or tonight["status"]) == ("running" if waits else "overlap")
+    assert (tonight["reason"] or tonight["status"]) == "running"
 
 
 async def test_a_rerun_keeps_to_max_active_runs(api, worker):

@@ -32,7 +32,6 @@ from cluster.services.base.errors import ProblemError
 from cluster.services.base.parameters import Query
 from cluster.services.jobs.admission import admission_error, quotas_of
 from cluster.startup.consensus_settings import merge_protocol
-from quorate.wire.parsing.stored_secret_references import has_reference
 lazy from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
 
 routes = Routes("cluster", cells=Cells.NODE)
@@ -170,8 +169,6 @@ class _Stream:
         node, acceptor = self._node, self._acceptor
         if (principal := self._keyring.submitter(part.head.credential)) is None:
             return False
-        if has_reference(b"\n".join([job.payload for job in part.jobs])):
-            return False  # A follower of the last release has not quoted the text.
         PRINCIPAL.set(principal)
         if (plan := self._confirmed_plan(principal, part)) is None:
             return False
