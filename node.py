@@ -6,6 +6,7 @@ import sys
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C during imports needs no cleanup.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])  # until the node can reload
+    import quorate  # noqa: F401 - refuses an older Python
     from cluster.main import main
 
     sys.exit(main())

@@ -12,6 +12,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.releases import python_of_old_releases
+
 ROOT = Path(__file__).parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 SKIPPING = """
@@ -54,3 +56,17 @@ def test_the_lock_file_satisfies_every_requirement() -> None:
     for wanted in (Requirement(line) for line in lines if isinstance(line, str)):
         versions = [version for name, version in pins if name == canonicalize_name(wanted.name)]
         assert any(wanted.specifier.filter(versions)), f"{wanted} is not locked: run `make lock`"
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("program", [["node.py"], ["-m", "quorate"], ["-c", "import quorate"]])
+def test_an_older_python_gets_one_message(program: list[str]) -> None:
+    command = [python_of_old_releases(), *program]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ended.returncode == 1
+    assert re.fullmatch(r"Quorate needs Python 3\.15, but this is 3\.11\..*\n", ended.stderr)
+
+
+@pytest.mark.real
+def test_the_file_that_users_copy_runs_on_an_older_python() -> None:
+    subprocess.run([python_of_old_releases(), "-I", ROOT / "quorate/attached.py"], check=True)

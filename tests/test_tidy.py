@@ -162,6 +162,21 @@ def test_nothing_that_apply_reaches_imports_inside_a_function() -> None:
     }
 
 
+@pytest.mark.real
+def test_ruff_bans_lazy_imports_in_all_that_apply_reaches(tmp_path: Path) -> None:
+    machine = [name for name in NAMES if under(name, *DETERMINISTIC)]
+    reached = reached_from([*machine, "cluster.state_memory.spilling"]).values()
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    for path in reached:
+        copy = tmp_path / path.relative_to(ROOT)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text("lazy import os\n")
+    ruff = [sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format=concise"]
+    ended = subprocess.run(ruff, cwd=tmp_path, capture_output=True, text=True, check=False)
+    banned = re.findall(r"(?m)^(\S+?):\d+:\d+: TID254", ended.stdout)
+    assert {ROOT / name for name in banned} == {*reached}
+
+
 def test_the_machine_stores_logical_times_without_loading_their_zones() -> None:
     methods = {name for name in vars(LogicalTime) if not name.startswith("_")}
     methods -= {*LogicalTime.__struct_fields__, "read", "texts"}  # Other rows have a field `texts`.

@@ -34,6 +34,7 @@ from quorate.wire.archived_log_format import (
     encode_sync_marker,
 )
 from quorate.wire.disk_sync import sync_file_data
+from quorate.wire.fork_safety import allow_fork_with_threads
 
 from .atomic_files import make_folder
 from .errors import BackupError
@@ -410,6 +411,7 @@ def directly_follows(state: State, entry: bytes, digest: int) -> bool:
     jobs may not fit in memory. Raises BackupError if the child fails."""
     reader, writer = os.pipe()
     try:
+        allow_fork_with_threads()
         child = os.fork()
         if not child:
             run_child(lambda: _apply_and_report(state, entry, digest, writer), writer)

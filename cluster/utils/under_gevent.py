@@ -11,6 +11,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from quorate.wire.fork_safety import allow_fork_with_threads
+
 _is_forked_child = False
 
 
@@ -54,6 +56,7 @@ def fork() -> int:
     """Fork a child that never runs the parent's greenlets. gevent's own `fork` fails outside the
     main thread."""
     global _is_forked_child
+    allow_fork_with_threads()
     pid: int = unpatched(os, "fork")()
     if pid == 0:
         _is_forked_child = True

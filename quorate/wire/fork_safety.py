@@ -9,6 +9,7 @@ import importlib
 import logging  # noqa: F401
 import os
 import time
+import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import ModuleType
@@ -99,6 +100,14 @@ def import_module(name: str, package: str | None = None) -> ModuleType:
     """Calls `importlib.import_module` inside `late_import`."""
     with late_import():
         return importlib.import_module(name, package)
+
+
+def allow_fork_with_threads() -> None:
+    """Call this before a deliberate fork. Python warns if the process has threads, and under
+    `-W error` it raises that warning in the parent, which then never learns the child's id."""
+    warnings.filterwarnings(
+        "ignore", "This process .* is multi-threaded", DeprecationWarning, r"(cluster|quorate)\."
+    )
 
 
 def _before_fork() -> None:

@@ -14,6 +14,7 @@ import time
 from contextlib import suppress
 from types import FrameType
 
+from ...wire.fork_safety import allow_fork_with_threads
 from .exit_with_parent import signal_on_parent_exit
 
 logger = logging.getLogger("quorate.worker")
@@ -89,6 +90,7 @@ class _Supervisor:
         global _exit_pipe
         old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._forwarded_signals)
         parent = os.getpid()
+        allow_fork_with_threads()
         self._child_pid = os.fork()
         if self._child_pid:
             for signum in self._forwarded_signals:
