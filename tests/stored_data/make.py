@@ -1,6 +1,6 @@
 """Makes an archive of stored data with the real nodes and the real SDK of a release.
 
-    build/python3.11/bin/python -m tests.stored_data.make level-17
+    .ci/install python3.11 && python -m tests.stored_data.make level-18
 
 An archive has one folder for each way in which the nodes ended, `stopped` (SIGTERM) or `killed`
 (SIGKILL). Each of them holds:
@@ -33,7 +33,7 @@ from typing import Any
 import aiohttp
 
 from chaos.live.processes import LocalCluster, NodeAddress, free_ports
-from tests.releases import RELEASES, unpack
+from tests.releases import RELEASES, python_of_old_releases, unpack
 from tests.stored_data.programs import PAUSE_S
 
 HERE = Path(__file__).parent
@@ -65,6 +65,7 @@ ARCHIVES = {
     "level-15": Recipe(RELEASES["0.5.0"], 15),
     "level-16": Recipe(RELEASES["0.6.0"], 16),
     "level-17": Recipe(RELEASES["0.7.0"], 17),
+    "level-18": Recipe(RELEASES["0.8.0"], 18),
     "by-hand": Recipe(RELEASES["0.7.0"], 17, "by_hand", 1, ("killed",)),
     "unnamed": Recipe(RELEASES["0.7.0"], 17, "unnamed", 1, ("killed",), has_secrets=True),
 }
@@ -83,10 +84,12 @@ async def make(name: str) -> None:
 def _install(commit: str, root: Path) -> None:
     """Puts a release and the programs into `root`, where they hide an installed checkout."""
     unpack(commit, root, "cluster", "quorate", "node.py", "pyproject.toml")
-    version = tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
-    metadata = root / f"quorate-{version}.dist-info/METADATA"
+    project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
+    name = project["name"].replace("-", "_")
+    version = project["version"]
+    metadata = root / f"{name}-{version}.dist-info/METADATA"
     metadata.parent.mkdir()
-    metadata.write_text(f"Name: quorate\nVersion: {version}\n")
+    metadata.write_text(f"Name: {name}\nVersion: {version}\n")
     shutil.copytree(HERE / "programs", root / "tests/stored_data/programs")
     (root / "tests/__init__.py").touch()
     (root / "encryption.key").write_text(ENCRYPTION_KEY)
@@ -98,11 +101,12 @@ async def _write(recipe: Recipe, root: Path, ending: str) -> None:
     (folder / "backups").mkdir(parents=True)
     (root / "logs").mkdir(exist_ok=True)
     environment = {**os.environ, "PYTHONPATH": str(root), "PYTHONDONTWRITEBYTECODE": ""}
+    python = python_of_old_releases()
 
     async def launch(argv: Sequence[str], log_path: Path, _: Mapping[str, str]) -> Process:
         with log_path.open("ab") as log:
             return await asyncio.create_subprocess_exec(
-                *argv, stdout=log, stderr=log, env=environment, cwd=root
+                python, *argv[1:], stdout=log, stderr=log, env=environment, cwd=root
             )
 
     flags = [*FLAGS]
@@ -126,7 +130,7 @@ async def _write(recipe: Recipe, root: Path, ending: str) -> None:
         await cluster.until(is_ready, "the release's feature level, and its first backup", 30)
         leader, began = await cluster.leader(), time.time()
         program = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "tests.stored_data.programs", recipe.program, str(recipe.level),
+            python, "-m", "tests.stored_data.programs", recipe.program, str(recipe.level),
             stdout=PIPE, cwd=root, env={**environment, "QUORATE_NODES": cluster.urls},
         )  # fmt: skip
         try:
@@ -185,7 +189,8 @@ def _pack(root: Path, folders: Sequence[str], archive: Path) -> None:
     with tarfile.open(archive, "w:xz") as tar:
         for path in sorted(files, key=lambda path: (path.name, path)):
             whole = path.read_bytes()
-            assert sys.base_prefix.encode() not in whole, f"{path} names a path of this machine"
+            has_path = b"/lib/python3" in whole
+            assert not has_path, f"{path} names a path of this machine"
             content = whole.rstrip(b"\0")
             member = tarfile.TarInfo(str(path.relative_to(root)))
             member.size = len(content)

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.backup.__main__ import main as backup_command
-from cluster.machine.base.feature_levels import OLDEST_SERVED_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate import Scheduler, Worker
 from tests.releases import RELEASES
 from tests.stored_data.archive import (
@@ -65,6 +65,17 @@ async def test_the_backup_is_restored_and_continues(name: str, ending: str, tmp_
             await assert_work_continues(cluster)
 
 
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_the_last_releases_work_continues_at_the_new_level(
+    ending: str, tmp_path: Path
+) -> None:
+    facts = unpack(f"level-{OLDEST_SERVED_LEVEL}", ending, tmp_path)
+    with shortly_after(facts):
+        async with running(facts, tmp_path) as cluster:
+            await cluster.raise_level()
+            await assert_work_continues(cluster, HIGHEST_LEVEL)
+
+
 def is_due_to_restore(facts: Facts, change: Change) -> bool:
     """A restore takes running jobs from their workers, and advances the versions of schedules."""
     if change.place.startswith("/v1/schedules"):
@@ -78,7 +89,7 @@ def is_due_to_restore(facts: Facts, change: Change) -> bool:
     return was_running and change.field in ("reason", "error_message", "error_type")
 
 
-async def assert_work_continues(cluster: Cluster) -> None:
+async def assert_work_continues(cluster: Cluster, level: int = OLDEST_SERVED_LEVEL) -> None:
     """Runs the release's program on today's SDK, until all stored work has become due."""
     facts, client, ledger = cluster.facts, cluster.client, Ledger()
     app = Scheduler(cluster.urls, name="shop")
@@ -93,17 +104,22 @@ async def assert_work_continues(cluster: Cluster) -> None:
             ]
             await client.events.send("collected:lamp")
         await asyncio.sleep(PAUSE_S)
+        if facts.level >= shop.BUDGETS_FROM:
+            job = await app.tasks["mail"].submit("jo", keys={"plan": "jo"}, costs={"plan": 1})
+            await asyncio.sleep(1)
+            assert "budget" in str(await client.jobs.why(job.id))
     await app.close()
 
     assert_ledger_is_correct(facts, ledger)
     unsuccessful = {"dead": "failed", "expired": "failed", "cancelled": "cancelled"}
     unsuccessful["skipped"] = "skipped"
+    unsuccessful["own retries"] = "failed"
     expected = {label: unsuccessful.get(label, "completed") for label in facts.jobs}
     assert await cluster.statuses() == expected
     for workflow_id in facts.workflows.values():
         assert (await client.workflows.get(workflow_id)).status == "completed"
     levels = {node.raft.state.level for node in cluster.nodes}
-    assert levels == {max(facts.level, OLDEST_SERVED_LEVEL)}
+    assert levels == {level}
 
 
 def assert_ledger_is_correct(facts: Facts, ledger: Ledger) -> None:
@@ -116,6 +132,13 @@ def assert_ledger_is_correct(facts: Facts, ledger: Ledger) -> None:
     if facts.level >= shop.FUNCTIONS_FROM:
         repeated += ["credit"]
         new += ["renew hal"]
+    if facts.level >= shop.RETAINED_LOCKS_FROM:
+        repeated += ["order"]
+        new += ["switch", "notify", "delete", "mail ida"]
+        texts = [text for text, _ in ledger.effects]
+        assert texts.index("order") < texts.index("mail ida")
+    if facts.level >= shop.BUDGETS_FROM:
+        new += ["bounce kim"] * 2
     assert Counter(text for text, _ in ledger.effects) == Counter(repeated + new)
     old_keys, new_keys = dict(facts.effects), dict(ledger.effects)
     assert [new_keys[text] for text in repeated] == [old_keys[text] for text in repeated]

@@ -19,14 +19,14 @@ class Ledger:
 
     def __init__(self, *, hangs: bool = False) -> None:
         self.effects: list[list[str]] = []
-        self._hangs = hangs
+        self.is_of_earlier_release = hangs
 
     def add(self, text: str, key: object = "") -> None:
         self.effects.append([text, str(key)])
 
     async def cut_off(self) -> None:
         """Never returns in the earlier release, so the job is still running when its nodes end."""
-        if self._hangs:
+        if self.is_of_earlier_release:
             await asyncio.Event().wait()
 
     async def wait_for(self, text: str, count: int = 1) -> None:

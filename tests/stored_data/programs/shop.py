@@ -10,6 +10,8 @@ from . import PAUSE_S, Ledger, suspending, until_status
 WORKFLOWS_FROM = 8
 FUNCTIONS_FROM = 11
 NAMES_FROM = 14
+RETAINED_LOCKS_FROM = 18
+BUDGETS_FROM = 18
 
 
 def declare(app: Scheduler, ledger: Ledger, level: int) -> dict[str, Any]:
@@ -43,6 +45,10 @@ def declare(app: Scheduler, ledger: Ledger, level: int) -> dict[str, Any]:
 
     if level >= FUNCTIONS_FROM:
         _declare_functions(app, ledger)
+    if level >= RETAINED_LOCKS_FROM:
+        _declare_functions_with_locks(app, ledger)
+    if level >= BUDGETS_FROM:
+        app.limit("plan", budget="10/month")
     return {"delivery": _declare_workflow(app, ledger)} if level >= WORKFLOWS_FROM else {}
 
 
@@ -95,6 +101,55 @@ def _declare_functions(app: Scheduler, ledger: Ledger) -> None:
         await ctx.run("credit", credit)
 
 
+def _declare_functions_with_locks(app: Scheduler, ledger: Ledger) -> None:
+    """Release 0.8.0 releases a function's locks in a sleep or a call, but not in a backoff."""
+    backoff = {"strategy": "fixed", "base_seconds": PAUSE_S, "jitter": False}
+
+    async def effect(text: str, ctx: Context) -> None:
+        ledger.add(text, ctx.step_key)
+
+    @app.task()
+    async def migrate(ctx: Context) -> None:
+        await ctx.run("copy", effect, "copy", ctx)
+        await ctx.sleep("settle", PAUSE_S)
+        await ctx.run("switch", effect, "switch", ctx)
+
+    @app.task(queue="letters")
+    async def notify() -> None:
+        ledger.add("notify")
+
+    @app.task()
+    async def close(ctx: Context) -> None:
+        await ctx.run("freeze", effect, "freeze", ctx)
+        await ctx.call("notify", notify)
+        await ctx.run("delete", effect, "delete", ctx)
+
+    @app.task(max_retries=3, retry=backoff)
+    async def restock(ctx: Context) -> None:
+        async def order() -> None:
+            await effect("order", ctx)
+            if ledger.is_of_earlier_release:
+                raise ValueError("sold out")
+
+        await ctx.run("count", effect, "count", ctx)
+        await ctx.run("order", order)
+
+
+async def _suspend_functions_with_locks(app: Scheduler, ledger: Ledger) -> dict[str, str]:
+    jobs = {}
+    # The second function takes the lock that the first has released.
+    for label, task, lock, effect in (
+        ("sleeping without its lock", "migrate", "account", "copy"),
+        ("calling without its lock", "close", "account", "freeze"),
+        ("retaining its lock", "restock", "shelf", "order"),
+    ):
+        async with suspending(Worker(app, name=task, queues=["default"])):
+            jobs[label] = (await app.tasks[task].submit(locks=[lock])).id
+            await ledger.wait_for(effect)
+        await until_status(app.client, jobs[label], "pending")
+    return jobs
+
+
 async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, Any]:
     app = Scheduler(name="shop") if level >= NAMES_FROM else Scheduler()
     flows = declare(app, ledger, level)
@@ -110,7 +165,10 @@ async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, 
             jobs["sleeping"] = (await tasks["subscribe"].submit("hal")).id
             await ledger.wait_for("decline hal")
 
-    await stack.enter_async_context(Worker(app, name="old", slots=8))
+    if level >= RETAINED_LOCKS_FROM:
+        jobs |= await _suspend_functions_with_locks(app, ledger)
+
+    await stack.enter_async_context(Worker(app, name="old", slots=8, queues=["default"]))
     await submit("completed", "completed", "mail", "ann", key="welcome-ann", tags=["welcome"])
     await submit("dead", "failed", "bounce", "nobody")
     await submit("delayed", "pending", "mail", "ben", key="welcome-ben", delay=PAUSE_S)
@@ -145,4 +203,9 @@ async def write(stack: AsyncExitStack, ledger: Ledger, level: int) -> dict[str, 
         await until_status(client, jobs["sleeping"], "pending")
         await submit("cut off", "running", "transfer")
         await ledger.wait_for("credit")
+    if level >= RETAINED_LOCKS_FROM:
+        await submit("locked out", "pending", "mail", "ida", locks=["shelf"])
+    if level >= BUDGETS_FROM:
+        await submit("charged", "completed", "mail", "jo", keys={"plan": "jo"}, costs={"plan": 10})
+        await submit("own retries", "pending", "bounce", "kim", delay=PAUSE_S, max_retries=1)
     return {"jobs": jobs, "workflows": workflows}
