@@ -4,6 +4,8 @@ import inspect
 import re
 from typing import Any
 
+import pytest
+
 from quorate.application.durable.clean_up_blocks import _analyse
 
 
@@ -29,8 +31,36 @@ async def marked(work: Any) -> None:
     await work()
 
 
-def test_the_lines_of_running_clean_up_are_known() -> None:
-    lines, first = inspect.getsourcelines(marked)
+async def marked_groups(work: Any) -> None:
+    try:
+        await work()
+    except* KeyError:
+        await work()
+    except* OSError as errors:
+        await work(errors)  # protected
+        raise
+    except* ValueError, TypeError:
+        await work()
+    finally:
+        try:
+            await work()  # protected
+        except* KeyError:
+            await work()  # protected
+        await work()  # protected
+    try:
+        await work()
+    except* ValueError:
+        try:
+            await work()
+        finally:
+            await work()  # protected
+        await work()
+    await work()
+
+
+@pytest.mark.parametrize("function", [marked, marked_groups])
+def test_the_lines_of_running_clean_up_are_known(function: Any) -> None:
+    lines, first = inspect.getsourcelines(function)
     calls = {number: line for number, line in enumerate(lines, first) if re.search(r"work\(", line)}
-    found = _analyse(marked.__code__, globals()).lines & calls.keys()
+    found = _analyse(function.__code__, globals()).lines & calls.keys()
     assert found == {number for number, line in calls.items() if "protected" in line}
