@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from ..clients.values.type_hints import signature_of
 from ..errors import TaskDefinitionError
-from ..utils.lazy_annotations import header_of
 from .arguments.argument_keys import Argument
 lazy from .tasks import Task
 
@@ -114,7 +114,7 @@ def _select_arguments(
 ) -> dict[str, Any]:
     """Selects the job's arguments that a key function takes, by name. A single parameter with
     another name receives the first argument."""
-    parameters = header_of(function).parameters
+    parameters = signature_of(function).parameters
     required_names = [name for name, each in parameters.items() if each.default is each.empty]
     arguments = {**arguments, **{n: defaults[n] for n in required_names if n in defaults}}
     if all(name in arguments for name in required_names):

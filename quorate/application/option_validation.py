@@ -7,7 +7,6 @@ on the nodes. Only the nodes check what depends on the cluster, such as calendar
 import inspect
 import logging
 import re
-import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -20,6 +19,7 @@ from ..clients.app_release import require_release
 from ..clients.custom_codecs import has_pydantic_model
 from ..clients.job_request_builder import JobRequest, encode_requests, option_fields
 from ..clients.schedule_options import schedule_fields
+from ..clients.values.type_hints import hints_of
 from ..errors import PayloadInvalid, TaskDefinitionError, ValidationError
 from ..wire import decoders
 from ..wire.parsing.app_release_label import ANY
@@ -96,7 +96,7 @@ def _undecodable_types(
     """Returns the parameter types that neither msgspec nor pydantic can decode from JSON. The list
     is empty if the annotations cannot be resolved yet."""
     with suppress(Exception):  # an unfinished type may raise anything
-        hints = typing.get_type_hints(function)
+        hints = hints_of(function)
         kinds = [
             mapping_type(hints[each.name]) if each.kind is each.VAR_KEYWORD else hints[each.name]
             for each in parameters

@@ -1,8 +1,10 @@
 """Saves the values in the fields of an exception as JSON, and restores them with their types.
 
 A value that JSON represents exactly is saved as it is. Every other value becomes an object
-`{"$": kind, "v": ...}`. Restoring imports no module that the saved data names, except a database
-driver of a fixed list. Classes of the user are filled without running their `__init__`.
+`{"$": kind, "v": ...}`. Classes of the user are filled without running their `__init__`.
+
+Restoring imports the module of a saved class. That is safe because only the worker that holds a
+job can save its steps.
 """
 
 import base64
@@ -16,7 +18,6 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
-from importlib import import_module
 from pathlib import Path, PurePath, PurePosixPath
 from types import SimpleNamespace
 from typing import Any
@@ -25,6 +26,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from ...wire.fork_safety import import_module, late_import
 from . import http_exception_encoding
 from .moved_modules import MOVED_MODULES
 from .unsaved_error_fields import Place, Unsavable
@@ -48,12 +50,6 @@ FROM_TEXT: dict[str, Callable[[str], Any]] = {
     "Path": Path,
     "PurePosixPath": PurePosixPath,
 }
-# The modules of database errors. SQLAlchemy imports a driver only when it connects, which a replay
-# does not do.
-DRIVERS = frozenset({
-    "sqlite3", "psycopg", "psycopg.errors", "psycopg2", "psycopg2.errors", "asyncpg.exceptions",
-    "pymysql.err", "MySQLdb",
-})  # fmt: skip
 COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}
 
 
@@ -62,16 +58,21 @@ def place_of(kind: type) -> str:
 
 
 def lookup_class(place: str) -> type | None:
-    """Looks up a class by its saved name, `module:qualname`. Returns None if it is not found. Only
-    the modules of known database drivers are imported for that."""
+    """Looks up a class by its saved name, `module:qualname`. Returns None if it is not found.
+
+    A replay skips the steps that have loaded the class's module, through `lazy import` or an import
+    in a function, so it imports the module. It never runs a package's `__main__`.
+    """
     module, _, name = place.partition(":")
-    if module not in sys.modules and module in DRIVERS:
-        with suppress(ImportError):
-            import_module(module)
-    found: Any = sys.modules.get(MOVED_MODULES.get(module, module))
-    for part in name.split("."):
-        found = getattr(found, part, None)
-    return found if isinstance(found, type) else None
+    module = MOVED_MODULES.get(module, module)
+    if "<locals>" in name or (module.endswith(".__main__") and module not in sys.modules):
+        return None
+    with suppress(Exception), late_import():  # A module's own code may raise anything.
+        found: Any = import_module(module)
+        for part in name.split("."):
+            found = getattr(found, part)
+        return found if isinstance(found, type) else None
+    return None
 
 
 class FieldEncoder:
@@ -259,7 +260,7 @@ def _instance(class_path: str, value: Any, *, is_enum: bool) -> Any:
     value_class: Any = lookup_class(class_path)
     if value_class is None:
         raise Unsavable(
-            f"the value's class {class_path} is not imported here, or is defined inside a function"
+            f"the value's class {class_path} cannot be imported, or is defined inside a function"
         )
     if is_enum and issubclass(value_class, Enum):
         return value_class(value)

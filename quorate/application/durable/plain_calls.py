@@ -14,9 +14,9 @@ lazy from uuid import UUID
 from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable
 from ...clients.values.codec import Unusable
+from ...clients.values.type_hints import return_type_of, signature_of
 from ...errors import NonRetryable, PayloadInvalid
 from ...utils.coroutine_marks import MaybeAsync
-from ...utils.lazy_annotations import return_type_of
 from . import step_names as names
 from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads
 from .step_calls import run_async_step, run_plain_step

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from ...utils.lazy_annotations import header_of
 from ..custom_codecs import cached, is_pydantic_field, is_pydantic_model
+from .type_hints import signature_of
 
 # Maps the annotations of JSON arrays to the class that the receiver gets.
 ARRAYS: dict[Any, type] = {
@@ -254,7 +254,7 @@ def _defaults_of(cls: Any) -> dict[str, Default]:
 
 
 def _attrs_defaults(cls: Any) -> dict[str, Default]:
-    parameters = header_of(cls).parameters
+    parameters = signature_of(cls).parameters
     defaults = {name: default_of(each.default) for name, each in parameters.items()}
     for field in cls.__attrs_attrs__:
         if callable(factory := getattr(field.default, "factory", None)):
