@@ -1,6 +1,7 @@
 """Builds the Raft configuration from a node's settings, and describes members for the status
 API."""
 
+import platform
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache
@@ -55,6 +56,7 @@ def members_of(
         "match_index": consensus.applied_index,
         "last_contact_ms": 0,
         "standing": consensus.status().get("standing", "voter"),
+        "python": platform.python_version(),
     }
     others = [
         {
@@ -65,6 +67,7 @@ def members_of(
             "match_index": peer.match_index if is_leader else None,
             "last_contact_ms": peer.last_contact_ms,
             "standing": peer.standing,
+            "python": peer.meta.get("python"),
         }
         for peer in consensus.peers()
     ]
@@ -131,6 +134,7 @@ def consensus_config(
         meta={
             "http": settings.advertise_http,
             "version": release(),
+            "python": platform.python_version(),
             "name": settings.name,
             **({"tls": "1"} if settings.http_tls_cert is not None else {}),
             **({MERGES: merge_protocol()} if settings.fast_paths else {}),

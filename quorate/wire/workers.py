@@ -155,6 +155,9 @@ class WorkerView(Answer):
     rests_from: Annotated[
         list[str], Meta(description="The tasks that it keeps failing, and gets only as probes.")
     ] = []
+    python: Annotated[
+        str | None, Meta(description="The version of its Python; null: it has reported none.")
+    ] = None
 
 
 class WorkersAnswer(Page[WorkerView]): ...

@@ -10,6 +10,7 @@ from quorate.wire.frames import (
     ENCRYPTED,
     LACKS_SANDBOX,
     ONCE_LABEL,
+    PYTHON_LABEL,
     SECRETS,
     STORED,
 )
@@ -31,6 +32,7 @@ HIDDEN = (
     "quorate.turns",
     CELERY_LABEL,
     ONCE_LABEL,
+    PYTHON_LABEL,
     PREFIX,
     GRAPHS_LABEL,
     VERSION_PREFIX,

@@ -23,6 +23,7 @@ from cluster.services.base.times import time_field
 from cluster.services.jobs.lookup_and_listing import decode_cursor, encode_cursor
 from quorate.wire import workers as wire
 from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.frames import PYTHON_LABEL
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import ReleasesAnswer, ReleaseView
 
@@ -84,6 +85,7 @@ def render_worker(node: NodeParts, view: WorkerView) -> wire.WorkerView:
         memory_bytes=memory_bytes,
         running_but_waiting=waiting_functions(node.raft.state, view.running),
         rests_from=_rests_from(node, view.id),
+        python=spec.labels.get(PYTHON_LABEL),
     )
 
 

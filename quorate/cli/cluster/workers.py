@@ -12,7 +12,7 @@ from ..output import complain, format_count, print_rows, wants_json
 lazy from ...clients.client import Client
 
 COLUMNS = (
-    *("worker_id", "name", "status", "release", "slots", "running", "cpu", "memory"),
+    *("worker_id", "name", "status", "release", "python", "slots", "running", "cpu", "memory"),
     *("queues", "last_seen_at", "note"),
 )
 POLL_SECONDS = 1.0

@@ -10,6 +10,7 @@ sides ignore unknown types. A newer type is sent only to a peer that lists the c
 
 import msgspec
 
+PYTHON_LABEL = "quorate.python"  # The version of the worker's Python, such as 3.15.0.
 ONCE_LABEL = "quorate.once"  # A JSON array of the worker's tasks that have `on_shutdown="fail"`.
 NO_RETRIES_LABEL = "quorate.once.no_retries"  # The same for the tasks that declare `max_retries=0`.
 # The worker runs commands without a sandbox, and its owner has not named their queues.

@@ -1,6 +1,7 @@
 """Tests a worker's resource limits for jobs, and its restrictions on built-in tasks."""
 
 import asyncio
+import platform
 import re
 import sys
 from pathlib import Path
@@ -185,7 +186,7 @@ async def test_commands_can_be_bound_to_queues(
     offers = {link.offer["name"]: link.offer for link in observed.streams}
     assert (offers["w"]["queues"], offers["w"]["tasks"]) == (["default"], ["simulate"])
     assert (offers["w-command"]["queues"], offers["w-command"]["tasks"]) == (["ops"], ["command"])
-    labels = {"zone": "eu"}
+    labels = {"zone": "eu", "quorate.python": platform.python_version()}
     assert offers["w-command"]["labels"] == labels  # The resources are not offered twice.
     assert len(offers["w"]["labels"]) == len(labels) + 1
     worker.stop()

@@ -39,7 +39,7 @@ function Nodes({ cluster }) {
         <td><span class=${`status ${member.connected ? (member.role === "leader" ? "running" : "completed") : "failed"}`}>
           ${member.connected ? member.role : "not connected"}</span>${member.standing !== "voter" && html` <span class="soft">${member.standing}</span>`}</td>
         <td class="right">${count(behind(member))}</td>
-        <td class="right wide soft">${member.version}</td>
+        <td class="right wide soft">${member.version}${member.python && `, Python ${member.python}`}</td>
         <td class="right buttons">${told.leader_id && member.role !== "leader" && member.connected && member.standing === "voter" &&
           html`<${Action} to=${routes.transferLeadership()} opens=${Transfer}
             given=${{ nodeId: member.id }}>Make leader…<//>`}</td></tr>`)}</tbody></table>
@@ -165,7 +165,7 @@ function Workers({ fields }) {
             ${isResting(worker) && html` <span class="status held">resting</span>`}
             ${worker.blocked_seconds && html` <span class="status failed" title="A task is blocking the worker's Python interpreter">blocked for ${duration(worker.blocked_seconds)}</span>`}</td>
           <td><${Slots} worker=${worker} /> ${count(takenSlots(worker))}<span class="soft"> / ${count(worker.slots)}</span></td>
-          <td class="text soft wide">${[worker.queues.join(", "), ...Object.entries(worker.labels).map((label) => label.join("="))].join(" · ")}</td>
+          <td class="text soft wide">${[worker.queues.join(", "), ...(worker.python ? [`Python ${worker.python}`] : []), ...Object.entries(worker.labels).map((label) => label.join("="))].join(" · ")}</td>
           <td class="right"><${Time} at=${worker.last_seen_at} /></td>
           <td class="right buttons"><${Action} to=${routes.drainWorker(worker.id)} opens=${Drain}
             given=${{ worker }} disabled=${worker.status !== "active"}>Drain…<//></td></tr>
