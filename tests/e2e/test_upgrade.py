@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import platform
 import secrets
 import sys
 from asyncio.subprocess import Process
@@ -17,7 +18,7 @@ from chaos.live.processes import NODE, ROOT, Child, LocalCluster, NodeChild, loo
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate import Client, Conflict
 from tests.e2e.conftest import FLAGS, QUICK_FAILOVER, quorate
-from tests.releases import LAST_RELEASE, RELEASES, unpack
+from tests.releases import LAST_RELEASE, RELEASES, python_of_old_releases, unpack
 
 pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(600)]
 
@@ -30,8 +31,11 @@ STOPPED_UPGRADE = "stop every node, standby and cell"
 async def launch_from(
     source: Path, argv: Sequence[str], log_path: Path, env: Mapping[str, str]
 ) -> Process:
-    """Starts a process with the product in `source`, and with the tests of this checkout."""
-    words = [str(source / "node.py") if word == str(NODE) else word for word in argv]
+    """Starts a process with the product in `source`, and with the tests of this checkout. An
+    earlier release runs on its own Python."""
+    python = sys.executable if source == ROOT else python_of_old_releases()
+    replaced = {str(NODE): str(source / "node.py"), sys.executable: python}
+    words = [replaced.get(word, word) for word in argv]
     with log_path.open("ab") as log:
         return await asyncio.create_subprocess_exec(
             *words,
@@ -106,7 +110,7 @@ async def test_the_level_of_an_older_cluster_rises_only_once_no_older_node_answe
 
 
 class Site:
-    """The cell `home` with a standby, and the cell `c2` with a tenant, on the last release."""
+    """The cell `home` on the last release, with workers and customers."""
 
     def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
         self.folder, self._stack = folder, stack
@@ -119,8 +123,12 @@ class Site:
 
     async def start(self) -> None:
         self.home = await self._cell("home", "--region=eu")
-        self.c2 = await self._cell("c2")
         self.admin = await self._stack.enter_async_context(Client(self.home.urls, retry_seconds=60))
+        self._keys = {self.home: self.admin_key}
+
+    async def add_standby_and_cell(self) -> None:
+        """Adds a standby to `home`, and the cell `c2` with a tenant."""
+        self.c2 = await self._cell("c2")
         (place,) = loopback_places(1)
         flags = [*self._flags, "--region=us", "--join"]
         peers = [node.raft for node in self.home.nodes]
@@ -134,7 +142,7 @@ class Site:
         await quorate("cells", "place", "red", "c2", "--nodes", self.home.urls)
         red = await self.admin.access.create("red", "admin", tenant="red")
         await quorate("access", "quotas", "red", "--submissions=none", "--nodes", self.home.urls)
-        self._keys = {self.home: self.admin_key, self.c2: red.key}
+        self._keys[self.c2] = red.key
 
     async def _cell(self, name: str, *flags: str) -> LocalCluster:
         (folder := self.folder / name).mkdir()
@@ -148,7 +156,7 @@ class Site:
         for cell, key in self._keys.items():
             env = {"E2E_FOLDER": str(self.folder), "QUORATE_NODES": cell.urls, "QUORATE_KEY": key}
             name = f"{label}-{cell.folder.name}"
-            worker = ["-m", "quorate", "worker", f"{APP}:app", "--slots=50"]
+            worker = ["-m", "quorate", "worker", f"{APP}:app", "--slots=50", f"--release={label}"]
             workers.append(await self._run(f"worker-{name}", worker, source, env))
             self.customers.append(await self._run(name, ["-m", APP, name], source, env))
         return workers
@@ -194,6 +202,70 @@ class Site:
         await cell.ready(READY_S)
         await self.take_orders()
 
+    async def assert_each_effect_happened_once(self) -> None:
+        """Stops the customers, and waits for their orders."""
+        (self.folder / "stop").touch()
+        assert {await customer.wait() for customer in self.customers} == {0}
+        for cell in self._keys:
+            assert (await self.finished(cell))["failed"] == 0
+        orders = self.lines("orders")
+        expected = [f"{effect} {order}" for order in orders for effect in EFFECTS]
+        assert Counter(self.lines("effects")) == Counter(expected)
+        for cell in self._keys:
+            await cell.until(partial(has_one_digest, cell), "equal states on all nodes")
+        print(f"{len(orders)} orders")
+
+    async def old_command(self, *argv: str) -> None:
+        """Runs the command line of the last release."""
+        command = await self._run("command", ["-m", "quorate", *argv], self.old, {})
+        assert await command.wait() == 0, command.log_text()
+
+
+@pytest.mark.slow
+async def test_three_nodes_and_their_workers_follow_the_upgrade_page_under_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with AsyncExitStack() as stack:
+        site = Site(tmp_path, stack)
+        monkeypatch.setenv("QUORATE_KEY", site.admin_key)
+        await site.start()
+        home, admin = site.home, site.admin
+        monkeypatch.setenv("QUORATE_NODES", home.urls)
+        (old_worker,) = await site.start_programs(site.old, "old")
+        await site.take_orders()
+        python = platform.python_version()
+
+        await site.old_command("cluster", "status")
+        await quorate("rehearse", "--for", "2s")
+        await site.old_command("cluster", "backup", str(tmp_path / "before-upgrade.tar"))
+        leader = await home.leader()
+        first, second = (node for node in home.nodes if node is not leader)
+        await site.roll(home, first, ROOT)
+        members = (await home.get("/v1/cluster?consistency=stale", first))["members"]
+        assert Counter(member["python"] for member in members) == {python: 1, None: 2}
+        await site.roll(home, second, ROOT)
+        await site.roll(home, leader, ROOT)
+        await site.old_command("cluster", "status")
+
+        await quorate("apps", "plan", f"{APP}:app", "--release=new")
+        await quorate("apps", "deploy", f"{APP}:app", "--release=new", "--canary")
+        await site.start_programs(ROOT, "new")
+
+        async def have_both_pythons() -> bool:
+            return {worker.python for worker in await admin.workers.list()} == {python, None}
+
+        await home.until(have_both_pythons, "workers of both releases", READY_S)
+        await site.take_orders()
+        assert await old_worker.stop() == 0
+        await quorate("apps", "promote", "shop", "new")
+
+        await until_level(home, OLDEST_SERVED_LEVEL)
+        await quorate("cluster", "upgrade", "--dry-run")
+        await quorate("cluster", "upgrade")
+        await until_level(home, HIGHEST_LEVEL)
+        await site.take_orders()
+        await site.assert_each_effect_happened_once()
+
 
 @pytest.mark.nightly
 async def test_cells_and_a_standby_are_upgraded_node_by_node_under_load(
@@ -203,6 +275,7 @@ async def test_cells_and_a_standby_are_upgraded_node_by_node_under_load(
         site = Site(tmp_path, stack)
         monkeypatch.setenv("QUORATE_KEY", site.admin_key)
         await site.start()
+        await site.add_standby_and_cell()
         home, c2 = site.home, site.c2
         monkeypatch.setenv("QUORATE_NODES", home.urls)
         old_workers = await site.start_programs(site.old, "old")
@@ -233,16 +306,7 @@ async def test_cells_and_a_standby_are_upgraded_node_by_node_under_load(
         assert [await worker.stop() for worker in old_workers] == [0, 0]
         await site.take_orders()
 
-        (tmp_path / "stop").touch()
-        assert [await customer.wait() for customer in site.customers] == [0] * 4
-        for cell in (home, c2):
-            assert (await site.finished(cell))["failed"] == 0
-        orders = site.lines("orders")
-        expected = [f"{effect} {order}" for order in orders for effect in EFFECTS]
-        assert Counter(site.lines("effects")) == Counter(expected)
-        for cell in (home, c2):
-            await cell.until(partial(has_one_digest, cell), "equal states on all nodes")
-        print(f"{len(orders)} orders")
+        await site.assert_each_effect_happened_once()
 
 
 async def has_one_digest(cell: LocalCluster) -> bool:

@@ -41,7 +41,7 @@ async def submit_orders(customer: str) -> None:
         if (FOLDER / "stop").exists():
             break
         order = f"{customer}-{number}"
-        await asyncio.gather(mail.submit(order), checkout.submit(order))
+        await asyncio.gather(mail.submit(order), checkout.submit(order, locks=[order]))
         record("orders", order)
         await asyncio.sleep(PAUSE_S)
     await app.close()
