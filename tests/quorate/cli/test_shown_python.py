@@ -26,6 +26,6 @@ async def test_the_table_has_the_python(
 
 async def test_a_worker_that_reports_no_python_has_none() -> None:
     async with local_node() as url, Client(url) as client:
-        await client.transport.json("POST", "/v1/workers", {"slots": 1, "speaks": []})
+        await client.transport.json("POST", "/v1/workers", {"tasks": ["mail"], "speaks": []})
         (view,) = await client.workers.list()
     assert view.python is None
