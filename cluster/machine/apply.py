@@ -20,6 +20,7 @@ from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Unreadable
+from cluster.machine.durable.outlasting_jobs import end_waiting_jobs
 from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
@@ -123,7 +124,7 @@ def apply_batch_in_steps(state: State, batch: Batch) -> Yielding[tuple[list[Resu
         if len(ended) > ended_before and tables.watched:
             yield from _notify_watchers(state, effects, ended_before)
             same_entry_assignment.note_follow_ups(state, effects, ready_before)
-        if tables.lock_queues.by_job or state.attempts_stopped:
+        if tables.lock_queues.by_job or state.attempts_stopped or state.jobs_waiting:
             yield from _handle_stops_and_locks(state, effects, ended_before, ready_before)
         if undo_log.current_entry_id:
             undo_log.close()
@@ -180,7 +181,7 @@ def _fire_due(state: State, effects: Effects) -> Yielding[None]:
             _settle_schedules(state, effects)
         if state.tables.watched and len(ended) > ended_before:
             yield from _notify_watchers(state, effects, ended_before)
-        if state.tables.lock_queues.by_job:
+        if state.tables.lock_queues.by_job or state.jobs_waiting:
             yield from _handle_stops_and_locks(state, effects, ended_before, ready_before)
 
 
@@ -258,11 +259,26 @@ def _notify_stopped(state: State, effects: Effects) -> Yielding[None]:
     yield from _notify_watchers(state, effects, ended_before)
 
 
+def _end_waiting_jobs(state: State, effects: Effects) -> Yielding[None]:
+    """End the jobs that were given up and only wait. `quorate undo` does not revert that."""
+    job_ids = state.jobs_waiting
+    state.jobs_waiting = []
+    ended_before = len(effects.jobs_finished)
+    state.tables.undo_log.close()
+    try:
+        yield from end_waiting_jobs(state, job_ids, effects)
+    except Exception as bug:
+        _record_bug(state, bug)
+    yield from _notify_watchers(state, effects, ended_before)
+
+
 def _handle_stops_and_locks(
     state: State, effects: Effects, ended_from: int, ready_from: int
 ) -> Yielding[None]:
     if state.attempts_stopped:
         yield from _notify_stopped(state, effects)
+    while state.jobs_waiting:
+        yield from _end_waiting_jobs(state, effects)
     try:
         yield from lock_handover.hand_over_locks(state, effects, ended_from, ready_from)
     except Exception as bug:

@@ -1,13 +1,14 @@
 """Raises the cluster's feature level and migrates the state to it. The level never decreases."""
 
 from cluster.machine.access.tenant_records import create_records_of_existing_tenants
-from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_14, LEVEL_19
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cells import placed_tenants
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.outlasting_jobs import add_outlasting_jobs
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import (
     LEVEL_5,
@@ -57,6 +58,8 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
         yield from _migrate_to_level_13(state)
     if old_level < LEVEL_14 <= state.level:
         _migrate_to_level_14(state)
+    if old_level < LEVEL_19 <= state.level:
+        add_outlasting_jobs(state)
     return DONE
 
 

@@ -104,6 +104,7 @@ class State:
         self.unblocked_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
         self.ready_in_bulk: set[int] = set()  # within a batch: see `operations.ready_individually`
         self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_notify_stopped`
+        self.jobs_waiting: list[int] = []  # within a command: see `outlasting_jobs`
         # Valid within one command, until `lock_handover.hand_over_locks`, and only while jobs need
         # locks:
         self.attempts_ended: list[int] = []
@@ -257,6 +258,8 @@ class State:
             if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:
                 if self.level >= LEVEL_15 and (undos := self.tables.callers.unused_undos(job.id)):
                     ended = replace(ended, unused_undos=undos)
+                if job.id in self.tables.loose_ends.by_job and job.state == lifecycle.CANCELLED:
+                    self.tables.loose_ends.note_end(self, ended)
                 effects.functions_ended.append((job, ended))
 
     def dead_letter(self, job: Job, finished: Finished, effects: Effects) -> None:
@@ -268,5 +271,7 @@ class State:
             job, finished.finished_ms, finished.error_type, finished.error_message, finished.log
         )
         self.tables.dead.add(letter)
+        if job.id in self.tables.loose_ends.by_job and job.id in self.tables.functions.by_job:
+            self.tables.loose_ends.note_end(self, self.tables.functions.by_job[job.id])
         if self.tables.checkpoints.states:
             move_checkpoint_to_letter(self, job.id)

@@ -38,6 +38,7 @@ from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.lock_holders import LockHolders
+from cluster.machine.durable.loose_ends import LooseEnds
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
@@ -343,6 +344,7 @@ class Tables:
         self.ledgers, self.outdated_runs = self[Ledgers], self[OutdatedRuns]
         self.applications, self.versions = self[Applications], self[Versions]
         self.own_calls = self[OwnCalls]
+        self.loose_ends = self[LooseEnds]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
         # Splits are left out, because the digest has their results and the placements.
@@ -392,6 +394,7 @@ class Tables:
             *(self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
             self.lowered_limits,
             self.budget_periods,
+            self.loose_ends,
         )
         return chain.from_iterable(table.expiries() for table in tables)
 

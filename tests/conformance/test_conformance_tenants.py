@@ -147,6 +147,7 @@ NOT_FILLED: dict[str, str] = {
     "function_declarations": OF_JOBS,
     "failed_steps": OF_JOBS,
     "lock_holders": OF_JOBS,
+    "loose_ends": OF_JOBS,
     **dict.fromkeys(
         ("dependents", "callbacks", "job_keys", "turns", "stopping", "job_notes", "spending"),
         OF_JOBS,

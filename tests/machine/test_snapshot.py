@@ -29,6 +29,7 @@ from cluster.machine.cells import Placement, Placements
 from cluster.machine.commands import encode_batch
 from cluster.machine.durable.failed_steps import FailedStep, FailedSteps
 from cluster.machine.durable.lock_holders import LockHolder
+from cluster.machine.durable.loose_ends import UNCOVERED, LooseEnd
 from cluster.machine.durable.step_journal import FailedTries
 from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
@@ -122,6 +123,7 @@ def busy() -> bytes:
     function_id = max(state.tables.functions.by_job)
     streamed = StreamedCall(function_id + 1, b'"answer"', "", (1, 0), 0)
     state.tables[StreamedCalls].put(StreamingCaller(function_id, "default", (streamed,)))
+    state.tables.loose_ends.put(LooseEnd(function_id, UNCOVERED, 1, "default", "a", 1, 10**13, 1))
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
     state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))

@@ -8,14 +8,16 @@ from machine_workflows import raised, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.base.feature_levels import LEVEL_17
+from cluster.machine.base.feature_levels import LEVEL_17, LEVEL_18, LEVEL_19
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.commands import JobPostponement
 from cluster.machine.jobs.dead_letters import RetryJobs
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
     MAP_ITEM_REF,
+    CancelWorkflow,
     Edge,
     RetryWorkflow,
     StepPlan,
@@ -179,6 +181,31 @@ def test_a_step_keeps_its_own_total_timeout() -> None:
     extra = run.state.tables.jobs[run.begin("pay")].extra
     assert extra is not None
     assert extra.deadline_ms == run.flow.created_ms + 2 * TIMEOUT_MS
+
+
+@pytest.mark.parametrize("level", [LEVEL_18, LEVEL_19])
+def test_a_postponed_step_fails(level: int) -> None:
+    run = Run(PAY, state=raised(level))
+    postpone(run, run.begin("pay"))
+    run.time_out()
+    run.time_out()
+    assert (run.flow.state, run.flow.steps[0].reason) == (lifecycle.FAILED, TIMEOUT_REASON)
+
+
+def test_a_step_that_waits_in_a_cancelled_workflow_of_level_18_ends_with_the_upgrade() -> None:
+    run = Run(PAY, state=raised(LEVEL_18))
+    postpone(run, run.begin("pay"))
+    tell(run.state, CancelWorkflow(run.flow.id, "not needed"))
+    assert run.jobs("pay")
+    tell(run.state, c.RaiseLevel(LEVEL_19))
+    assert run.flow.state == lifecycle.CANCELLED
+    run.time_out()
+    assert not run.state.tables.loose_ends
+
+
+def postpone(run: Run, job_id: int) -> None:
+    postponement = JobPostponement(job_id, 1, run.state.now_ms + 10 * TIMEOUT_MS)
+    tell(run.state, c.PostponeJobs(1, [postponement]))
 
 
 def test_level_17_gives_the_job_the_deadline_of_its_workflow() -> None:

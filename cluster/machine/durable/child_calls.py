@@ -10,7 +10,7 @@ From feature level 12 on, a call that another function waits for passes to that 
 being cancelled. A running call that has an undo is asked to stop and stays in the table as
 abandoned. If it completes all the same, it is undone. The undos of its caller's other calls wait
 for its end, so that their order holds. A call that must finish is abandoned in the same way, but is
-not asked to stop, and keeps its retries.
+not asked to stop, and keeps its retries. It ends once it only waits: see `outlasting_jobs`.
 """
 
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ from cluster.machine.durable.child_call_table import (
 )
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up, must_finish
 from cluster.machine.durable.key_seeds import inherit_keys, remember_call
+from cluster.machine.durable.loose_ends import ENDING, UNCOVERED, UNDOING
 from cluster.machine.durable.resumed_calls import follow_rename, outcome_of, resume_call
 from cluster.machine.durable.step_journal import (
     ENDED,
@@ -258,7 +259,7 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
     abandoned_ids = [i for i in reversed(row.calls) if row.calls[i].is_abandoned]
     abandoned_ids = [i for i in abandoned_ids if row.calls[i].outcome]
     undone = [row.calls[i] for i in abandoned_ids]
-    last_undo = run_to_end(_create_undos(state, undone, effects))
+    last_undo = run_to_end(_create_undos(state, row, undone, effects))
     for job_id in abandoned_ids:
         free_unique(state, row.calls[job_id].unique_key, job_id)
         tables.callers.remove(row, job_id)
@@ -357,10 +358,8 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
     reason = f"job {row.job_id}, which called it, {caller_outcome}"
     if job is not None and function is not None and state.level >= LEVEL_14:
-        _note_half_done(state, function, called)
-        may_compensate = may_need_undo or (job.attempt and job_id in state.tables.functions.by_job)
-        if function.call_seeds and may_compensate:
-            function.call_seeds.pop(called.wait.stable_name, None)
+        _note_interruption(state, function, called, job)
+    _note_loose_end(state, row, job_id, should_cancel)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)
@@ -371,6 +370,35 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
         state.tables.callers.abandon(row, job_id)
     else:
         state.tables.callers.remove(row, job_id)
+
+
+def _note_loose_end(state: State, row: Caller, job_id: int, is_given_up: bool) -> None:
+    """Add the row of a call that outlasts its caller, or that ends with a caller that waited."""
+    table = state.tables.loose_ends
+    of_caller = table.by_job.get(row.job_id)
+    if is_given_up and must_finish(state, job_id):
+        table.outlast(state, job_id, row.job_id)
+    elif is_given_up and of_caller is not None and of_caller.kind in (ENDING, UNCOVERED):
+        table.add(state, job_id, ENDING, row.job_id)
+
+
+def end_abandoned_call(state: State, row: Caller, job: Job, effects: Effects) -> None:
+    """Cancel a pending call that has outlasted its caller's wait, because it only waits."""
+    if (function := durable_functions(state).find(row.job_id)) is not None:
+        called = row.calls[job.id]
+        called = replace(called, wait=replace(called.wait, awaited_job=job.id))
+        _note_interruption(state, function, called, job)
+    reason = f"job {row.job_id}, which called it, no longer needs it, and it was only waiting"
+    if not begin_clean_up(state, job, reason, effects):
+        cancel_one(state, job, reason, effects)
+
+
+def _note_interruption(state: State, caller: Function, called: Called, job: Job) -> None:
+    """Record what a retry of the caller must know about a call that is about to be cancelled."""
+    _note_half_done(state, caller, called)
+    has_steps = job.attempt and job.id in state.tables.functions.by_job
+    if caller.call_seeds and (called.undo is not None or has_steps):
+        caller.call_seeds.pop(called.wait.stable_name, None)
 
 
 def _note_half_done(state: State, caller: Function, called: Called) -> None:
@@ -449,7 +477,7 @@ def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects
             free_unique(state, called.unique_key, job_id)
     callers.keep_only(row, lambda each: each.awaits_retry or (keeps_failed and each.is_resumable))
     first_undo = state.next_job_id
-    last_undo = yield from _create_undos(state, completed, effects)
+    last_undo = yield from _create_undos(state, row, completed, effects)
     if (logical_time := logical_time_of(finished.job)) is not None:
         attach_logical_time(state, range(first_undo, last_undo + 1), logical_time)
     state.tables.undo_log.record_compensations(row.job_id, first_undo, last_undo)
@@ -457,7 +485,9 @@ def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects
         _prepare_retry(state, row, completed, last_undo)
 
 
-def _create_undos(state: State, completed: list[Called], effects: Effects) -> Yielding[int]:
+def _create_undos(
+    state: State, row: Caller, completed: list[Called], effects: Effects
+) -> Yielding[int]:
     """Create a chain of undo jobs, each waiting for the previous one. Return the last id, or 0."""
     previous_id = 0
     for count, called in enumerate(completed, 1):
@@ -469,6 +499,8 @@ def _create_undos(state: State, completed: list[Called], effects: Effects) -> Yi
         exempt_undos(state, (previous_id,))
         if count % JOBS_PER_YIELD == 0:
             yield
+    if completed:
+        state.tables.loose_ends.add(state, previous_id, UNDOING, row.job_id, len(completed))
     return previous_id
 
 

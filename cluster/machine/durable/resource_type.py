@@ -11,6 +11,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_15,
     LEVEL_16,
     LEVEL_18,
+    LEVEL_19,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -18,6 +19,7 @@ from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.lock_holders import LockHolders
+from cluster.machine.durable.loose_ends import LooseEnds
 from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions
 from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import Functions, PastEvents
@@ -34,8 +36,8 @@ if TYPE_CHECKING:
 
 
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a tenant's stored events and streamed calls. Its functions are deleted with their
-    jobs."""
+    """Delete a tenant's stored events, streamed calls and loose ends. Its functions are deleted
+    with their jobs."""
     state.tables[AwaitedTopics].drop(tenant)
     state.tables[WorkflowTopics].drop(tenant)
     state.tables[DroppedTopics].drop(tenant)
@@ -48,6 +50,10 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
         # A job that still exists was moved out of the tenant's queues.
         if row.job_id not in state.tables.jobs:
             streamed_calls.drop(row.job_id)
+        yield
+    for loose_end in [*state.tables.loose_ends.rows()]:
+        if loose_end.queue.startswith(f"{tenant}.") and loose_end.job_id not in state.tables.jobs:
+            state.tables.loose_ends.drop(loose_end.job_id)
         yield
 
 
@@ -99,6 +105,7 @@ RESOURCE_TYPE = ResourceType(
             StreamedCalls,
             "Call.streams_after",
         ),
+        LEVEL_19: (LooseEnds,),
     },
     counts_as="steps",
     counted_apart={PastEvents: "events", Backlogs: "events", AwaitedTopics: "events"},
@@ -112,6 +119,7 @@ RESOURCE_TYPE = ResourceType(
         FailedSteps,
         LockHolders,
         StreamedCalls,
+        LooseEnds,
     ),
     commands=(AdvanceFunctions, AcceptChanges),
     reducers=("durable.step_and_wait_reducers",),
@@ -145,7 +153,7 @@ RESOURCE_TYPE = ResourceType(
         ),
         Rejected.MUST_FINISH: (
             "not_cancellable",
-            "This call has begun, and must finish so that it can be undone. Cancel its caller "
+            "This call is working, and must finish so that it can be undone. Cancel its caller "
             "instead. To end the call without its undo, pass `--no-clean-up`.",
         ),
         Rejected.CALLED: ("conflict", "the function that called this job no longer waits for it"),

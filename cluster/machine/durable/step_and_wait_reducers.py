@@ -266,6 +266,8 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
             circuit_breakers.note_wait(state, job.id)
         if state.tables.workflows.by_id and _begins_wait(move):
             end_wait_if_late(state, job, effects)
+        if state.tables.loose_ends.outlasting and _begins_wait(move):
+            state.jobs_waiting.append(job.id)
     return code
 
 

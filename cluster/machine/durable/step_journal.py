@@ -74,6 +74,7 @@ PUBLIC_ID_MARK = 14
 KEY_READ_MARKS = (KEY_READ_MARK, PUBLIC_ID_MARK)
 # From level 18 on: as NO_KEY_READ_MARK, for a step without an effect, such as a saved time.
 TIME_MARK = 15
+POSTPONED_MARK = 16  # From level 19 on: this TRIED record is of a step that raised `RetryLater`.
 NO_KEY_READ_MARKS = (NO_KEY_READ_MARK, TIME_MARK)
 RESULT_MARKS = (0, KEYLESS_MARK, *NO_KEY_READ_MARKS, *KEY_READ_MARKS)
 CALL_TO_REPEAT = b'{"tries":0,"is_call":true}'  # The value of the TRIED record of a call.
@@ -385,6 +386,14 @@ class Function(Struct, array_like=True, gc=False):
         if any(each.kind == JOB_UNSUCCESSFUL for each in self.records):
             return True
         return sum(each.is_result for each in self.records) > sum(map(marks.count, UNDO_MARKS))
+
+    def count_not_undone(self) -> int:
+        """Return how many completed steps and calls no undo reverses."""
+        steps = sum(each.has_effect for each in self.records)
+        marks = [each.event_number for each in self.records if each.kind == COMPLETED]
+        calls = [each.event_number for each in self.records if each.kind == ENDED]
+        undone_steps = sum(map(marks.count, UNDO_MARKS))
+        return max(steps - undone_steps, 0) + len(calls) - calls.count(UNDOABLE_MARK)
 
     def has_done_work(self) -> bool:
         """Return whether a step or call has completed or used its key, even if it was undone."""

@@ -77,6 +77,7 @@ def _erase_jobs(state: State, command: EraseWork) -> Yielding[None]:
             notify_purged(state, job_id, letter.job.payload)
         tables.callers.drop(job_id)
         tables[StreamedCalls].drop(job_id)
+        tables.loose_ends.drop(job_id)
         if (mailbox := tables.mailboxes.by_job.get(job_id)) is not None:
             tables.mailboxes.drop(mailbox)
         free_unique(state, command.cache_keys.get(job_id, ""), job_id)

@@ -7,7 +7,7 @@ from itertools import compress, repeat
 from msgspec.structs import replace
 
 from cluster.machine.applications.assigned_contracts import group_with_contract
-from cluster.machine.base.feature_levels import LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_18, LEVEL_19
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted, SubmittedEach
@@ -30,6 +30,7 @@ from cluster.machine.durable.cleanup_on_cancel import (
     must_finish,
     would_clean_up,
 )
+from cluster.machine.durable.idle_jobs import idle_tree
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CancelWithoutCleanUp
@@ -382,10 +383,17 @@ def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
     )
 
 
+def _is_working_call(state: State, job_id: int) -> bool:
+    """Return whether this job is a call that must finish, and does more than wait."""
+    if not must_finish(state, job_id):
+        return False
+    return state.level < LEVEL_19 or not idle_tree(state, job_id, state.now_ms)
+
+
 def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
     """Return the calls among these jobs that may still complete and then need compensation."""
     return (
-        {i for i in job_ids if cancel_awaits_report(state, i) or must_finish(state, i)}
+        {i for i in job_ids if cancel_awaits_report(state, i) or _is_working_call(state, i)}
         if len(state.tables.callers)
         else set()
     )
@@ -440,7 +448,7 @@ def _cancel_rows(
         if job_id in running_ids:
             codes.append(int(Rejected.NOT_READY))
             continue
-        if job_id in calls and must_finish(state, job_id):
+        if job_id in calls and _is_working_call(state, job_id):
             codes.append(int(Rejected.MUST_FINISH))
             continue
         if job_id in calls and not would_clean_up(state, job_id):

@@ -111,6 +111,10 @@ class TenantRemoval:
             if self._is_removed(streaming.queue):
                 tables[StreamedCalls].drop(streaming.job_id)
             yield
+        for loose_end in [*tables.loose_ends.rows()]:
+            if self._is_removed(queue_of(tables, loose_end.job_id) or loose_end.queue):
+                tables.loose_ends.drop(loose_end.job_id)
+            yield
         for mailbox in [*tables.mailboxes.by_job.values()]:
             if self._is_removed(queue_of(tables, mailbox.job_id) or mailbox.queue):
                 tables.mailboxes.drop(mailbox)
@@ -294,7 +298,14 @@ class TenantRemoval:
 # The steps of a removal in their order, each with the snapshot sections from which it deletes.
 REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] = {
     TenantRemoval.unique_keys: ("uniques",),
-    TenantRemoval.links: ("dependents", "callbacks", "callers", "streamed_calls", "mailboxes"),
+    TenantRemoval.links: (
+        "dependents",
+        "callbacks",
+        "callers",
+        "streamed_calls",
+        "loose_ends",
+        "mailboxes",
+    ),
     TenantRemoval.workflows: ("workflows", "item_results"),
     TenantRemoval.jobs: (
         *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),

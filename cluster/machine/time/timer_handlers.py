@@ -11,6 +11,8 @@ from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
 from cluster.machine.checkins import on_due_timer
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up, wake_for_clean_up
+from cluster.machine.durable.loose_ends import TIMER_PREFIX as LOOSE_END
+from cluster.machine.durable.outlasting_jobs import check_loose_end
 from cluster.machine.durable.table import PAST_EVENT_PREFIX as PAST_EVENT
 from cluster.machine.durable.unconsumed_event_backlogs import BACKLOG_PREFIX as BACKLOG
 from cluster.machine.durable.wakeups import drop_expired_events
@@ -84,6 +86,7 @@ EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Yielding[None] |
     BACKLOG: retention.expire_events,
     MAILBOX: mailboxes.expire,
     UNDO: _undo_expired,
+    LOOSE_END: check_loose_end,
     lowered_limits.TIMER_PREFIX: adaptive_concurrency.recover,
     budget_tables.TIMER_PREFIX: budget_tables.end_period,
 }

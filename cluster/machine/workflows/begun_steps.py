@@ -2,9 +2,10 @@
 
 An interrupted job has no result, so its effect could not be undone. That is why the jobs of such a
 step do not get their workflow's deadline. The step has a timer instead, which fails the jobs that
-have not begun. For the jobs that only wait, see `late_waits`.
+have not begun. For the jobs that only wait, see `outlasting_jobs`.
 """
 
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
 from cluster.machine.effects import Effects
@@ -17,7 +18,6 @@ from cluster.machine.workflows.late_waits import end_wait_if_late
 from cluster.machine.workflows.table import (
     RUNNING,
     WAIT_TIMER_PREFIX,
-    Step,
     Workflow,
     job_ids_of,
     wait_timer_key,
@@ -62,8 +62,12 @@ def rearm_step_deadlines(state: State, flow: Workflow) -> None:
             arm_step_deadline(state, flow, step_index)
 
 
-def time_out_step(state: State, plan: StepPlan, step: Step, effects: Effects) -> Yielding[None]:
+def time_out_step(
+    state: State, flow: Workflow, step_index: int, effects: Effects
+) -> Yielding[None]:
     """End the step's jobs that have not begun, or only wait. This is a timer handler."""
+    plan = flow.plans[step_index]
+    step = flow.steps[step_index]
     step.due_ms = 0
     for count, job_id in enumerate(job_ids_of(step), 1):
         if count % JOBS_PER_YIELD == 0:
@@ -73,12 +77,15 @@ def time_out_step(state: State, plan: StepPlan, step: Step, effects: Effects) ->
             continue
         if not must_finish(state, job_id, plan):
             fail_pending_job(state, job, "deadline", TIMEOUT_REASON, effects)
+        elif state.level >= LEVEL_19:
+            state.tables.loose_ends.outlast(state, job_id, flow.id)
         elif _is_waiting(state, job):
             end_wait_if_late(state, job, effects)
 
 
 def _is_waiting(state: State, job: Job) -> bool:
-    """Return whether a begun job was postponed, or is a durable function that waits."""
+    """Return whether a begun job was postponed, or is a durable function that waits, by the
+    rule of level 18."""
     function = state.tables.functions.find(job.id)
     if function is not None and function.is_waiting(state.now_ms):
         return True

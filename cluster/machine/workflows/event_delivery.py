@@ -226,7 +226,7 @@ def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Yieldi
     if step.state != RUNNING or key_bucket(step.due_ms) != due_ms:
         return
     if plan.wait is None:
-        yield from time_out_step(state, plan, step, effects)
+        yield from time_out_step(state, flow, step_index, effects)
         return
     if plan.wait.event and state.now_ms - step.due_ms > OUTAGE_THRESHOLD_MS:
         step.due_ms = state.now_ms + OUTAGE_GRACE_MS

@@ -1,11 +1,12 @@
-"""Ends the wait of a step that has outlasted its workflow's timeout: see `begun_steps`.
+"""Fails a step that waits after its workflow's timeout: see `begun_steps`.
 
-Work ends by itself, but a job can be postponed for ever, and a durable function can wait or poll
-for ever. So a job that waits after the timeout fails after all.
+From feature level 19 on, `outlasting_jobs` decides which jobs wait, and uses `impose_deadline`.
+The rest of this module replays level 18, at which any sleep, call or backoff was a wait.
 """
 
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
@@ -32,8 +33,11 @@ def end_wait_if_late(state: State, job: Job, effects: Effects) -> None:
 
 def impose_missed_deadline(state: State, job: Job) -> None:
     """Give a job the deadline of its workflow, if the job has outlasted it."""
-    if not (deadline_ms := _missed_deadline_ms(state, job)):
-        return
+    if deadline_ms := _missed_deadline_ms(state, job):
+        impose_deadline(state, job, deadline_ms)
+
+
+def impose_deadline(state: State, job: Job, deadline_ms: int) -> None:
     extra = job.extra = job.extra or JobExtra()
     if extra.deadline_timer is not None:
         state.timers.drop(extra.deadline_timer)
@@ -44,6 +48,8 @@ def impose_missed_deadline(state: State, job: Job) -> None:
 def _missed_deadline_ms(state: State, job: Job) -> int:
     """Return the workflow's deadline that a job has outlasted, or 0. It is also 0 for a job that is
     ending anyway."""
+    if state.level >= LEVEL_19:
+        return 0
     for watcher in state.tables.watched.of(job.id):
         if watcher.kind != WORKFLOWS or watcher.place < 0:
             continue

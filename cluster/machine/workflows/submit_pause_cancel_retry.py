@@ -126,7 +126,10 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
     for count, (job_id, plan) in enumerate(list(_jobs_of_steps(flow)), 1):
         if count % CANCELS_PER_YIELD == 0:
             yield
-        job = None if must_finish(state, job_id, plan) else state.mutable_job(job_id)
+        if must_finish(state, job_id, plan):
+            state.tables.loose_ends.outlast(state, job_id, flow.id)
+            continue
+        job = state.mutable_job(job_id)
         if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
             cancel_one(state, job, flow.cancelled, effects)
     yield from advance(state, flow, effects)

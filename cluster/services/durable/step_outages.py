@@ -39,6 +39,7 @@ class StepError(Struct):
     message: str = ""
     is_outage: bool = False
     keeps_backoff: bool = False
+    is_postponed: bool = False
     failed_on: FailedOn | UnsetType = UNSET
 
 

@@ -14,8 +14,10 @@ from msgspec.structs import replace
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads import encryption_envelopes
 from cluster.actors.proposals.quota_reservations import QuotaDemand
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import step_journal as records
+from cluster.machine.durable.outlasting_jobs import must_suspend
 from cluster.machine.durable.step_journal import (
     SELF_SAVED_KINDS,
     AdvanceFunctions,
@@ -378,7 +380,10 @@ def _operation_of(
         pause_ms = _pause_ms(retry, move)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
     known = move.known if move.kind == "completed" else 0
-    record = replace(record, event_number=mark_of(name, known))
+    mark = mark_of(name, known)
+    if move.kind == "tried" and not mark and node.raft.state.level >= LEVEL_19:
+        mark = records.POSTPONED_MARK if step_error(move).is_postponed else 0
+    record = replace(record, event_number=mark)
     return Save(*move_identity, record), pause_ms
 
 
@@ -500,6 +505,7 @@ def _steps_view(
         room_pause_seconds=node.step_capacity.pause_seconds(view.id),
         needs_tokens=job is not None and bool(step_rates(state, job)),
         has_stopping_calls=bool(tables.callers.stopping_calls(view.id)),
+        must_suspend=must_suspend(state, view.id),
         release=None if declaration is None else declaration.release,
         release_since=None if declaration is None else declaration.release_since,
         was_interrupted=interruption is not None,

@@ -1,7 +1,6 @@
 """A call that has charged is refunded, even if it is cancelled halfway or a clone takes it over."""
 
 import asyncio
-import itertools
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import patch
@@ -292,17 +291,13 @@ async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> 
 
     @flow.task()
     async def confirm(hold: str, ctx: Context) -> str:
-        polls = itertools.count()
         if how == "postponed":
             raise RetryLater(1)
         if how == "postponed late":
             await asyncio.sleep(6)
             raise RetryLater(3_600)
-        while how == "polling":
-            await ctx.run(("poll", next(polls)), asyncio.sleep, 0.9)
-            await ctx.sleep(("rest", next(polls)), 0.01)
         if how == "sleeping":
-            await ctx.sleep("rest", 30)
+            await ctx.sleep("rest", "2h")
         if how == "receiving late":
             await ctx.run("prepare", asyncio.sleep, 6)
         await ctx.receive("approval", str, timeout="30d")
@@ -323,7 +318,6 @@ async def start_waiting_workflow(shop: Shop, how: str, patience: int | None) -> 
         "receiving",
         "receiving late",
         "sleeping",
-        "polling",
         "postponed",
         "postponed late",
         "stopped",

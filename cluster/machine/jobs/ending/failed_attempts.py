@@ -351,6 +351,8 @@ def _requeue(
         state.tables.lock_holders.drop(job.id)
     elif job.id in state.tables.functions.by_job:
         retain_locks(state, job)
+    if state.tables.loose_ends.outlasting:
+        state.jobs_waiting.append(job.id)
     old_due_ms, job = job.run_at_ms, _requeued_row(state, job, run_at_ms)
     if run_at_ms <= state.now_ms:
         if keeps_place and state.level >= LEVEL_14:

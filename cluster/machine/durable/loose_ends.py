@@ -1,0 +1,127 @@
+"""The table of what cancellations and failures have left unfinished, from feature level 19 on.
+
+Each row has a timer, at which `outlasting_jobs.check_loose_end` looks at the row again, or drops
+it. So a row may be out of date, and its readers check that its jobs still exist.
+"""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.machine.base.feature_levels import LEVEL_19
+from cluster.machine.base.reducer_registry import KeyedTable
+
+if TYPE_CHECKING:
+    from cluster.machine.durable.step_journal import Function
+    from cluster.machine.state import State
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
+
+TIMER_PREFIX = "o:"
+CHECK_MS_MIN = 1_000
+CHECK_MS_MAX = 60_000
+UNCOVERED_KEPT_MS = 7 * 86_400_000
+UNCOVERED_MAX = 10_000  # Beyond this number, a new row replaces the oldest one.
+
+# The kinds of rows.
+OUTLASTING = 0  # The job was given up, but may finish so that it can be undone.
+ENDING = 1  # The job only waited, and was told to end.
+UNCOVERED = 2  # The job has ended in that way, and has left work that no undo has reversed.
+UNDOING = 3  # The job is the last of the undos of a caller's calls.
+
+
+class LooseEnd(Struct, array_like=True, frozen=True, gc=False):
+    """`owner_id` is the caller or the workflow. For the kind UNDOING, `count` is the number of
+    undos, whose ids are consecutive. For UNCOVERED, it is the number of steps and calls."""
+
+    job_id: int
+    kind: int
+    owner_id: int
+    queue: str
+    task: str
+    since_ms: int
+    check_ms: int = 0
+    count: int = 0
+
+    @property
+    def undo_ids(self) -> range:
+        return range(self.job_id - self.count + 1, self.job_id + 1)
+
+
+class LooseEnds(KeyedTable[int, LooseEnd]):
+    section = "loose_ends"
+    row = LooseEnd
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_job = self._rows
+        self.outlasting: set[int] = set()
+        self._uncovered: set[int] = set()
+        self._by_owner: dict[int, set[int]] = {}
+
+    def of_owner(self, owner_id: int) -> list[LooseEnd]:
+        return [self._rows[job_id] for job_id in sorted(self._by_owner.get(owner_id, ()))]
+
+    def put(self, row: LooseEnd) -> None:
+        self.drop(row.job_id)
+        self._rows[row.job_id] = row
+        self._by_owner.setdefault(row.owner_id, set()).add(row.job_id)
+        if row.kind == OUTLASTING:
+            self.outlasting.add(row.job_id)
+        elif row.kind == UNCOVERED:
+            self._uncovered.add(row.job_id)
+
+    def drop(self, job_id: int) -> None:
+        if (row := self._rows.pop(job_id, None)) is None:
+            return
+        self.outlasting.discard(job_id)
+        self._uncovered.discard(job_id)
+        self._by_owner[row.owner_id].remove(job_id)
+        if not self._by_owner[row.owner_id]:
+            del self._by_owner[row.owner_id]
+
+    def add(self, state: State, job_id: int, kind: int, owner_id: int, count: int = 0) -> None:
+        """Add a row for a job, unless the job has ended."""
+        job = state.tables.jobs.get(job_id) if state.level >= LEVEL_19 else None
+        if job is None:
+            return
+        spec = job.spec_row.spec
+        row = LooseEnd(job_id, kind, owner_id, spec.queue, spec.name, state.now_ms, count=count)
+        self.check_later(state, row)
+
+    def outlast(self, state: State, job_id: int, owner_id: int) -> None:
+        """Record that a job is given up, and have it checked after this command."""
+        row = self._rows.get(job_id)
+        if state.level < LEVEL_19 or (row is not None and row.kind == ENDING):
+            return
+        self.add(state, job_id, OUTLASTING, owner_id)
+        state.jobs_waiting.append(job_id)
+
+    def check_later(self, state: State, row: LooseEnd) -> None:
+        """Store the row, and set its timer. The intervals grow with the age of the row."""
+        interval_ms = min(max((state.now_ms - row.since_ms) // 4, CHECK_MS_MIN), CHECK_MS_MAX)
+        if row.kind == UNCOVERED:
+            interval_ms = UNCOVERED_KEPT_MS
+        self.put(replace(row, check_ms=state.now_ms + interval_ms))
+        state.timers.expire_key(f"{TIMER_PREFIX}{row.job_id}", state.now_ms + interval_ms)
+
+    def note_end(self, state: State, function: Function) -> None:
+        """Call this when a function that has a row ends without completing."""
+        row = self._rows[function.job_id]
+        if row.kind != ENDING or not (count := function.count_not_undone()):
+            return
+        if len(self._uncovered) >= UNCOVERED_MAX:
+            self.drop(min(self._uncovered))
+        self.check_later(state, replace(row, kind=UNCOVERED, since_ms=state.now_ms, count=count))
+
+    def expiries(self) -> Iterator[tuple[str, int]]:
+        return ((f"{TIMER_PREFIX}{row.job_id}", row.check_ms) for row in self._rows.values())
+
+    def set_back(self, shift: ClockCorrection) -> None:
+        for job_id, row in self._rows.items():
+            self._rows[job_id] = replace(
+                row,
+                since_ms=shift.correct_past(row.since_ms),
+                check_ms=shift.correct_due(row.check_ms, shift.from_ms),
+            )
