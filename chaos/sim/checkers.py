@@ -8,8 +8,9 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
+from chaos.ready_rows import ready_rows
 from cluster.machine import invariants
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry
 from cluster.machine.tables import Job

@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
+from chaos.ready_rows import ready_rows
 from chaos.sim.client import RETRY, TIMEOUT_MS, SimClient, Unanswered
 from chaos.sim.schedules import CALENDAR, DAY_MS, Entry
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
@@ -22,7 +23,7 @@ from cluster.machine.commands import (
     StartBackfill,
     TriggerSchedule,
 )
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import OVERLAPS, JobSpec
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import TimingError

@@ -4,11 +4,12 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any
 
+from chaos.ready_rows import ready_rows
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
 from cluster.machine.command_results import LockResult, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, Command, SubmitLinked
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock

@@ -4,6 +4,7 @@ import random
 from collections import Counter
 from itertools import islice
 
+from chaos.ready_rows import ready_rows
 from chaos.year.node import FastNode
 from cluster.history.record_types import HistoryQuery
 from cluster.machine.commands import (
@@ -19,7 +20,7 @@ from cluster.machine.commands import (
     RegisterWorker,
     SubmitJobs,
 )
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 HOUR_MS = 3_600_000

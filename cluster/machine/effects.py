@@ -325,12 +325,6 @@ def note_returning(effects: Effects, job_ids: Iterable[int]) -> None:
     effects.jobs_returning.update(job_ids)
 
 
-def ready_rows(effects: Effects) -> Iterator[Job]:
-    """Yield a row for each ready job. Some rows are temporary, so read them immediately."""
-    for entry in effects.jobs_ready:
-        yield from map(entry.peek, entry.ids())
-
-
 def new_effects() -> Effects:
     return Effects(
         [],

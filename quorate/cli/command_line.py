@@ -20,7 +20,6 @@ from .options import (
     use_key_file,
 )
 from .output import complain, discard_output, flush_stdout
-lazy from . import generated_crud_commands
 
 
 class Command(NamedTuple):
@@ -50,18 +49,6 @@ def _load(file: str, function: str) -> Callable[[Any], None]:
     return found
 
 
-class Simple(NamedTuple):
-    """A top-level command without a module. Its subcommands are derived from the client resource of
-    the same name, and `list` shows `columns`."""
-
-    help: str
-    columns: str
-
-    def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-
-        generated_crud_commands.add(make_subparsers(parser), name, self.columns.split())
-
-
 class ExtensionCommand(NamedTuple):
     """A command that an extension implements."""
 
@@ -75,7 +62,7 @@ class ExtensionCommand(NamedTuple):
         extension_registry.load_added(self.entry.target)(parser)
 
 
-COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
+COMMANDS: dict[str, Command | CommandGroup | ExtensionCommand] = {
     "dev": Command("run a local cluster with workers, for development", "processes.dev"),
     "node": Command("run one node of a cluster", "processes.node"),
     "worker": Command(

@@ -7,7 +7,6 @@ options of `set` are derived from the fields of its request.
 import argparse
 from collections.abc import Sequence
 from functools import partial
-from importlib import import_module
 from typing import Any
 
 lazy import msgspec
@@ -21,19 +20,6 @@ from .options import Subparsers, UsageError, parse_json_arg, seconds
 lazy from ..clients.client import Client
 
 DURATION = "_seconds"  # The flag of such a field omits the suffix, and takes 30, 30s or 5min.
-
-
-def add(verbs: Subparsers, resource_type: str, columns: Sequence[str]) -> None:
-    """Adds each standard subcommand that the resource supports."""
-    module = import_module(f"quorate.clients.resources.{_attribute(resource_type)}")
-    resource = getattr(module, resource_type.title().replace("-", ""))
-    add_list(verbs, resource_type, columns, f"list the {resource_type}")
-    if hasattr(resource, "get"):
-        add_show(verbs, resource_type, f"show the details of one {singular(resource_type)}")
-    if hasattr(resource, "request"):
-        add_set(verbs, resource_type, resource.request)
-    if hasattr(resource, "delete"):
-        add_delete(verbs, resource_type, f"delete one {singular(resource_type)}")
 
 
 def add_list(verbs: Subparsers, resource_type: str, columns: Sequence[str], help: str) -> None:

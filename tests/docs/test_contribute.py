@@ -52,14 +52,14 @@ sys.exit(asyncio.run(use(Path(sys.argv[1]))))
 
 @pytest.mark.extended
 @pytest.mark.real
-def test_five_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
+def test_six_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     for package in ("cluster", "quorate"):
         # The bytecode is copied too, except for files that another process is writing.
         shutil.copytree(ROOT / package, copy / package, ignore=shutil.ignore_patterns("*.pyc.*"))
     section = PAGE.partition("## A replicated thing")[2]
     files, lines = FILE.findall(section), LINE.findall(section)
-    assert (len(files), len(lines)) == (5, 4)
+    assert (len(files), len(lines)) == (6, 4)
     for name in files:
         assert not (copy / name).exists()
         text = (RESOURCE_TYPE / name).read_text(encoding="utf-8")

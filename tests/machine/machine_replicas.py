@@ -6,6 +6,7 @@ from typing import Any
 from machine_moves import batch_of
 from machine_values import Move
 
+from chaos.ready_rows import ready_rows
 from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.job_rows_to_records import FinishedBatch
@@ -14,7 +15,7 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Result
 from cluster.machine.commands import decode_batch, encode_batch
-from cluster.machine.effects import Effects, Finished, ready_rows
+from cluster.machine.effects import Effects, Finished
 from cluster.machine.state import State
 
 Script = Sequence[tuple[int, Sequence[Move]]]

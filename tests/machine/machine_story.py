@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
 
+from chaos.ready_rows import ready_rows
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.command_results import (
@@ -28,7 +29,7 @@ from cluster.machine.command_results import (
     Submitted,
 )
 from cluster.machine.commands import Batch, Command, Unreadable, decode_batch, encode_batch
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.recent_history import LAUNCH_KINDS
 from cluster.machine.shared_value_types import ScheduleEvent

@@ -8,11 +8,11 @@ import pytest
 from machine_replicas import dump, written
 from machine_undo import begun, opened, tell, undo_all
 
+from chaos.ready_rows import ready_rows
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.command_results import PerJobCodes, Rejected
-from cluster.machine.effects import ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup

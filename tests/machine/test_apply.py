@@ -7,13 +7,14 @@ from unittest.mock import Mock
 import pytest
 from machine_replicas import dump
 
+from chaos.ready_rows import ready_rows
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import Strictness, apply
 from cluster.machine.base import reducer_registry
 from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
 from cluster.machine.command_results import Rejected, Result
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec

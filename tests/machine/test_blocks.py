@@ -14,10 +14,11 @@ from machine_replicas import Script, book, dump
 from machine_scripts import scripts
 from snapshot_records import record, records
 
+from chaos.ready_rows import ready_rows
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views
 from cluster.machine.commands import encode_batch
-from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks
 from cluster.machine.jobs.storage.blocks import Block

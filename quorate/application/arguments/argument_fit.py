@@ -41,11 +41,6 @@ class Fit(NamedTuple):
     is_from_validator: bool = False
 
 
-def argument_problem(task: Task[Any], payload: bytes, contract: str, current: str = "") -> str:
-    """Returns why a stored job does not fit the task, or ""."""
-    return fit_of_stored(task, payload, contract, current).problem
-
-
 def fit_of_stored(task: Task[Any], payload: bytes, contract: str, current: str) -> Fit:
     """A job without a contract must also bind as it does under `current`, the contract of the
     current version."""

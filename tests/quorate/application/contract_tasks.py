@@ -8,7 +8,7 @@ from typing import Any
 from pydantic import create_model
 
 from quorate import Scheduler, Task
-from quorate.application.arguments.argument_fit import argument_problem
+from quorate.application.arguments.argument_fit import fit_of_stored
 from quorate.application.manifest import manifest_of
 from quorate.wire.applications import (
     AnnounceRequest,
@@ -72,7 +72,7 @@ async def deploy(task: Task[Any], release: str, *accept: str) -> None:
 
 def problem_of(old: Any, new: Any, value: Any) -> str:
     request = offline(taking(old)).job(value)
-    return argument_problem(offline(taking(new)), bytes(request.payload), request.contract)
+    return fit_of_stored(offline(taking(new)), bytes(request.payload), request.contract, "").problem
 
 
 def model(name: str, fields: list[Any]) -> Any:

@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, create_model
 
 from cluster.services.problems.waiting_jobs import ROLLOUT_MS
 from quorate import Context, JobFailed, Worker
-from quorate.application.arguments.argument_fit import argument_problem
+from quorate.application.arguments.argument_fit import fit_of_stored
 from quorate.testing import local_node
 from tests.quorate.application.application_site import Site, site
 from tests.quorate.application.contract_tasks import (
@@ -94,7 +94,7 @@ def test_a_job_without_a_contract_must_bind_as_it_does_now() -> None:
         (by_days, by_batch, b"null", False),
     ]:
         current = offline(old)._contract.text
-        assert bool(argument_problem(offline(new), payload, "", current)) == differs, payload
+        assert bool(fit_of_stored(offline(new), payload, "", current).problem) == differs, payload
 
 
 # -- where a job goes ------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from cluster.actors.applications.call_comparison import (
     written_result,
 )
 from quorate import Conflict
-from quorate.application.arguments.argument_fit import argument_problem
+from quorate.application.arguments.argument_fit import fit_of_stored
 from quorate.application.manifest import manifest_of
 from quorate.clients.values.markers import UNSET_FIELDS
 from quorate.deploys.deploying import deploy
@@ -74,7 +74,9 @@ def purge_dataclass(alias: str) -> Any:
 )
 def test_an_alias_is_part_of_a_contract(old: Any, new: Any, fits: bool) -> None:
     contract = offline(taking(old))._contract.assigned
-    assert (not argument_problem(offline(taking(new)), b'{"dryRun":true}', contract)) == fits
+    assert (
+        not fit_of_stored(offline(taking(new)), b'{"dryRun":true}', contract, "").problem
+    ) == fits
     assert not problem_of(old, new, old(dryRun=True))  # The SDK sends the field's name.
     assert not may_misread_result(declared(new), declared(old))
     for before in (declared(old), msgspec.structs.replace(declared(old), exact=None)):
@@ -106,8 +108,8 @@ def test_a_number_under_an_alias_keeps_its_meaning() -> None:
         )
         for names in ("a b", "a x b")
     )
-    assert argument_problem(new, b'{"s":1}', old._contract.assigned)
-    assert not argument_problem(new, b'{"s":0}', old._contract.assigned)
+    assert fit_of_stored(new, b'{"s":1}', old._contract.assigned, "").problem
+    assert not fit_of_stored(new, b'{"s":0}', old._contract.assigned, "").problem
 
 
 def test_a_huge_enum_does_not_displace_the_fields_of_a_contract() -> None:

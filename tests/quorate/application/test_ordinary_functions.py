@@ -24,7 +24,7 @@ from quorate import (
     Scheduler,
     TaskDefinitionError,
 )
-from quorate.application.arguments.argument_fit import argument_problem, fit_of
+from quorate.application.arguments.argument_fit import fit_of, fit_of_stored
 from quorate.testing import eager
 from quorate.wire.jobs import JobView, Progress
 
@@ -121,7 +121,7 @@ def test_a_contract_follows_arguments_into_and_out_of_extra_keywords() -> None:
         assert (fit.problem, task.signature().bind(fit.payload)) == ("", {"user": "ann"})
     new = task_of(notify).job("ann", colour="red")
     assert new.contract == task_of(renamed).job("ann").contract
-    assert "colour" in argument_problem(task_of(one), bytes(new.payload), new.contract)
+    assert "colour" in fit_of_stored(task_of(one), bytes(new.payload), new.contract, "").problem
 
 
 def test_a_follow_up_gets_no_keyword_that_it_has_not_asked_for() -> None:

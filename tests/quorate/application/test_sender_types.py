@@ -19,7 +19,7 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from cluster.actors.applications.schema_comparison import SchemaComparer
-from quorate.application.arguments.argument_fit import argument_problem, fit_of
+from quorate.application.arguments.argument_fit import fit_of, fit_of_stored
 from quorate.application.arguments.json_schemas import schema_of
 from quorate.wire.contracts import Contract
 from tests.quorate.application.application_site import Site, site
@@ -118,7 +118,10 @@ def test_a_replaced_member_does_not_fit() -> None:
 @pytest.mark.parametrize("contract", ["", "0;value;;,x.9 ,.y"])
 def test_a_marker_counts_without_usable_shapes(contract: str) -> None:
     request = offline(taking(Charge | Refund)).job(Refund(cents=5))
-    assert "class" in argument_problem(offline(taking(Charge)), bytes(request.payload), contract)
+    assert (
+        "class"
+        in fit_of_stored(offline(taking(Charge)), bytes(request.payload), contract, "").problem
+    )
 
 
 @every_container

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from quorate.cli.command_line import COMMANDS, Simple, build_parser
+from quorate.cli.command_line import COMMANDS, CommandGroup, build_parser
 from quorate.cli.help_sections import OTHER
 
 
@@ -17,5 +17,5 @@ def test_the_help_lists_each_command_once_and_the_everyday_commands_first() -> N
 
 
 def test_a_command_without_a_section_is_still_listed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(COMMANDS, "gadgets", Simple("manage gadgets", "name"))
+    monkeypatch.setitem(COMMANDS, "gadgets", CommandGroup("manage gadgets", "gadgets"))
     assert f"{OTHER}:\n  gadgets " in build_parser().format_help()

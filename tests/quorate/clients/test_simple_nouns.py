@@ -19,8 +19,9 @@ from msgspec import Meta
 
 from quorate import wire
 from quorate.cli import main
-from quorate.cli.command_line import COMMANDS, Simple
-from quorate.clients import client as client_module
+from quorate.cli.command_line import COMMANDS, CommandGroup
+from quorate.cli.generated_crud_commands import add_delete, add_list, add_set, add_show
+from quorate.cli.options import Subparsers
 from quorate.clients.client import Client
 from quorate.clients.resources.base import CrudResource
 from quorate.errors import ValidationError
@@ -54,6 +55,13 @@ class ClientWithGadgets(Client):
         self.gadgets = Gadgets(self.transport)
 
 
+def add_commands(verbs: Subparsers) -> None:
+    add_list(verbs, "gadgets", ("name", "text"), "list the gadgets")
+    add_show(verbs, "gadgets", "show one gadget")
+    add_set(verbs, "gadgets", Gadgets.request)
+    add_delete(verbs, "gadgets", "delete one gadget")
+
+
 @pytest.fixture
 async def url(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
     """Starts a server that stores gadgets, and registers the command `gadgets` with the CLI."""
@@ -80,11 +88,11 @@ async def url(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[str]:
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
     await site.start()
-    module = ModuleType("quorate.clients.resources.gadgets")
-    module.Gadgets = Gadgets  # type: ignore[attr-defined]
+    module = ModuleType("quorate.cli.gadgets")
+    module.add = add_commands  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    monkeypatch.setattr(client_module, "Client", ClientWithGadgets)
-    monkeypatch.setitem(COMMANDS, "gadgets", Simple("small useful things", "name text"))
+    monkeypatch.setattr("quorate.cli.options.Client", ClientWithGadgets)
+    monkeypatch.setitem(COMMANDS, "gadgets", CommandGroup("small useful things", "gadgets"))
     host, port = runner.addresses[0][:2]
     yield f"http://{host}:{port}"
     await runner.cleanup()
