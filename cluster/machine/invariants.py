@@ -106,17 +106,17 @@ def _check_lock_queues(state: State) -> None:
         assert job_exists, f"job {row.job_id} is gone, but its lock wait entry remains"
         job, owner = tables.jobs.get(row.job_id), f"job {row.job_id}"
         is_running = row.job_id in stopping or (job is not None and job.state == lifecycle.RUNNING)
-        is_holder = row.job_id in tables.lock_holders.by_job
-        assert not (is_holder and row.place), f"{owner}: waits for the locks that it retains"
-        if not (is_running or is_holder):
-            assert owner not in owners, f"{owner}: does not run and has a lock"
-        else:
-            job_holds = {(name, owner) for name in row.locks}
-            assert job_holds <= held, f"{owner}: lacks a lock"
-            unclaimed_holds -= job_holds
-        if job is not None and job.state == lifecycle.READY and not is_holder:
-            can_start = all(tables.locks.has_room(*each) for each in row.wants.items())
-            assert can_start, f"{owner}: is ready and cannot start"
+        holders = tables.lock_holders
+        needs_no_lock = holders.retains_all(row.job_id)
+        assert not (needs_no_lock and row.place), f"{owner}: waits for the locks that it retains"
+        job_holds = {
+            (name, owner) for name in row.locks if is_running or holders.retains(row.job_id, name)
+        }
+        assert job_holds or owner not in owners, f"{owner}: does not run and has a lock"
+        assert job_holds <= held, f"{owner}: lacks a lock"
+        unclaimed_holds -= job_holds
+        if job is not None and job.state == lifecycle.READY:
+            assert not holders.missing_locks(job.id), f"{owner}: is ready and cannot start"
     assert not unclaimed_holds, f"locks {unclaimed_holds} belong to nobody"
 
 

@@ -4,7 +4,7 @@ A stopping worker takes no new jobs. If it is the only worker, a parent would wa
 until its timeout, and the worker would wait for the parent. A wait only registers here. The cluster
 is asked once the worker wants its jobs to leave.
 
-A wait for a lock needs no check, because a job holds locks only while it runs.
+A wait for a lock is stranded if a suspended function retains the lock, and no worker can resume it.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from functools import partial
 
 from ..errors import QuorateError
 from ..wire.jobs import FoundJobs, JobView, Why
+from ..wire.locks import LockView
 from ..wire.workflows import WorkflowView
 from .connection.sync_async_bridge import switch_to_loop
 from .connection.url_paths import path_of
@@ -26,7 +27,7 @@ Check = Callable[[Transport, str], Awaitable[bool]]
 
 
 class OpenWait:
-    """A job's wait for a job or a workflow. `check_count` lets waits take turns."""
+    """A job's wait for a job, a workflow or a lock. `check_count` lets waits take turns."""
 
     def __init__(self, lacks_worker: Callable[[], Awaitable[bool]]) -> None:
         self.check_count = 0
@@ -92,6 +93,15 @@ async def workflow_lacks_worker(transport: Transport, workflow_id: str) -> bool:
             items = await _get(transport, FoundJobs, "/v1/jobs", status="pending", tag=tag, limit=1)
             job_ids += [job.id for job in items.items]
     return any([await job_lacks_worker(transport, job_id) for job_id in job_ids if job_id])
+
+
+async def holder_lacks_worker(transport: Transport, name: str) -> bool:
+    lock = await _get(transport, LockView, path_of("locks", name))
+    for holder in lock.holders:
+        is_lease = holder.expires_at is not None
+        if is_lease or not await job_lacks_worker(transport, holder.owner.removeprefix("job ")):
+            return False
+    return bool(lock.holders)
 
 
 async def _get[T](transport: Transport, view: type[T], path: str, **params: object) -> T:

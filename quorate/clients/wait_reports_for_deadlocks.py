@@ -15,8 +15,9 @@ from ..wire.workers import WaitsRequest
 from . import payloads
 from .connection.sync_async_bridge import switch_to_loop
 from .connection.url_paths import path_of
-from .current_job import CURRENT
+from .current_job import CURRENT, RunningJob
 from .durations import Duration
+from .slot_loans import SlotLoan
 from .transport import Transport
 
 FIRST_SECONDS = 1.0  # most waits are over by then
@@ -29,69 +30,99 @@ LOCK_OWNERS: ContextVar[tuple[str, ...]] = ContextVar("quorate_lock_owners", def
 _end_reports: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
 
+class _WaitReports:
+    """The reports of one wait. `refusal` is set when `scope` interrupts the wait."""
+
+    def __init__(
+        self,
+        job: RunningJob,
+        transport: Transport,
+        awaited: dict[str, str],
+        loan: SlotLoan | None,
+        *,
+        has_timeout: bool,
+    ) -> None:
+        self._job = job
+        self._transport = transport
+        self._awaited = awaited
+        self._loan = loan
+        self._has_timeout = has_timeout
+        self.scope = asyncio.timeout(None)
+        self.refusal: Conflict | None = None
+        self.task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self.task = asyncio.get_running_loop().create_task(self._report_periodically())
+
+    async def _report(self, *, is_over: bool = False) -> None:
+        job, loan = self._job, self._loan
+        body = WaitsRequest(
+            **self._awaited,
+            lock_owners=[*LOCK_OWNERS.get()],
+            attempt=job.attempt,
+            keeps_slot=job.keeps_slot if loan is None else not loan.is_lent,
+            is_over=is_over,
+        )
+        path = path_of("jobs", job.job_id, "waits")
+        await self._transport.request("PUT", path, payloads.encode_payload(body))
+
+    async def _report_periodically(self) -> None:
+        loan, pause = self._loan, FIRST_SECONDS
+        while True:
+            try:
+                await self._report()
+            except Unavailable:
+                pass
+            except QuorateError as error:
+                if not (isinstance(error, Conflict) and error.code in REFUSALS):
+                    return  # The attempt has ended.
+                if loan is not None and not loan.is_lent:
+                    loan.lend()
+                    continue
+                if not self._has_timeout:
+                    self.refusal = error
+                    self.scope.reschedule(0.0)
+                    return
+            await sleep(pause)
+            if loan is None or loan.is_lent:  # Otherwise the holder may need this slot at any time.
+                pause = min(2 * pause, PAUSE_SECONDS_MAX)
+
+    async def report_end(self) -> None:
+        with suppress(QuorateError):
+            await self._report(is_over=True)
+
+
 @asynccontextmanager
 async def detecting_deadlock(
-    transport: Transport, timeout: Duration | None, **awaited: str
+    transport: Transport, timeout: Duration | None, loan: SlotLoan | None = None, **awaited: str
 ) -> AsyncIterator[None]:
     """Reports the wait inside the block to the cluster, and interrupts it with a Conflict if the
-    cluster finds a deadlock. Does nothing outside a job, or if the wait has a timeout."""
+    cluster finds a deadlock. Does nothing outside a job. A wait with a timeout is not interrupted.
+
+    A wait for a lock has a `loan`. If that wait still has its slot, it first lends the slot.
+    """
     get_context = CURRENT.get(None)
-    if get_context is None or timeout is not None:
+    if get_context is None or (timeout is not None and loan is None):
         yield
         return
     await switch_to_loop()
-    interrupt_scope, refusals, context = asyncio.timeout(None), list[Conflict](), get_context()
-    is_reported = False
-
-    async def report(*, is_over: bool = False) -> None:
-        body = WaitsRequest(
-            **awaited, lock_owners=[*LOCK_OWNERS.get()], attempt=context.attempt,
-            keeps_slot=context.keeps_slot, is_over=is_over,
-        )  # fmt: skip
-        await transport.request(
-            "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode_payload(body)
-        )
-
-    async def report_periodically() -> None:
-        nonlocal is_reported
-        pause = FIRST_SECONDS
-        while True:
-            is_reported = True
-            try:
-                await report()
-            except Unavailable:
-                pass
-            except QuorateError as error:  # The attempt has ended.
-                if isinstance(error, Conflict) and error.code in REFUSALS:
-                    refusals.append(error)
-                    interrupt_scope.reschedule(0.0)
-                return
-            await sleep(pause)
-            pause = min(2 * pause, PAUSE_SECONDS_MAX)
-
-    async def report_end() -> None:
-        with suppress(QuorateError):
-            await report(is_over=True)
-
-    report_tasks: list[asyncio.Task[None]] = []
+    reports = _WaitReports(get_context(), transport, awaited, loan, has_timeout=timeout is not None)
     loop = asyncio.get_running_loop()
-    timer = loop.call_later(
-        FIRST_SECONDS, lambda: report_tasks.append(loop.create_task(report_periodically()))
-    )
+    timer = loop.call_later(FIRST_SECONDS, reports.start)
     try:
-        async with interrupt_scope:
+        async with reports.scope:
             try:
                 yield
             finally:
                 timer.cancel()
-                for task in report_tasks:
-                    task.cancel()
+                if reports.task is not None:
+                    reports.task.cancel()
     except TimeoutError:
-        if refusals:
-            raise refusals[0] from None
+        if reports.refusal is not None:
+            raise reports.refusal from None
         raise
     finally:
-        if is_reported and not refusals:
-            task = loop.create_task(report_end())
+        if reports.task is not None and reports.refusal is None:
+            task = loop.create_task(reports.report_end())
             _end_reports.add(task)
             task.add_done_callback(_end_reports.discard)

@@ -165,6 +165,7 @@ class ProcessFunction(Executor):
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))
         steps = context.in_process = ProcessStepRelay(context, process)
+        lock_waits = 0
         try:
             while True:
                 message = await process.read()
@@ -179,6 +180,9 @@ class ProcessFunction(Executor):
                     returned.append(message)
                 elif isinstance(message, wire.ChildWait):
                     (awaited.add if message.is_awaited else awaited.discard)(message.pid)
+                elif isinstance(message, wire.LockWait):
+                    lock_waits += message.more
+                    self._lend_slot(context, message.more)
                 elif isinstance(message, wire.StoreRequest):
                     steps.ask(message)
                 elif isinstance(message, wire.DeadlinePostponed):
@@ -190,6 +194,12 @@ class ProcessFunction(Executor):
         finally:
             stop_task.cancel()
             steps.close()
+            if lock_waits:
+                self._lend_slot(context, -lock_waits)
+
+    def _lend_slot(self, context: Context, more: int) -> None:
+        self._tools.processes().lend(more)
+        context._waits_for_lock(more)
 
     async def _forward_stop(self, process: PoolProcess, context: Context) -> None:
         await context._wait_cancelled()

@@ -193,6 +193,12 @@ class PublicIdRead(msgspec.Struct, array_like=True, tag="public_id_read"):
     """The function has read its job's public id."""
 
 
+class LockWait(msgspec.Struct, array_like=True, tag="lock_wait"):
+    """The function frees (+1) or reclaims (-1) its slot, because of a lock."""
+
+    more: int
+
+
 class ChildWait(msgspec.Struct, array_like=True, tag="child_wait"):
     """The function has started or stopped waiting for a child that may have its own session, and
     would then outlive the pool process."""
@@ -240,6 +246,7 @@ ToProcess = Initialize | Run | Stop | ShutdownRequested | AskToLeave | StoreResp
 ToWorker = (
     Ready
     | ProgressReport
+    | LockWait
     | LogLine
     | TimeoutStack
     | StreamChunk

@@ -45,17 +45,25 @@ class ProcessPool:
         self._processes: set[PoolProcess] = set()
         self._starting_count = 0  # spare processes that are starting
         self._waiter_count = 0  # jobs that wait for a process
+        self._lent_count = 0  # jobs that have lent their slots
         self._changed = asyncio.Event()
         self.is_broken = False  # The last start of a process failed.
         self._is_shutting_down = False
         self._background: set[asyncio.Task[None]] = set()
 
+    def lend(self, more: int) -> None:
+        """Allows a further process (+1) while a job waits in its own, or ends that (-1)."""
+        self._lent_count += more
+        self._changed.set()
+
+    @property
+    def _size_max(self) -> int:
+        return max(self._tools.slots, 1) + self._lent_count
+
     async def take(self) -> PoolProcess:
         """Returns an idle process, or starts one. Raises ProcessGone."""
         while not self._idle:
-            if self._waiter_count >= self._starting_count and len(self._processes) < max(
-                self._tools.slots, 1
-            ):
+            if self._waiter_count >= self._starting_count and len(self._processes) < self._size_max:
                 return await self._start_for_job()
             self._changed.clear()  # Wait until one has started or becomes free.
             self._waiter_count += 1
@@ -122,7 +130,8 @@ class ProcessPool:
     def release(self, process: PoolProcess) -> None:
         """Returns a process to the pool after its job, or retires it."""
         process.jobs += 1
-        if self._needs_recycling(process):
+        is_surplus = len(self._processes) > max(self._size_max, self._min_size)
+        if is_surplus or self._needs_recycling(process):
             self._remove(process)
             self._in_background(process.end(RETIRE_SECONDS))
         else:

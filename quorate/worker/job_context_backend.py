@@ -59,6 +59,7 @@ class JobPort:
 
     _executors: Mapping[str, Executor]
     _restart_tasks: set[asyncio.Task[None]]
+    slots: int
     steps: StepLink | None = None
 
     def __init__(self, reports: ReportQueue, release_slots: Callable[[int], None]) -> None:
@@ -74,6 +75,7 @@ class JobPort:
         self._release_slots = release_slots
         self._open_waits: dict[AttemptKey, int] = {}  # the number of open waits of each waiting job
         self._waits_since: dict[AttemptKey, float] = {}
+        self._lock_wait_count = 0
 
     def report_progress(
         self, context: Context, fraction: float | None, message: str | None
@@ -136,6 +138,20 @@ class JobPort:
         """Counts a wait that begins (+1) or ends (-1). A waiting job frees its slot, because the
         jobs that it waits for may need it."""
         self._on_loop(lambda: self._count_wait(context.key, more))
+
+    def report_lock_wait(self, context: Context, more: int) -> None:
+        """As `report_waiting`, for a wait in `app.lock`."""
+
+        def count() -> None:
+            self._lock_wait_count += more
+            self._count_wait(context.key, more)
+
+        self._on_loop(count)
+
+    @property
+    def has_few_lock_waits(self) -> bool:
+        """Whether fewer waits for locks have freed a slot than the worker has slots."""
+        return self._lock_wait_count < self.slots
 
     @property
     def is_crowded(self) -> bool:

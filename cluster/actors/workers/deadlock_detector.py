@@ -17,6 +17,7 @@ from cluster.actors.workers.live_progress_and_logs import AwaitedJobOrLock, Live
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.assignment_limit_checks import exemptions_of
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -185,7 +186,8 @@ class DeadlockSearch:
         """Return what a suspended durable function waits for: any one of the jobs that it called.
         Return NOT_BLOCKED if something else, such as a timer, can resume it.
         """
-        if job.id in self._tables.lock_holders.by_job:
+        holder = self._tables.lock_holders.by_job.get(job.id)
+        if holder is not None and not holder.only_locks:
             return NOT_BLOCKED  # It waits for a retry or a token.
         functions = self._tables.functions
         row = functions.find(job.id) if functions.is_suspended(job.id, job.attempt) else None
@@ -195,8 +197,8 @@ class DeadlockSearch:
 
     def _gate_needs(self, job: Job) -> WaitConditions:
         """Return what a ready job waits for: a slot, and capacity at each gate that blocks it."""
-        is_holder = job.id in self._tables.lock_holders.by_job
-        cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id), is_holder
+        is_exempt = exemptions_of(self._state, job.id).from_retained
+        cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id), is_exempt
         if cache_key not in self._gate_cache:
             view = views.job(self._state, job.id)
             assert view is not None
@@ -238,18 +240,16 @@ class DeadlockSearch:
     def _prerequisites(self, job: Job) -> Iterator[Sequence[WaitTarget]]:
         """Yield the locks that must be free, or the jobs that must end, before this job can
         start."""
-        lock_waiter, locks = self._tables.lock_queues.get(job.id), self._tables.locks
+        lock_waiter = self._tables.lock_queues.get(job.id)
         if lock_waiter is not None and lock_waiter.place:
-            for name, n in lock_waiter.wants.items():
-                if not locks.has_room(name, n):
-                    yield [name if n == 1 else PermitRequest(name, n)]
+            for name, n in self._tables.lock_holders.missing_locks(job.id).items():
+                yield [name if n == 1 else PermitRequest(name, n)]
         else:
             yield from ([other] for other in self._tables.dependents.open_dependencies(job.id))
 
     def _slot_needs(self, lane: tuple[str, str]) -> WaitConditions:
-        """Return the jobs that occupy a lane's slots, if no worker can lend out another slot. Jobs
-        that run in processes never lend their slots, so those slots are treated like a gate's
-        capacity."""
+        """Return the jobs that occupy a lane's slots, if no worker can lend out another slot. The
+        slots that waiting jobs keep, as in pool processes, are treated like a gate's capacity."""
         members, free = self._registry.capacity.worker_counts(*lane)
         if free or not members:
             return NOT_BLOCKED  # A slot is free, or a worker may still join.
@@ -258,10 +258,13 @@ class DeadlockSearch:
             row = self._tables.workers.get(session.worker_id)
             if row is None or session.pool is None or not session.pool.serves(*lane):
                 continue
-            if len(self._slot_holders & row.running.keys()) < row.spec.slots:
-                is_lent = True
-                if len(row.running) < row.spec.slots + LENT_MAX:
-                    return NOT_BLOCKED
+            slot_holders = self._slot_holders & row.running.keys()
+            if len(slot_holders) >= row.spec.slots:
+                holders += sorted(slot_holders)
+                continue
+            is_lent = True
+            if len(row.running) < row.spec.slots + LENT_MAX:
+                return NOT_BLOCKED
             if row.running.keys() - self._awaited.keys():
                 return NOT_BLOCKED
             holders += row.running

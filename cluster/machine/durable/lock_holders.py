@@ -19,10 +19,16 @@ if TYPE_CHECKING:
 
 
 class LockHolder(Struct, array_like=True, frozen=True, gc=False):
-    """A function that retains all its locks, and the only place of each limit in `places`."""
+    """A function that retains its locks, and the only place of each limit in `places`.
+
+    From feature level 19 on, it has held its locks since `first_attempt`. If `only_locks` is not
+    empty, its own code waits, and it retains only those locks: no semaphore and no place.
+    """
 
     job_id: int
     places: tuple[LimitSubject, ...]
+    first_attempt: int = 0
+    only_locks: tuple[str, ...] = ()
 
 
 def retained_subject(subject: LimitSubject) -> LimitSubject:
@@ -49,6 +55,27 @@ class LockHolders(KeyedTable[int, LockHolder]):
         for subject in row.places:
             self.by_place.setdefault(subject, set()).add(row.job_id)
         self.tables.limits.count_retained_keys(_key_count(row.places))
+
+    def retains(self, job_id: int, name: str) -> bool:
+        """Return whether a job that needs this lock retains it while the job is pending."""
+        row = self.by_job.get(job_id)
+        return row is not None and (not row.only_locks or name in row.only_locks)
+
+    def retains_all(self, job_id: int) -> bool:
+        """Return whether the job is a holder that needs no further lock to resume."""
+        if job_id not in self.by_job:
+            return False
+        turn = self.tables.lock_queues.get(job_id)
+        return turn is None or all(self.retains(job_id, name) for name in turn.locks)
+
+    def missing_locks(self, job_id: int) -> dict[str, int]:
+        """Return the locks that keep a pending job from starting, with the places that it needs."""
+        turn = self.tables.lock_queues.get(job_id)
+        return {
+            name: places
+            for name, places in (turn.wants.items() if turn is not None else ())
+            if not (self.tables.locks.has_room(name, places) or self.retains(job_id, name))
+        }
 
     def drop(self, job_id: int) -> None:
         """Free the job's places. `lock_handover` releases its locks after the command."""

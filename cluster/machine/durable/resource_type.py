@@ -105,7 +105,12 @@ RESOURCE_TYPE = ResourceType(
             StreamedCalls,
             "Call.streams_after",
         ),
-        LEVEL_19: (LooseEnds,),
+        LEVEL_19: (
+            LooseEnds,
+            "Call.stops_for_locks",
+            "LockHolder.first_attempt",
+            "LockHolder.only_locks",
+        ),
     },
     counts_as="steps",
     counted_apart={PastEvents: "events", Backlogs: "events", AwaitedTopics: "events"},

@@ -59,6 +59,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, suspend_attempt
+from cluster.machine.jobs.lock_cycles import break_cycles, cycle_of_call
+from cluster.machine.jobs.lock_retention import Retention, retention_of
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
@@ -130,7 +132,7 @@ def continue_as_new(
     if state.level >= LEVEL_18:
         state.tables.job_keys.charges.begin_run(job.id, state.tables.job_keys.of(job.id))
     job.payload, job.failures = payload, 0
-    suspend_attempt(state, job, state.now_ms, effects, retains_locks=False)
+    suspend_attempt(state, job, state.now_ms, effects, retention=Retention.NOTHING)
 
 
 def store_question(state: State, job: Job, wait: Wait, question: Question) -> Wait:
@@ -292,7 +294,7 @@ def _may_be_ahead(state: State, job: Job, row: Function, move: JournalOperation)
 def restart_attempt(state: State, job: Job, effects: Effects) -> None:
     """End a running attempt without a failure, so that the next one replays the journal."""
     effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
-    suspend_attempt(state, job, state.now_ms, effects, retains_locks=True)
+    suspend_attempt(state, job, state.now_ms, effects, retention=Retention.EVERYTHING)
 
 
 def _why_no_row(state: State, job_id: int) -> Rejected:
@@ -387,9 +389,7 @@ def _apply_control_move(
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
         if state.tables.limits.lowered:
             adaptive_concurrency.record_suspension(state, job, row)
-        # The retries of an undo last a day, which is too long to hold up other jobs.
-        retains_locks = move.retains_locks and not row.only_cleans_up()
-        suspend_attempt(state, job, move.run_at_ms, effects, retains_locks=retains_locks)
+        _suspend(state, job, move.run_at_ms, retention_of(state, row, move), effects)
         return 0
     if isinstance(move, Await):
         return _open_wait(state, job, row, move, effects)
@@ -409,9 +409,21 @@ def _apply_control_move(
     return _call(state, job, row, move, effects)
 
 
+def _suspend(state: State, job: Job, until_ms: int, retained: Retention, effects: Effects) -> None:
+    suspend_attempt(state, job, until_ms, effects, retention=retained)
+    if retained is Retention.LOCKS:
+        break_cycles(state, job.id, state.tables.callers.open_calls(job.id))
+
+
 def _call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:
+    if move.stops_for_locks and move.end is None and cycle_of_call(state, job.id, move):
+        return Rejected.LOCK_CYCLE
     rejection = call_child(state, job, row, move, effects)
-    if move.streams_after is not None and not rejection and (wait := row.wait(move.wait.number)):
+    if rejection or (wait := row.wait(move.wait.number)) is None:
+        return rejection
+    if state.tables.lock_holders.by_job:
+        break_cycles(state, job.id, [wait.awaited_job])
+    if move.streams_after is not None:
         after = job.attempt, move.streams_after
         state.tables[StreamedCalls].add(state, job.id, job.spec_row.spec.queue, wait, after)
     return rejection

@@ -487,7 +487,8 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     `other_names` has the `stable_name` of each name that the call has had in other releases, and
     `must_finish` keeps the job from being cancelled once it has begun. From level 18 on,
     `streams_after` passes the job's chunks to the caller's readers, after the chunk with that
-    number of the caller's attempt.
+    number of the caller's attempt. From level 19 on, `stops_for_locks` says that the worker stops
+    the caller if the call is refused: see `lock_cycles`.
     """
 
     wait: Wait
@@ -499,6 +500,7 @@ class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
     other_names: tuple[StepValueBytes, ...] = ()
     must_finish: bool = False
     streams_after: Count | None = None
+    stops_for_locks: bool = False
 
 
 class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):

@@ -102,10 +102,11 @@ def exemptions_of(state: State, job_id: int) -> Exemptions:
     job = tables.jobs.row(job_id) if job_id in tables.functions.by_job else None
     if job is None:
         return NO_EXEMPTIONS
+    holder = tables.lock_holders.by_job.get(job_id)
     return Exemptions(
         from_rates=tables.functions.is_resuming(job_id, job.attempt, state.level),
         from_breakers=passes_breakers(state, job_id),
-        from_retained=job_id in tables.lock_holders.by_job,
+        from_retained=holder is not None and not holder.only_locks,
     )
 
 

@@ -5,12 +5,15 @@ from collections import deque
 from collections.abc import Iterable
 from zlib import crc32
 
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
-from cluster.machine.jobs.lock_queues import BUDGET_SUFFIX, SUFFIX_SEPARATOR, Turn
+from cluster.machine.jobs.links.priority_inheritance import raise_lock_holders
+from cluster.machine.jobs.lock_cycles import is_called_under_lock
+from cluster.machine.jobs.lock_queues import AWAITED_SUFFIX, BUDGET_SUFFIX, SUFFIX_SEPARATOR, Turn
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.limits.budgets import holding_budgets
 from cluster.machine.locks import release_job_hold, take_for_job
@@ -43,10 +46,10 @@ def hand_over_locks(
     state: State, effects: Effects, ended_from: int, ready_from: int
 ) -> Yielding[None]:
     """After a command, release the locks of ended attempts and queue the newly ready jobs for
-    theirs. A function that retains its locks does neither."""
+    theirs. Neither applies to the locks that a function retains."""
     lock_queues = state.tables.lock_queues
     changed_locks, state.locks_changed = state.locks_changed, {}
-    holders = state.tables.lock_holders.by_job
+    holders = state.tables.lock_holders
     attempts, state.attempts_ended = state.attempts_ended, []
     stopping = state.tables.stopping.by_job
     finished_ids = effects.jobs_finished.job_ids(ended_from)
@@ -58,21 +61,9 @@ def hand_over_locks(
         for job_id in ended:
             if job_id not in state.tables.dead and job_id not in state.tables.jobs:
                 lock_queues.forget(job_id)
-    for number, entry in enumerate(single_jobs(effects.jobs_ready[ready_from:]), 1):
-        if not number % JOBS_PER_YIELD:
-            yield
-        if entry.state != lifecycle.READY:
-            continue
-        row = lock_queues.get(entry.id)
-        if row is None or entry.id in holders:
-            continue
-        if not row.place:  # it may already be queued if time was set back
-            queue, name = entry.spec_row.lane
-            lane = (queue, name + _lane_suffix(state, entry), entry.spec_row.spec.priority)
-            lock_queues.join(entry.id, lane, state.next_job_id)
-            state.next_job_id += 1  # the queue position uses up a job id
-        if not _may_start(state, entry.id):
-            _park(state, entry, effects)
+    awaited_locks = yield from _queue_ready_jobs(state, effects, ready_from)
+    if holders.by_job and state.level >= LEVEL_19:
+        changed_locks |= _pass_priorities_on(state, changed_locks | awaited_locks, effects)
     if state.lanes_changed:
         yield from _split_lanes(state, changed_locks, effects)
     if state.tables.limits.budget_calendars:
@@ -81,21 +72,61 @@ def hand_over_locks(
     yield from _update_queue_heads(state, changed_locks, effects)
 
 
+def _queue_ready_jobs(state: State, effects: Effects, ready_from: int) -> Yielding[dict[str, None]]:
+    """Queue the newly ready jobs for their locks. Return the locks that some of them wait for, if
+    any function retains locks."""
+    lock_queues, holders = state.tables.lock_queues, state.tables.lock_holders
+    awaited_locks: dict[str, None] = {}
+    for number, entry in enumerate(single_jobs(effects.jobs_ready[ready_from:]), 1):
+        if not number % JOBS_PER_YIELD:
+            yield
+        if entry.state != lifecycle.READY:
+            continue
+        row = lock_queues.get(entry.id)
+        if row is None or (entry.id in holders.by_job and holders.retains_all(entry.id)):
+            continue
+        if not row.place:  # it may already be queued if time was set back
+            queue, name = entry.spec_row.lane
+            name += _awaited_suffix(state, row) + _lane_suffix(state, entry)
+            lane = (queue, name, entry.spec_row.spec.priority)
+            lock_queues.join(entry.id, lane, state.next_job_id)
+            state.next_job_id += 1  # the queue position uses up a job id
+        if not _may_start(state, entry.id):
+            _park(state, entry, effects)
+            if holders.by_job:
+                awaited_locks |= dict.fromkeys(row.locks)
+    return awaited_locks
+
+
 def _release_all(
     state: State, job_ids: Iterable[int], changed_locks: dict[str, None], effects: Effects
 ) -> Yielding[None]:
     """Release the locks of these jobs' ended attempts, and add the lock names to
     `changed_locks`."""
-    lock_queues = state.tables.lock_queues
+    lock_queues, holders = state.tables.lock_queues, state.tables.lock_holders
     for number, job_id in enumerate(job_ids, 1):
         if not number % JOBS_PER_YIELD:
             yield
         row = lock_queues.get(job_id)
-        if row is not None and job_id not in state.tables.lock_holders.by_job:
-            changed_locks |= dict.fromkeys(row.locks)
-            lock_queues.leave(job_id)
-            for name in row.wants:
+        if row is None or (job_id in holders.by_job and state.level < LEVEL_19):
+            continue
+        changed_locks |= dict.fromkeys(row.locks)
+        lock_queues.leave(job_id)
+        for name in row.wants:
+            if not holders.retains(job_id, name):
                 release_job_hold(state, name, job_id, effects)
+
+
+def _pass_priorities_on(state: State, names: dict[str, None], effects: Effects) -> dict[str, None]:
+    """Give holders the priority of the jobs that wait for these locks. A job that a holder has
+    called may wait for a further lock. Return the locks whose wait queues have changed."""
+    changed_locks: dict[str, None] = {}
+    while names:
+        state.locks_changed = {}
+        raise_lock_holders(state, names, effects)
+        names = state.locks_changed
+        changed_locks |= names
+    return changed_locks
 
 
 def _split_lanes(state: State, changed_locks: dict[str, None], effects: Effects) -> Yielding[None]:
@@ -156,6 +187,17 @@ def _is_held(state: State, row: Turn) -> bool:
     return any(check.resets_ms for check in holding_budgets(state, lane, row.job_id))
 
 
+def _awaited_suffix(state: State, row: Turn) -> str:
+    """Return the suffix for a holder that needs its semaphores back, or a job that it calls."""
+    holders = state.tables.lock_holders
+    if state.level < LEVEL_19 or not state.tables.functions.by_job:
+        return ""
+    if row.job_id not in holders.by_job and not is_called_under_lock(state.tables, row.job_id):
+        return ""
+    needed = sorted(name for name in row.locks if not holders.retains(row.job_id, name))
+    return f"{AWAITED_SUFFIX}{crc32(encode_stable(needed))}"
+
+
 def _lane_suffix(state: State, job: Job) -> str:
     """Return the suffix that gives a job a separate wait queue, or "". It reflects what may block
     this job in particular: its keys, its worker requirements or quarantine."""
@@ -198,14 +240,15 @@ def _may_start(state: State, job_id: int) -> bool:
     assert row is not None
     if not (locks_are_free(state, row) and lock_queues.is_first(row)):
         return False
+    if AWAITED_SUFFIX in row.lane[1]:
+        return True
     # Yield to earlier jobs that need several places, which would otherwise starve.
     earlier = lock_queues.earlier_multi_permit_jobs(row)
     return all(locks_are_free(state, other) or _is_held(state, other) for other in earlier)
 
 
 def locks_are_free(state: State, row: Turn) -> bool:
-    locks = state.tables.locks
-    return all(locks.has_room(name, permits) for name, permits in row.wants.items())
+    return not state.tables.lock_holders.missing_locks(row.job_id)
 
 
 def wake(state: State, job: Job, effects: Effects) -> None:

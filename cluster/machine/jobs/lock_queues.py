@@ -9,6 +9,9 @@ for `BLOCKED_DUE_MS`, so they cost the dispatcher nothing.
 A job that a spent budget holds moves to a FIFO for its key values, so that it blocks only the jobs
 that the same budget holds. The leader assigns the job although the budget is spent, and the refusal
 causes that move. So spending a budget needs no search for the jobs that wait for locks.
+
+A job that a lock's holder depends on has a FIFO for the set of locks that it needs. In a shared
+FIFO, it could wait behind a job that waits for that holder.
 """
 
 from collections import Counter, OrderedDict
@@ -28,6 +31,7 @@ Lane = tuple[str, str, int]  # queue, task, priority
 NO_LANE: Lane = ("", "", 0)
 SUFFIX_SEPARATOR = "\0"  # separates a lane's task name from the suffix of a split wait queue
 BUDGET_SUFFIX = f"{SUFFIX_SEPARATOR}budget "  # marks a wait queue of jobs that a budget has held
+AWAITED_SUFFIX = f"{SUFFIX_SEPARATOR}awaited "  # marks one of jobs that a holder depends on
 # Not a plain dict, whose first key is slow to find after many deletions.
 WaitQueue = OrderedDict[int, None]
 _ID_BITS = 64
@@ -52,6 +56,12 @@ class Turn(Struct, array_like=True, frozen=True, gc=False):
     @property
     def is_in_budget_queue(self) -> bool:
         return BUDGET_SUFFIX in self.lane[1]
+
+    @property
+    def awaited_suffix(self) -> str:
+        """The part of the lane that marks a job that a lock's holder depends on, or ""."""
+        _, mark, rest = self.lane[1].partition(AWAITED_SUFFIX)
+        return mark + rest.partition(SUFFIX_SEPARATOR)[0]
 
 
 def _sort_key(row: Turn) -> int:
@@ -136,6 +146,10 @@ class LockQueues:
             (next(iter(wait_queue)) for wait_queue in self._wait_queues.get(name, {}).values()),
             key=lambda job_id: self.by_job[job_id].place,
         )
+
+    def top_priority(self, name: str) -> int | None:
+        """Return the priority of the most urgent job that waits for this lock."""
+        return min((lane[2] for lane in self._wait_queues.get(name, ())), default=None)
 
     def first(self, name: str, lane: Lane) -> Turn:
         """Return the first job of a wait queue that exists."""

@@ -86,6 +86,5 @@ def earliest_start_ms(state: State, view: JobView, jobs_ahead: int) -> int:
 
 def blocking_locks(state: State, job_id: int) -> list[Lock]:
     """Return the locks that the job needs and that have too few free places."""
-    lock_row, locks = state.tables.lock_queues.get(job_id), state.tables.locks
-    wants = lock_row.wants.items() if lock_row is not None else ()
-    return [locks.by_name[name] for name, permits in wants if not locks.has_room(name, permits)]
+    tables = state.tables
+    return [tables.locks.by_name[name] for name in tables.lock_holders.missing_locks(job_id)]

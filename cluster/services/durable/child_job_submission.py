@@ -14,6 +14,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable.step_journal import (
     ENDED,
@@ -30,6 +31,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     output_as_json,
 )
+from cluster.machine.jobs.lock_cycles import cycle_of_call
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, within_tenant
 from cluster.services.access.proposing import propose
@@ -80,6 +82,7 @@ REJECTION_ERRORS = {
         "payload_too_large",
         "The mailbox has no room for more replies or state. Raise BeginAgain more often.",
     ),
+    Rejected.LOCK_CYCLE: ("again", "the called job needs a retained lock; send the call again"),
     Rejected.MAILBOXES_FULL: ("steps_full", "The cluster has no room for replies or state now."),
     Rejected.AFTER_REFUSED: (
         "again",
@@ -157,7 +160,24 @@ async def _call_command(node: NodeParts, move: wire.Move) -> Call:
     if request.stream:
         next_number = node.live.streams.next_chunk_number(call.job_id, move.attempt)
         call = replace(call, streams_after=next_number - 1)
+    if move.known and node.raft.state.level >= LEVEL_19:
+        _require_no_lock_cycle(node, call)
+        call = replace(call, stops_for_locks=True)
     return replace(call, other_names=await other_names(node, call.job_id, wait.name))
+
+
+def _require_no_lock_cycle(node: NodeParts, call: Call) -> None:
+    """The state machine repeats this check, but its refusal cannot name the lock."""
+    row = node.raft.state.tables.functions.find(call.job_id)
+    if row is not None and row.attempt == call.attempt and call.number <= row.move_number:
+        return  # The call was made, and only the answer was lost.
+    if cycle := cycle_of_call(node.raft.state, call.job_id, call):
+        name, holder_id = cycle[0]
+        raise ProblemError(
+            wire.LOCK_CYCLE,
+            f"its job needs lock {without_tenant(name)}, which job {holder_id} keeps until this "
+            "call has ended",
+        )
 
 
 def _inherit(node: NodeParts, caller: int, request: wire.CallRequest) -> None:

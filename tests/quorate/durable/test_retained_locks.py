@@ -1,5 +1,5 @@
-"""A function that has completed a step under a lock or a limit of 1 retains it between attempts,
-unless its own code waits."""
+"""A function that has completed a step under a lock or a limit of 1 retains it between attempts.
+For the waits of its own code, see `test_locks_across_waits`."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -286,22 +286,22 @@ async def test_no_mix_of_faults_loses_an_update(guard: str, seed: int) -> None:
 
 
 @each_guard
-async def test_a_postponed_step_releases_the_lock_like_a_sleep(guard: str) -> None:
+async def test_a_postponed_step_releases_the_lock(guard: str) -> None:
     account = Account(guard, [RetryLater(100)])
     await account.deposit_three_times()
     assert account.balance == 1
 
 
 @each_guard
-@pytest.mark.parametrize("wait", ["sleep", "postponed job"])
+@pytest.mark.parametrize("wait", ["event", "postponed job"])
 async def test_a_wait_after_a_retry_releases_the_lock(guard: str, wait: str) -> None:
     class Waits(Account):
         def function(self) -> Any:
             async def deposit(ctx: Context, number: int) -> None:
                 await ctx.run("read", self.read)
                 await ctx.run("write", self.write, 1)
-                if wait == "sleep":
-                    await ctx.sleep("rest", "1h")
+                if wait == "event":
+                    await ctx.event("paid", timeout="1h")
                 elif self.events.count("read") < 3:
                     raise RetryLater(3_600)
 

@@ -157,7 +157,8 @@ class ResumingLine(KeyLine):
 
 class ExemptLine(KeyLine):
     """The functions of a lane that have the same keys, or none, and pass open circuit breakers or
-    retained places. `add_first` puts one ahead of new jobs in every order of their queue."""
+    retained places, or on which a lock's release depends. `add_first` puts one ahead of new jobs in
+    every order of their queue."""
 
     __slots__ = ("exemptions",)
     exemptions: Exemptions
@@ -180,6 +181,11 @@ class ExemptLine(KeyLine):
 
     def add_first(self, entry: QueueEntry) -> None:
         self.unpack().add_resuming(entry)
+        self.keyed.context.changed.append(self)
+
+    def add_above_all(self, entry: QueueEntry) -> None:
+        """Add a job ahead of the new jobs of every priority."""
+        self.unpack().add_first(entry)
         self.keyed.context.changed.append(self)
 
 

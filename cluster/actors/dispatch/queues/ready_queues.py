@@ -19,7 +19,12 @@ from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
 )
 from cluster.actors.dispatch.queues.blocked_lines import BlockedLines
 from cluster.actors.dispatch.queues.claims import Claims, Rank
-from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, KeyLine, oldest_by_queue
+from cluster.actors.dispatch.queues.keyed_lane import (
+    ExemptLine,
+    KeyedLane,
+    KeyLine,
+    oldest_by_queue,
+)
 from cluster.actors.dispatch.queues.lane_context import LaneContext
 from cluster.actors.dispatch.queues.lanes import RESUME_PRIORITY_BOOST, STALE_ROWS_MIN, Lane, Line
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -44,6 +49,7 @@ from cluster.machine.jobs.assignment_limit_checks import (
     resumes_under_rate,
 )
 from cluster.machine.jobs.keys.limit_key_table import JobKey, JobKeys, KeyRow, subject_costs
+from cluster.machine.jobs.lock_cycles import is_called_under_lock
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
@@ -188,6 +194,7 @@ class ReadyQueues:
         self._functions = Functions()  # The state's own table.
         self._exemptions_of: Callable[[int], Exemptions] = lambda job_id: NO_EXEMPTIONS
         self._waits_to_probe: Callable[[int], bool] = lambda job_id: False
+        self._is_called_under_lock: Callable[[int], bool] = lambda job_id: False
         self._resumes_under_rate: Callable[[int], bool] = lambda job_id: False
         self.token_waits = TokenWaits()
         self.context = LaneContext()
@@ -210,6 +217,7 @@ class ReadyQueues:
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._exemptions_of = partial(exemptions_of, state)
         self._waits_to_probe = partial(waits_to_probe, state)
+        self._is_called_under_lock = partial(is_called_under_lock, state.tables)
         self._resumes_under_rate = partial(resumes_under_rate, state)
         headroom.token_waits = self.token_waits
         self.context.headroom = headroom
@@ -323,6 +331,7 @@ class ReadyQueues:
             self._placed, self._functions = new._placed, new._functions
             self._exemptions_of = new._exemptions_of
             self._waits_to_probe = new._waits_to_probe
+            self._is_called_under_lock = new._is_called_under_lock
             self._resumes_under_rate = new._resumes_under_rate
             self._arrivals.clear()
             self._held.clear()
@@ -345,6 +354,7 @@ class ReadyQueues:
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._exemptions_of = partial(exemptions_of, state)
         self._waits_to_probe = partial(waits_to_probe, state)
+        self._is_called_under_lock = partial(is_called_under_lock, state.tables)
         self._resumes_under_rate = partial(resumes_under_rate, state)
         self.context.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
@@ -436,7 +446,7 @@ class ReadyQueues:
         function with keys, or in a queue with its own order, passes only the jobs that wait for a
         rate."""
         if not entry.attempt:
-            return False
+            return self._add_if_called_under_lock(entry)
         if self._add_if_exempt(entry):
             return True
         lane = entry.spec_row.lane
@@ -459,18 +469,32 @@ class ReadyQueues:
         return is_suspended and not self._waits_to_probe(entry.id)
 
     def _add_if_exempt(self, entry: NewlyReadyEntry) -> bool:
-        """Give a function its own line if it passes something that blocks the other lines."""
+        """Give a function its own line if it passes something that blocks the other lines. One
+        that retains anything goes before new jobs of every priority, which may wait for it."""
         exemptions = self._exemptions_of(entry.id)
-        if entry.state != READY or not (exemptions.from_breakers or exemptions.from_retained):
+        is_holder = entry.id in self._functions.lock_holders.by_job
+        if entry.state != READY or not (exemptions.from_breakers or is_holder):
             return False
-        row = self._keys.jobs.get(entry.id)
-        lane = self._keyed_lane(entry.spec_row.lane, None if row is None else row.wants)
-        line = lane.exempt_line(row, exemptions)
-        if exemptions.from_breakers or self._goes_first(entry):
+        line = self._exempt_line(entry, exemptions)
+        if is_holder and not self._waits_to_probe(entry.id):
+            line.add_above_all(to_queue_entry(entry))
+        elif exemptions.from_breakers:
             line.add_first(to_queue_entry(entry))
         else:
             line.add(to_queue_entry(entry))
         return True
+
+    def _add_if_called_under_lock(self, entry: NewlyReadyEntry) -> bool:
+        """Add a job ahead of the others of its priority, if a lock stays taken until it ends."""
+        if entry.state != READY or not self._is_called_under_lock(entry.id) or entry.live != 1:
+            return False
+        self._exempt_line(entry, NO_EXEMPTIONS).add_first(to_queue_entry(entry))
+        return True
+
+    def _exempt_line(self, entry: NewlyReadyEntry, exemptions: Exemptions) -> ExemptLine:
+        row = self._keys.jobs.get(entry.id)
+        lane = self._keyed_lane(entry.spec_row.lane, None if row is None else row.wants)
+        return lane.exempt_line(row, exemptions)
 
     def _add_if_urgent(self, entry: NewlyReadyEntry) -> bool:
         """On a full node, the children of running jobs get the top priority. Add such an entry

@@ -32,7 +32,7 @@ from cluster.machine.jobs.ending.retry_limit import (
     tasks_without_retries,
 )
 from cluster.machine.jobs.keys.limit_key_table import pin_release
-from cluster.machine.jobs.lock_retention import retain_locks
+from cluster.machine.jobs.lock_retention import Retention, retain_locks
 from cluster.machine.jobs.per_job_cost_totals import WASTED_OUTCOMES, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
@@ -342,15 +342,12 @@ def _requeue(
     effects: Effects,
     *,
     keeps_place: bool = False,
-    retains_locks: bool = True,
+    retention: Retention = Retention.EVERYTHING,
 ) -> None:
     """Requeue the job, either as ready or to be retried at `run_at_ms`. With `keeps_place`, a ready
-    job keeps its old due time, by which its queue is ordered. For `retains_locks`, see
-    `lock_retention`."""
-    if not retains_locks:
-        state.tables.lock_holders.drop(job.id)
-    elif job.id in state.tables.functions.by_job:
-        retain_locks(state, job)
+    job keeps its old due time, by which its queue is ordered."""
+    if job.id in state.tables.functions.by_job:
+        retain_locks(state, job, retention)
     if state.tables.loose_ends.outlasting:
         state.jobs_waiting.append(job.id)
     old_due_ms, job = job.run_at_ms, _requeued_row(state, job, run_at_ms)
@@ -367,14 +364,14 @@ def _requeue(
 
 
 def suspend_attempt(
-    state: State, job: Job, run_at_ms: int, effects: Effects, *, retains_locks: bool
+    state: State, job: Job, run_at_ms: int, effects: Effects, *, retention: Retention
 ) -> None:
     """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
     earlier deadline is handled by its own timer."""
     if state.tables.workers.rates:
         charge_failed_attempt(state, job)
     _end_without_failure(
-        state, job, run_at_ms, effects, latest_ms=state.now_ms, retains_locks=retains_locks
+        state, job, run_at_ms, effects, latest_ms=state.now_ms, retention=retention
     )
 
 
@@ -405,7 +402,7 @@ def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Resu
         if job is not None:
             record_attempt(state, job, "postponed", "", postponement.reason, postponement.log)
             run_at_ms = max(postponement.run_at_ms, state.now_ms)
-            _end_without_failure(state, job, run_at_ms, effects, retains_locks=False)
+            _end_without_failure(state, job, run_at_ms, effects, retention=Retention.NOTHING)
     return Settled(refused) if refused else NONE_REFUSED
 
 
@@ -535,7 +532,7 @@ def _end_without_failure(
     *,
     latest_ms: int = 0,
     keeps_place: bool = False,
-    retains_locks: bool = True,
+    retention: Retention = Retention.EVERYTHING,
 ) -> None:
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
@@ -551,4 +548,4 @@ def _end_without_failure(
             )
             return
         run_at_ms = state.now_ms
-    _requeue(state, job, run_at_ms, effects, keeps_place=keeps_place, retains_locks=retains_locks)
+    _requeue(state, job, run_at_ms, effects, keeps_place=keeps_place, retention=retention)

@@ -75,7 +75,7 @@ def reclaimable_job(state: State, former_id: int, job_id: int, attempt: int) -> 
 def _locks_to_take(state: State, job_id: int) -> Turn | None:
     """Return the locks that a pending job needs, unless it has retained them."""
     tables = state.tables
-    return None if job_id in tables.lock_holders.by_job else tables.lock_queues.get(job_id)
+    return None if tables.lock_holders.retains_all(job_id) else tables.lock_queues.get(job_id)
 
 
 def _is_ready_since(job: Job, since_ms: int) -> bool:

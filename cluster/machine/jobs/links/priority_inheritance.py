@@ -50,6 +50,17 @@ def raise_priority(
     return raised
 
 
+def raise_lock_holders(state: State, names: Iterable[str], effects: Effects) -> None:
+    """Raise the functions that retain these locks to the priority of the most urgent waiter."""
+    tables = state.tables
+    for name in names:
+        lock, priority = tables.locks.by_name.get(name), tables.lock_queues.top_priority(name)
+        if lock is not None and priority is not None:
+            job_ids = (holder.job_id for holder in lock.holders)
+            functions = [job_id for job_id in job_ids if job_id in tables.lock_holders.by_job]
+            raise_priority(state, functions, priority, effects)
+
+
 def awaited_jobs(state: State, job_id: int) -> list[int]:
     """Return the jobs that this job waits for: its dependencies and its function's open calls."""
     tables = state.tables
@@ -75,7 +86,8 @@ def rejoin_lock_queues(state: State, job: Job) -> None:
     lock_row = lock_queues.get(job.id)
     if lock_row is not None and lock_row.place:
         lock_queues.leave(job.id)
-        lane = (*job.spec_row.lane, job.spec_row.spec.priority)
+        queue, task = job.spec_row.lane
+        lane = (queue, task + lock_row.awaited_suffix, job.spec_row.spec.priority)
         lock_queues.join(job.id, lane, state.next_job_id)
         state.next_job_id += 1  # the position in the lock wait queue uses up a job id
         for name in lock_row.wants:
