@@ -176,6 +176,7 @@ def _of_mailboxes(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]
             yield from zip([*mailbox.unread.values()], repeat("payload"))
             yield from zip([*mailbox.received.values()], repeat("payload"))
             yield from zip([*mailbox.received.values()], repeat("reply"))
+            yield from zip(mailbox.senders_jobs(), repeat("payload"))
 
 
 def _of_key_pages(pages: Mapping[int, Page], numbers: Iterable[int]) -> Iterator[ColdField]:

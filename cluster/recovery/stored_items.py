@@ -20,6 +20,7 @@ from cluster.machine.imports.commands import (
     Origin,
     Predecessor,
     StoredJob,
+    StoredMessage,
     StoredWorkflow,
 )
 from cluster.machine.imports.reducer import key_owner
@@ -81,7 +82,14 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
     # If a split in the tail has moved a tenant, the new cell has all of its work.
     here = (None, cells.own_cell(state))
     kept = (item for item in items if cells.owner_of(state, item.origin.queue) in here)
-    return sorted(kept, key=lambda item: item.origin.id)
+    return sorted(kept, key=_import_order)
+
+
+def _import_order(item: Item) -> tuple[int, int]:
+    """A message that has moved to a later job is imported after that job."""
+    if isinstance(item, StoredMessage):
+        return max(item.origin.id, item.job_id), item.origin.id
+    return item.origin.id, 0
 
 
 def _shares_key(tail: Tail, job: Job, earlier_id: int) -> bool:

@@ -47,7 +47,6 @@ from cluster.machine.jobs.storage.submit_commands import (
     JobGroup,
 )
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import Message
 from cluster.machine.published_event_table import PublishEvent, SendEvent
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -114,6 +113,8 @@ class Tail:
         for command, result in zip(batch.commands, results, strict=True):
             if not isinstance(result, Rejected):
                 self._note_command(command, result, first_id)
+        for finished in effects.jobs_finished:
+            self._note_handover(finished.job.id, first_id)
         for new_id in self._new_ids(first_id):
             if new_id not in self.lost:
                 self._note_created_by_cluster(new_id, causes.get(new_id))
@@ -142,6 +143,21 @@ class Tail:
         self.lost[new_id] = creation
         if (flow := self.state.tables.workflows.by_id.get(new_id)) is not None:
             self.workflows[new_id] = flow
+
+    def _note_handover(self, ended_id: int, first_id: int) -> None:
+        """Note the job that got a completed job's unread messages. If the completed job is not
+        lost, the new primary has its earlier messages, and hands them over itself."""
+        mailboxes = self.state.tables.mailboxes.by_job
+        ended = mailboxes.get(ended_id)
+        if ended is None or (successor := mailboxes.get(ended.moved_to)) is None:
+            return
+        job_id = successor.job_id
+        if ended_id in self.lost and job_id >= first_id and job_id not in self.lost:
+            self._note_lost(job_id, Creation(on_conflict=ON_CONFLICT_REPLACE, is_recipient=True))
+        for item in self.messages if job_id in self.lost else ():
+            if item.job_id == ended_id and successor.find(item.message.id) is not None:
+                item.job_id = job_id
+                item.is_job_lost = True
 
     def _note_created_by_cluster(self, new_id: int, cause: bytes | None) -> None:
         tables, job = self.state.tables, self.job(new_id)
@@ -243,14 +259,7 @@ class Tail:
             if result.count:
                 policy = command.groups[0].on_conflict
                 self._note_lost(job_id, Creation(key, on_conflict=policy, is_recipient=True))
-            sent = Message(
-                message_id,
-                command.topic,
-                command.payload,
-                command.expects_reply,
-                now_ms,
-                sent_by=command.sent_by,
-            )
+            sent = command.message(message_id, now_ms)
             origin = Origin(message_id, command.queue, key, 1)
             self.messages.append(StoredMessage(origin, job_id, sent, job_id in self.lost))
         elif isinstance(command, SubmitWorkflow):

@@ -14,14 +14,18 @@ from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.access.views import has_tenants
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
+from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from cluster.machine.jobs.links.commands import LinkedGroup
+from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.delivery import addressee, is_receive, recipient, state_signal
 from cluster.machine.mailboxes.resource_type import SendMessage
+from cluster.machine.mailboxes.senders_job import SendersJob
 from cluster.machine.mailboxes.table import TOPIC_PREFIX, Mailbox, Message, Published
 from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import PRINCIPAL
@@ -32,7 +36,7 @@ from cluster.services.base.job_ids import job_id_of
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import make_cursor, parse_cursor
 from cluster.services.base.parameters import PageQuery, Query, WaitQuery, WhileConnected
-from cluster.services.base.times import time_field
+from cluster.services.base.times import time_field, to_ms
 from cluster.services.jobs.admission import admit, ahead_of_backlog, count_by_queue, quotas_of
 from cluster.services.jobs.description_and_metadata import notes_of
 from cluster.services.jobs.job_dependencies import with_resolved_dependencies
@@ -53,6 +57,7 @@ from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 PAGE_BYTES = 4 << 20
+SENDERS_JOB_BYTES = 800  # overhead of a sender's job in memory
 TRIES = 5  # attempts at submit-or-send while the unique key keeps passing to another job
 
 
@@ -189,6 +194,8 @@ async def _submit_or_send(
     """
     keys = keys_of(job)
     notes = with_parent(node, notes_of(job))
+    if node.raft.state.level >= LEVEL_19:
+        command = replace(command, senders_job=_senders_job(job, group, keys, notes))
     for _ in range(TRIES):
         state = node.raft.state
         holder = recipient(state, group)
@@ -222,6 +229,30 @@ async def _submit_or_send(
         "overloaded",
         "The message was not stored, because the job with this unique key kept changing while "
         "the request was handled. Send the message again.",
+    )
+
+
+def _senders_job(
+    job: JobRequest, group: LinkedGroup, keys: KeySet | None, notes: bytes
+) -> SendersJob:
+    """Builds the form of `job` that can be submitted later, with its durations starting then."""
+    options = replace(
+        group,
+        payloads=[b""],
+        run_at_ms=0 if job.run_at is None else group.run_at_ms,
+        expires_at_ms=0 if job.expires_at is None else group.expires_at_ms,
+        deadline_ms=0,
+    )
+    has_queue_timeout = group.expires_at_ms and job.expires_at is None
+    return SendersJob(
+        options,
+        group.payloads[0],
+        keys,
+        notes,
+        options_bytes=len(encode_stable((options, keys, notes))) + SENDERS_JOB_BYTES,
+        delay_ms=to_ms(job.delay_seconds or 0) if job.run_at is None else 0,
+        queue_timeout_ms=to_ms(job.queue_timeout_seconds or 0) if has_queue_timeout else 0,
+        total_timeout_ms=to_ms(job.total_timeout_seconds or 0),
     )
 
 
@@ -319,13 +350,22 @@ async def _wait_for_reply(
     job_id: int,
     message_id: int,
 ) -> wire.MessageView | None:
-    """Waits up to `wait` seconds for a reply or the end of the job, then returns the message."""
-    message = _mailbox_of(node, job_id).find(message_id)
-    if query.wait and message and not message.replied_ms and _is_live(node, job_id):
+    """Waits up to `wait` seconds for a reply or the end of the job, then returns the message. If
+    the message moves to a later job, the wait continues there."""
+    until_ms = node.clock.monotonic_ms() + query.wait * 1000
+    awaited_id = 0
+    while found := node.raft.state.tables.mailboxes.find_message(job_id, message_id):
+        mailbox, message = found
+        if mailbox.job_id != job_id and not PRINCIPAL.get().sees(mailbox.queue):
+            return None
+        job_id = mailbox.job_id
+        seconds = (until_ms - node.clock.monotonic_ms()) / 1000
+        if seconds <= 0 or job_id == awaited_id or message.replied_ms or not _is_live(node, job_id):
+            return _message_view(node, job_id, message)
+        awaited_id = job_id
         async with while_connected():
-            await node.waiters.signalled((message_id, job_id), query.wait)
-        message = _mailbox_of(node, job_id).find(message_id)
-    return None if message is None else _message_view(node, job_id, message)
+            await node.waiters.signalled((message_id, job_id), seconds)
+    return None
 
 
 async def get_message(

@@ -374,20 +374,23 @@ def _iterate_blocking[T](source: AsyncIterator[T], run: Callable[[Any], T]) -> I
 
 
 class SyncHandle[R]:
-    """`Handle` with blocking methods.
+    """`Handle` with blocking methods."""
 
-    Attributes:
-        id: The id of the job.
-        is_new: See `Handle`.
-    """
-
-    __slots__ = ("_handle", "_thread", "id", "is_new")
+    __slots__ = ("_handle", "_thread")
 
     def __init__(self, handle: Handle[R], thread: LoopThread) -> None:
-        self.id = handle.id
-        self.is_new = handle.is_new
         self._handle = handle
         self._thread = thread
+
+    @property
+    def id(self) -> str:
+        """The id of the job."""
+        return self._handle.id
+
+    @property
+    def is_new(self) -> bool | None:
+        """Whether the submission created the job; see `Handle`."""
+        return self._handle.is_new
 
     def __repr__(self) -> str:
         return repr(self._handle)

@@ -87,7 +87,8 @@ class AddressedMessageRequest(MessageRequest):
 class MessageView(Answer):
     """`status` is `unread`, then `received`, then `replied` or `rejected`. If the job has ended
     first, an unread message is `undelivered`, and a received one that expects a reply is
-    `unanswered`. `output` is the reply, or the reason of a rejection."""
+    `unanswered`. `output` is the reply, or the reason of a rejection. If a message that was sent
+    with `job` has moved to the next job with that key, `job_id` is that job."""
 
     id: str
     job_id: str = ""

@@ -4,7 +4,7 @@ from machine_values import Move, later, pick, spec_of
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_18, LEVEL_19
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
 from cluster.machine.durable.step_journal import (
     CLEAN_UP,
@@ -30,6 +30,7 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes.resource_type import SendMessage
+from cluster.machine.mailboxes.senders_job import SendersJob
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.state import State
 
@@ -101,7 +102,11 @@ def mailbox(state: State, m: Move) -> c.Command:
         group = LinkedGroup(spec_of(m.c), [b"{}"], unique_keys=[f"box{m.a % 2}"])
         replaces = m.c % 2 * c.ON_CONFLICT_REPLACE
         group = replace(group, on_conflict=replaces, unique_ttl_ms=m.d * 1_000)
-        return SendMessage(0, group.spec.queue, topic, b"1", True, key, m.c, 5_000, [group])
+        command = SendMessage(0, group.spec.queue, topic, b"1", True, key, m.c, 5_000, [group])
+        if state.level < LEVEL_19:
+            return command
+        senders_job = SendersJob(replace(group, payloads=[b""]), b"{}", total_timeout_ms=m.d * 900)
+        return replace(command, senders_job=senders_job)
     job_id = max(pick([job.id for job in running] or [*state.tables.jobs], m.a), 0) % (1 << 53)
     job = state.tables.jobs.get(job_id)
     queue = "" if job is None else job.spec_row.spec.queue

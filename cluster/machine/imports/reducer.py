@@ -26,6 +26,7 @@ from cluster.machine.imports.schedule_runs import record_imported_run
 from cluster.machine.imports.signals import deliver_answer, deliver_event
 from cluster.machine.imports.workflows import import_workflow
 from cluster.machine.mailboxes.delivery import deliver, open_mailbox, why_not_deliverable
+from cluster.machine.mailboxes.handover import mailbox_for_sender
 from cluster.machine.state import State
 from quorate.wire.lost_work import Refusal
 
@@ -157,16 +158,17 @@ def _import_message(
         return "parent_missing"
     if job_id != item.job_id or not item.is_job_lost:
         rejection = why_not_deliverable(state, job_id, origin.queue, message.size)
+        if rejection is Rejected.FINISHED and message.job is not None:
+            successor = mailbox_for_sender(state, message.job, origin.queue, effects)
+            if successor is not None:
+                job_id = successor.job_id
+                rejection = why_not_deliverable(state, job_id, origin.queue, message.size)
         if rejection is not None:
             is_full = rejection in (Rejected.MAILBOX_FULL, Rejected.MAILBOXES_FULL)
             return "no_room" if is_full else "no_recipient"
         mailbox = open_mailbox(state, job_id, origin.queue)
         if mailbox.find(message.id) is None:
-            is_last = next(reversed(mailbox.unread), 0) < message.id
-            mailbox.unread[message.id] = message
-            if not is_last:
-                mailbox.unread = dict(sorted(mailbox.unread.items()))
-            state.tables.mailboxes.grow(mailbox, message.size)
+            state.tables.mailboxes.add_unread(mailbox, [message])
             deliver(state, job_id, effects)
     response = None if job_id == item.job_id else Submitted(job_id, 0, [job_id, message.id])
     receipts.restore_request(state, command, origin.request_key, response)

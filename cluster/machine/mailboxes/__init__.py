@@ -8,6 +8,9 @@ A received message stays until the function begins again, because a retry from a
 to get it once more. The mailbox outlives its job for some days, so that senders can read the
 replies and see what was never received.
 
+A message from submit-or-send stores its sender's job, so that `handover` can start that job if the
+recipient completes without reading the message.
+
 `Mailboxes` is the table. Each `Mailbox` holds one job's `Message` and `Published` records. The
 command `SendMessage` adds a message.
 """

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_19
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import run_to_end
@@ -31,7 +31,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     live_predecessor,
     remember_request,
 )
-from cluster.machine.jobs.links.commands import SubmitLinked
+from cluster.machine.jobs.links.commands import LinkedGroup, SubmitLinked
 from cluster.machine.jobs.links.dependencies_and_callbacks import submit_linked
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.resource_type import SendMessage
@@ -39,6 +39,7 @@ from cluster.machine.mailboxes.table import ROW_BYTES, TOPIC_PREFIX, Mailbox, Me
 from cluster.machine.state import NO_JOBS, State
 
 if TYPE_CHECKING:
+    from cluster.machine.jobs.keys.limit_key_table import KeySet
     from cluster.machine.tables import Job
 
 
@@ -112,9 +113,7 @@ def take_message(state: State, job_id: int, topics: Container[str]) -> Message |
         return None
     message = next((each for each in mailbox.unread.values() if each.topic in topics), None)
     if message is not None:
-        del mailbox.unread[message.id]
-        mailbox.received[message.id] = replace(message, received_ms=max(state.now_ms, 1))
-        state.tables.warm.mailboxes.add(job_id)  # The spiller may be writing the replaced row.
+        state.tables.mailboxes.mark_received(mailbox, message, state.now_ms)
     return message
 
 
@@ -188,6 +187,8 @@ def reset_for_restart(state: State, job: Job) -> None:
         return
     state.tables.mailboxes.release_unclaimed(mailbox, job.attempt)
     mailbox.is_closed = False
+    if mailbox.received and state.level >= LEVEL_19:
+        mailbox.has_received = True
     for message in [each for each in mailbox.received.values() if not _is_awaited(state, each)]:
         del mailbox.received[message.id]
         state.tables.mailboxes.grow(mailbox, -message.size)
@@ -213,7 +214,7 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
         return earlier_result
     job_id = recipient(state, command.groups[0]) if command.groups else command.job_id
     is_new = bool(command.groups) and not job_id
-    size = Message(0, command.topic, command.payload, False, 0).size
+    size = command.message(0, 0).size
     if is_new:
         rejection = mailbox_limit_refusal(state, None, command.queue, size)
     else:
@@ -224,18 +225,10 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
         job_id = _create_recipient(state, command, effects)
         if isinstance(job_id, Rejected):
             return job_id
-    now_ms, mailbox = state.now_ms, open_mailbox(state, job_id, command.queue)
-    message = Message(
-        state.next_job_id,
-        command.topic,
-        command.payload,
-        command.expects_reply,
-        now_ms,
-        sent_by=command.sent_by,
-    )
+    mailbox = open_mailbox(state, job_id, command.queue)
+    message = command.message(state.next_job_id, state.now_ms)
     state.next_job_id += 1
-    mailbox.unread[message.id] = message
-    state.tables.mailboxes.grow(mailbox, size)
+    state.tables.mailboxes.add_unread(mailbox, [message])
     deliver(state, job_id, effects)
     if state.level >= LEVEL_14 and message.id in mailbox.unread:
         _replay_for_new_topic(state, mailbox, message, effects)
@@ -322,11 +315,18 @@ def _create_recipient(state: State, command: SendMessage, effects: Effects) -> i
     (group,) = command.groups
     if len(group.payloads) != 1 or group.depends_on or group.on_conflict > ON_CONFLICT_REPLACE:
         return Rejected.UNDECODABLE  # The API proposes no such command.
+    return submit_recipient(state, group, command.keys, command.notes, effects)
+
+
+def submit_recipient(
+    state: State, group: LinkedGroup, keys: KeySet | None, notes: bytes, effects: Effects
+) -> int:
+    """Submit the group's only job, for which `recipient` has returned 0, and return its id."""
     result = run_to_end(submit_linked(state, SubmitLinked([group]), effects))
     state.new_jobs, state.submitted = NO_JOBS, None
     assert isinstance(result, Submitted)
-    if command.notes:
-        state.tables.job_notes.put(result.first, command.notes)
-    if command.keys is not None:
-        state.tables.job_keys.put(result.first, command.keys)
+    if notes:
+        state.tables.job_notes.put(result.first, notes)
+    if keys is not None:
+        state.tables.job_keys.put(result.first, keys)
     return result.first

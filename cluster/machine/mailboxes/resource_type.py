@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_16
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_16, LEVEL_19
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Id, Ms
 from cluster.machine.command_results import Rejected
@@ -13,7 +13,8 @@ from cluster.machine.durable.step_journal import EventName, StepValueBytes
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.mailboxes.table import STATE_NAMES_MAX, Mailboxes
+from cluster.machine.mailboxes.senders_job import SendersJob
+from cluster.machine.mailboxes.table import STATE_NAMES_MAX, Mailboxes, Message
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
     """Put a message into the mailbox of `job_id`, or of the only job of `groups`. That job is
     created, with `keys` and `notes`, unless another job has its unique key. `queue` is the one for
-    which the payload was encrypted.
+    which the payload was encrypted. The message keeps `senders_job` while it is unread.
 
     The result is `Submitted` with the ids of the job and of the message. Its `count` is 1 if the
     job is new."""
@@ -40,6 +41,19 @@ class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
     keys: KeySet | None = None
     notes: NoteText = b""
     sent_by: str = ""
+    senders_job: SendersJob | None = None
+
+    def message(self, message_id: int, now_ms: int) -> Message:
+        return Message(
+            message_id,
+            self.topic,
+            self.payload,
+            self.expects_reply,
+            now_ms,
+            sent_by=self.sent_by,
+            follows_key=self.senders_job is not None,
+            job=self.senders_job,
+        )
 
 
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
@@ -54,11 +68,21 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="mailbox",
     level=LEVEL_12,
-    later={LEVEL_16: ("SendMessage.sent_by", "Message.sent_by")},
+    later={
+        LEVEL_16: ("SendMessage.sent_by", "Message.sent_by"),
+        LEVEL_19: (
+            "SendMessage.senders_job",
+            "Message.follows_key",
+            "Message.job",
+            "Mailbox.has_received",
+            "Mailbox.last_job",
+            "Mailbox.moved_to",
+        ),
+    },
     counts_as="mailboxes",
     tables=(Mailboxes,),
     commands=(SendMessage,),
-    reducers=("mailboxes.delivery",),
+    reducers=("mailboxes.delivery", "mailboxes.handover"),
     forget=_delete_tenant_rows,
     refusals={
         Rejected.MAILBOX_CLOSED: (

@@ -19,16 +19,11 @@ from cluster.machine.base.snapshot_record_splitting import (
 )
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.step_journal import COMPLETED, Record
-from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.notify_dependents_of_job_end import (
-    IMMEDIATE_WATCHER_KINDS,
-    JobWatcher,
-    WatcherIndex,
-    on_end,
-)
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
+from cluster.machine.mailboxes.senders_job import SendersJob
 
 if TYPE_CHECKING:
-    from cluster.machine.effects import Effects, Finished
+    from cluster.machine.effects import Effects
     from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
@@ -54,7 +49,8 @@ REPLIED_KEPT_MS, UNANSWERED_KEPT_MS = 600_000, 86_400_000
 
 class Message(Struct, array_like=True, frozen=True, gc=False):
     """A message to a durable function. Its `id` comes from the sequence of job ids. If
-    `is_rejected` is true, `reply` holds the reason."""
+    `is_rejected` is true, `reply` holds the reason. `follows_key` marks a message from
+    submit-or-send, which has its sender's `job` until it is received; see `handover`."""
 
     id: int
     topic: str
@@ -66,10 +62,13 @@ class Message(Struct, array_like=True, frozen=True, gc=False):
     reply: ColdBytes = b""
     is_rejected: bool = False
     sent_by: str = ""
+    follows_key: bool = False
+    job: SendersJob | None = None
 
     @property
     def size(self) -> int:
-        return len(self.topic) + len(self.payload) + len(self.reply) + ROW_BYTES
+        texts = len(self.topic) + len(self.payload) + len(self.reply)
+        return texts + _size_of(self.job) + ROW_BYTES
 
 
 class Published(Struct, array_like=True, frozen=True, gc=False):
@@ -95,6 +94,11 @@ class Mailbox(Struct, array_like=True, gc=False):
     become unread when that attempt ends the job or restarts the function. Any earlier, a replay
     could find them both in its records and in the mailbox.
 
+    `has_received` is true once a restart of the function may have dropped received messages.
+    `last_job` is the sender's job of the last received message that had one. It stands in for the
+    job of a message that becomes unread again. `moved_to` is the job that got the unread messages
+    when this job completed.
+
     Invariant: `unread` is ordered by id.
     """
 
@@ -109,9 +113,16 @@ class Mailbox(Struct, array_like=True, gc=False):
     size: int = ROW_BYTES
     unclaimed: tuple[int, ...] = ()
     unclaimed_attempt: int = 0
+    has_received: bool = False
+    last_job: SendersJob | None = None
+    moved_to: int = 0
 
     def find(self, message_id: int) -> Message | None:
         return self.unread.get(message_id) or self.received.get(message_id)
+
+    def senders_jobs(self) -> list[SendersJob]:
+        jobs = (self.last_job, *(each.job for each in self.unread.values()))
+        return [each for each in jobs if each is not None]
 
 
 class Mailboxes:
@@ -186,6 +197,41 @@ class Mailboxes:
         self.warm.mailboxes.add(mailbox.job_id)
         self.live_bytes.add(mailbox.tenant, size)
 
+    def add_unread(self, mailbox: Mailbox, messages: Sequence[Message]) -> None:
+        """Add messages, which are ordered by id, to the mailbox of a live job."""
+        are_last = next(reversed(mailbox.unread), 0) < messages[0].id
+        mailbox.unread.update({each.id: each for each in messages})
+        if not are_last:
+            mailbox.unread = dict(sorted(mailbox.unread.items()))
+        self.grow(mailbox, _weight(messages))
+
+    def remove_unread(self, mailbox: Mailbox, messages: Sequence[Message]) -> None:
+        self.grow(mailbox, -_weight([mailbox.unread.pop(each.id) for each in messages]))
+
+    def mark_received(self, mailbox: Mailbox, message: Message, at_ms: int) -> None:
+        """Mark an unread message as received. Only the last sender's job is kept, so that a long
+        conversation does not fill the mailbox with copies of it."""
+        del mailbox.unread[message.id]
+        mailbox.received[message.id] = replace(message, received_ms=max(at_ms, 1), job=None)
+        self.warm.mailboxes.add(mailbox.job_id)  # The spiller may be writing the replaced row.
+        if message.job is not None:
+            self.grow(mailbox, -message.job.size)
+            self.set_last_job(mailbox, message.job)
+
+    def set_last_job(self, mailbox: Mailbox, job: SendersJob | None) -> None:
+        self.grow(mailbox, _size_of(job) - _size_of(mailbox.last_job))
+        mailbox.last_job = job
+
+    def find_message(self, job_id: int, message_id: int) -> tuple[Mailbox, Message] | None:
+        """Find a message that was sent to this job, even if it has moved to a later job."""
+        visited: set[int] = set()
+        while job_id not in visited and (mailbox := self.by_job.get(job_id)) is not None:
+            if (message := mailbox.find(message_id)) is not None:
+                return mailbox, message
+            visited.add(job_id)
+            job_id = mailbox.moved_to
+        return None
+
     def next_to_evict(self) -> Mailbox:
         """Return the mailbox to evict: the oldest retired one of the tenant that uses the most
         bytes. Mailboxes with unread messages come last."""
@@ -200,8 +246,7 @@ class Mailboxes:
         self.set_expiry(mailbox, 0)
         for record in records:
             if record.event.startswith(TOPIC_PREFIX) and record.event_number in mailbox.unread:
-                message = mailbox.unread.pop(record.event_number)
-                mailbox.received[message.id] = replace(message, received_ms=max(record.at_ms, 1))
+                self.mark_received(mailbox, mailbox.unread[record.event_number], record.at_ms)
 
     def rewind(self, job_id: int, records: Sequence[Record], keep_mask: Sequence[bool]) -> None:
         """Prepare a retry with only the `keep_mask` records: the other records' messages become
@@ -230,14 +275,7 @@ class Mailboxes:
             self.set_expiry(mailbox, 0)
         for message_id in message_ids:
             if (old := mailbox.received.pop(message_id, None)) is not None:
-                new = Message(
-                    old.id,
-                    old.topic,
-                    old.payload,
-                    old.expects_reply,
-                    old.sent_ms,
-                    sent_by=old.sent_by,
-                )
+                new = replace(old, received_ms=0, replied_ms=0, reply=b"", is_rejected=False)
                 mailbox.unread[message_id] = new
                 self.grow(mailbox, new.size - old.size)
         mailbox.unread = dict(sorted(mailbox.unread.items()))
@@ -259,6 +297,7 @@ class Mailboxes:
         for job_id, mailbox in self.by_job.items():
             parts = [mailbox.unread, mailbox.received, mailbox.published]
             size = ROW_BYTES + sum([each.size for part in parts for each in part.values()])  # type: ignore[attr-defined]
+            size += _size_of(mailbox.last_job)
             assert mailbox.size == size, f"mailbox {job_id} has a wrong size"
             assert [*mailbox.unread] == sorted(mailbox.unread), f"mailbox {job_id} is out of order"
             assert mailbox.unread.keys().isdisjoint(mailbox.received), (
@@ -267,6 +306,10 @@ class Mailboxes:
             (ended if mailbox.expires_ms else live).add(mailbox.tenant, size)
         assert live.by_owner == self.live_bytes.by_owner, "the bytes of live mailboxes are wrong"
         assert ended.by_owner == self.ended_bytes.by_owner, "the bytes of ended mailboxes are wrong"
+
+
+def _size_of(job: SendersJob | None) -> int:
+    return 0 if job is None else job.size
 
 
 def _eviction_key(mailbox: Mailbox) -> tuple[bool, int, int]:
@@ -289,6 +332,7 @@ def _snapshot_rows(mailbox: Mailbox) -> Iterator[Mailbox]:
         return
     empty = replace(mailbox, unread={}, received={}, published={})
     yield empty
+    empty = replace(empty, last_job=None)
     for messages in chunks_by_weight(mailbox.unread.values(), _weight):
         yield replace(empty, unread={each.id: each for each in messages})
     for messages in chunks_by_weight(mailbox.received.values(), _weight):
@@ -308,17 +352,6 @@ def _set_back(message: Message, shift: ClockCorrection) -> Message:
 
 # -- mailbox retention -----------------------------------------------------------------------------
 # Keeps the mailbox of a job that has ended for some days, within a limit.
-
-IMMEDIATE_WATCHER_KINDS.add(WATCHER)
-
-
-@on_end(WATCHER)
-def job_ended(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> None:
-    """Retire the mailbox of a job that has ended. A dead letter keeps its mailbox for a retry."""
-    if finished.job.state != lifecycle.FAILED:
-        table = state.tables.mailboxes
-        table.release_unclaimed(table.by_job[watcher.id], finished.job.attempt)
-        start_retention(state, watcher.id)
 
 
 def start_retention(state: State, job_id: int) -> None:

@@ -51,6 +51,7 @@ def find_split_blockers(state: State, tenants: Iterable[str]) -> Yielding[list[s
     finders = (
         _workers,
         _job_links,
+        _senders_jobs,
         _unique_keys,
         _functions,
         _workflows,
@@ -99,6 +100,16 @@ def _job_links(tables: Tables) -> Iterator[Link]:
             f"a lock of job {lock_row.job_id}",
             chain(queues_of(tables, [lock_row.job_id]), lock_row.locks),
         )
+
+
+def _senders_jobs(tables: Tables) -> Iterator[Link]:
+    for mailbox in tables.mailboxes.by_job.values():
+        if (queue := queue_of(tables, mailbox.job_id)) is None:
+            continue
+        for options in (each.options for each in mailbox.senders_jobs()):
+            follow_ups = _callback_names(options.on_success, options.on_failure)
+            names = chain([queue, options.spec.queue], options.locks, follow_ups)
+            yield f"the job of a message to job {mailbox.job_id}", names
 
 
 def _unique_keys(tables: Tables) -> Iterator[Link]:

@@ -389,6 +389,9 @@ class Selection:
             return
         if len(self.work) >= WORK_MAX:
             raise TooMuchWorkError
+        if (mailbox := self._tables.mailboxes.by_job.get(work.id)) is not None:
+            payloads = (bytes(each.payload) for each in mailbox.senders_jobs())
+            work.files += files_in(self._node, payloads)
         self.work[work.id] = self._newest[work.id] = work
         self.left.pop(work.id, None)
 

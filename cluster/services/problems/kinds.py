@@ -253,6 +253,13 @@ KINDS = {
         "Check the jobs with `quorate why ID`, and read their workers' logs. If they hang, cancel "
         "them, and give the task a shorter `timeout`.",
     ),
+    "messages_undelivered": Kind(
+        "notice", READ_QUEUE, "jobs", "undelivered-messages",
+        "jobs in queue {subject} have ended without reading {messages} from submit_or_send, "
+        "most recently job {job}",
+        "`quorate messages undelivered` lists the messages. Retry a job that has failed. Otherwise "
+        "check the topics that the function receives, and send the messages again.",
+    ),
     "definitions_differ": Kind(
         "notice", READ_TENANT, "apps", "incomplete-deploy",
         "application {subject}: {detail}",

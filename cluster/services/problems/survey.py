@@ -17,6 +17,7 @@ from cluster.services.problems.finding import Finding, Findings
 from cluster.services.problems.keys import expiring_keys, presented_ended_keys
 from cluster.services.problems.kinds import KINDS
 from cluster.services.problems.limits import open_breakers, refusing_limits
+from cluster.services.problems.mailboxes import undelivered_messages
 from cluster.services.problems.nodes import NODE_KINDS, all_warnings, node_problems
 from cluster.services.problems.overdue_jobs import overdue_jobs
 from cluster.services.problems.shards import misplaced_jobs
@@ -69,6 +70,7 @@ class Survey:
             late_pipelines(node),
             ending_calendars(node),
             resting_workers(node),
+            undelivered_messages(node),
             overdue_jobs(await node.overdue.find()),
         )
         now_ms = node.clock.monotonic_ms()

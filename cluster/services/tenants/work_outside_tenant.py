@@ -69,6 +69,9 @@ def _of_messages(state: State) -> Payloads:
         messages = [*mailbox.unread.values(), *mailbox.received.values()]
         for message in () if mailbox.expires_ms else messages:
             yield f"a message to job {mailbox.job_id}", bytes(message.payload)
+        for job in () if mailbox.expires_ms else mailbox.senders_jobs():
+            for text in (job.payload, *_openings(job.options.on_success, job.options.on_failure)):
+                yield f"the job of a message to job {mailbox.job_id}", bytes(text)
 
 
 def _of_awaited_results(state: State) -> Payloads:

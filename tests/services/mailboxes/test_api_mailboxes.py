@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -124,7 +125,7 @@ async def test_a_full_mailbox_refuses_senders_but_takes_replies(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job_id, message_id = await running(tenants, "x" * 500)
-    monkeypatch.setattr(table, "MAILBOX_BYTES_MAX", 1_200)
+    monkeypatch.setattr(table, "MAILBOX_BYTES_MAX", 2_100)
     path = f"/v1/jobs/{job_id}/messages"
     assert (await tenants("red", "POST", path, {})).code == "mailbox_full"
     reply = {"kind": "reply", "wait": int(message_id), "value": "y" * 500}
@@ -158,9 +159,163 @@ async def test_a_full_queue_takes_messages_for_the_jobs_that_it_has(tenants: Ten
 async def test_mailboxes_of_finished_jobs_are_evicted_within_their_tenant(
     tenants: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "ENDED_BYTES_MAX", 2_000)
+    monkeypatch.setattr(table, "ENDED_BYTES_MAX", 5_000)
     for who in ("blue", *["red"] * 5):
         job_id = (await tenants(who, "POST", "/v1/messages", {"job": JOB})).json["job_id"]
         await tenants(who, "POST", f"/v1/jobs/{job_id}/cancel", {})
     boxes = tenants.api.node.raft.state.tables.mailboxes.by_job.values()
     assert [box.tenant for box in boxes] == ["blue", "red", "red"]
+
+
+# -- a job that ends with unread messages from submit-or-send --------------------------------------
+
+
+async def send_late(tenants: Tenants, **job: Any) -> dict[str, Any]:
+    body = {"job": JOB | job, "payload": SECRET}
+    sent = await tenants("red", "POST", "/v1/messages", body)
+    assert sent.json["is_new_job"] is False, sent
+    return dict(sent.json)
+
+
+async def complete(tenants: Tenants, job_id: str) -> None:
+    assert (await tenants("red", "PUT", f"/v1/jobs/{job_id}/complete", {"attempt": 1})).status < 300
+
+
+async def current(tenants: Tenants, sent: dict[str, Any]) -> Any:
+    return await tenants.get("red", f"/v1/jobs/{sent['job_id']}/messages/{sent['id']}")
+
+
+async def undelivered_notices(tenants: Tenants, who: str) -> list[str]:
+    page = await tenants.get(who, "/v1/problems?consistency=linearizable")
+    return [each["text"] for each in page["notices"] if each["kind"] == "messages_undelivered"]
+
+
+async def test_the_senders_job_is_encrypted_and_may_be_on_disk(
+    tenants: Tenants, tmp_path: Path
+) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red/encryption", {})
+    job_id, _ = await running(tenants)
+    follow_up = {"name": "after", "payload": {"text": SECRET}}
+    sent = await send_late(tenants, payload=SECRET * 100, on_success=follow_up)
+    state = tenants.api.node.raft.state
+    assert SECRET.encode() not in b"".join(dump(state))
+    Spiller(tmp_path).spill_now(state, RESIDENT_BYTES)
+    stored = state.tables.mailboxes.by_job[int(job_id)].senders_jobs()[-1]
+    assert not isinstance(stored.payload, bytes)
+    await complete(tenants, job_id)
+    assert SECRET.encode() not in b"".join(dump(state))
+    moved = await current(tenants, sent)
+    assert (moved["status"], moved["payload"]) == ("unread", SECRET)
+    assert (await tenants.get("red", f"/v1/jobs/{moved['job_id']}"))["payload"] == SECRET * 100
+    assert (await tenants("blue", "GET", f"/v1/jobs/{moved['job_id']}")).code == "unknown_job"
+
+
+async def test_the_next_job_has_its_senders_options_and_its_durations_start_anew(
+    tenants: Tenants,
+) -> None:
+    job_id, _ = await running(tenants)
+    sent = await send_late(
+        tenants,
+        priority=2,
+        metadata={"user": "ann"},
+        locks=["account"],
+        delay_seconds=5,
+        total_timeout_seconds=20,
+    )
+    tenants.api.node.wall.advance(21_000)
+    await complete(tenants, job_id)
+    next_id = (await current(tenants, sent))["job_id"]
+    view = await tenants.get("red", f"/v1/jobs/{next_id}")
+    assert (view["priority"], view["metadata"]) == (2, {"user": "ann"})
+    assert view["unique_key"] == "ann"
+    locked = tenants.api.node.raft.state.tables.lock_queues.get(int(next_id))
+    assert locked is not None and locked.locks == ("red.account",)
+    row = tenants.api.node.raft.state.tables.jobs[int(next_id)]
+    assert row.run_at_ms - row.created_ms == 5_000
+    assert row.extra is not None and row.extra.deadline_ms - row.created_ms == 20_000
+
+
+async def test_a_full_queue_takes_the_next_job(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    await tenants("red", "POST", "/v1/jobs", {"name": "other", "queue": "mail"})
+    await tenants("red", "PATCH", "/v1/queues/mail", {"jobs_max": 1})
+    sent = await send_late(tenants)
+    await complete(tenants, job_id)
+    assert (await current(tenants, sent))["status"] == "unread"
+    assert (await send_late(tenants))["job_id"] == (await current(tenants, sent))["job_id"]
+
+
+async def test_a_waiting_send_and_a_repeated_send_find_the_moved_message(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    send = partial(
+        tenants, "red", "POST", "/v1/messages?wait=60", {"job": JOB}, **{"Idempotency-Key": "k"}
+    )
+    sending = asyncio.create_task(send())
+    while not (await tenants.get("red", f"/v1/jobs/{job_id}/mailbox"))["unread"]:
+        pass  # Each request paces the loop.
+    await complete(tenants, job_id)
+    (next_id,) = map(str, tenants.api.node.raft.state.tables.jobs)
+    (message,) = (await tenants.get("red", f"/v1/jobs/{next_id}/messages"))["items"]
+    await (await tenants.api.worker(slots=1, queues=("red.mail",))).take()
+    receive = {"kind": "receive", "name": "r", "wait": 1, "events": ["default"]}
+    await moves(
+        tenants, next_id, receive, {"kind": "reply", "wait": int(message["id"]), "value": 7}
+    )
+    for answer in (await sending, await send()):
+        assert (answer.json["job_id"], answer.json["output"]) == (next_id, 7)
+
+
+async def test_a_replacing_job_that_waits_gets_the_message(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    waiting = await tenants("red", "POST", "/v1/jobs", JOB | {"on_conflict": "replace"})
+    sent = await send_late(tenants)
+    assert sent["job_id"] == job_id
+    await complete(tenants, job_id)
+    assert (await current(tenants, sent))["job_id"] == waiting.json["job_id"]
+    assert len(tenants.api.node.raft.state.tables.jobs) == 1
+
+
+@pytest.mark.parametrize("cause", ["cancelled", "failed", "key is kept", "nothing received"])
+async def test_a_message_that_gets_no_reader_is_a_notice(tenants: Tenants, cause: str) -> None:
+    job_id, _ = await running(tenants)
+    path = f"/v1/jobs/{job_id}"
+    sent = await send_late(
+        tenants, **({"unique_ttl_seconds": 60} if cause == "key is kept" else {})
+    )
+    await tenants("red", "POST", f"{path}/messages", {})
+    assert await undelivered_notices(tenants, "red") == []
+    if cause == "cancelled":
+        await tenants("red", "POST", f"{path}/cancel", {})
+    elif cause == "failed":
+        await tenants(
+            "red", "PUT", f"{path}/fail", {"attempt": 1, "error": "e", "retryable": False}
+        )
+    else:
+        await complete(tenants, job_id)
+    if cause == "nothing received":
+        job_id = (await current(tenants, sent))["job_id"]
+        await (await tenants.api.worker(slots=1, queues=("red.mail",))).take()
+        await complete(tenants, job_id)
+    assert not tenants.api.node.raft.state.tables.jobs
+    assert (await current(tenants, sent))["status"] == "undelivered"
+    assert await undelivered_notices(tenants, "red") == [
+        "jobs in queue mail have ended without reading 1 message from submit_or_send, "
+        f"most recently job {job_id}"
+    ]
+    assert await undelivered_notices(tenants, "blue") == []
+    if cause == "failed":
+        await tenants("red", "POST", f"{path}/retry", {})
+        assert await undelivered_notices(tenants, "red") == []
+
+
+async def test_an_erasure_removes_the_senders_job(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    await send_late(tenants, payload="the sender's arguments")
+    await tenants(
+        "red", "PUT", f"/v1/jobs/{job_id}/fail", {"attempt": 1, "error": "e", "retryable": False}
+    )
+    state = tenants.api.node.raft.state
+    assert b"the sender's arguments" in b"".join(dump(state))
+    erased = await tenants("red", "POST", "/v1/jobs/erase", {"ids": [job_id]})
+    assert erased.status < 300, erased
+    assert b"the sender's arguments" not in b"".join(dump(state))
