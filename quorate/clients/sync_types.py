@@ -442,7 +442,7 @@ class SyncMessages:
         """Stores a message in the mailbox of a job. The function receives it once and in order."""
         ...
     def submit_or_send(self, job: JobRequest, payload: Any=None, *, topic: str=..., idempotency_key: str | None=None) -> SyncHandle[Any]:
-        """Sends a message to the job that holds the key of `job`, and submits `job` first if there is none. Returns the handle of the job that received the message."""
+        """Sends a message to the job that holds the key of `job`, and submits `job` first if there is none. If that job completes without reading the message, the next job gets it."""
         ...
     def request(self, to: Recipient, payload: Any=None, *, returns: Any=..., topic: str=..., timeout: Duration | None=None, idempotency_key: str | None=None) -> Any:
         """Sends a message and returns the function's reply. Raises as `send` and `reply` do. If the cluster becomes unavailable after it has stored the message, raises OutcomeUnknown with `job_id` and `message_id`."""
