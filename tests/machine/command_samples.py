@@ -106,7 +106,6 @@ from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.senders_job import SendersJob
 from cluster.machine.mailboxes.table import Message
 from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.schedules.commands import (
@@ -414,7 +413,6 @@ SAMPLES: list[Command] = [
         [LinkedGroup(SPEC, [b"1"])],
         KeySet((JobKey("a", "b"),)),
         b"n",
-        senders_job=SendersJob(LinkedGroup(SPEC, [b""]), b"1", None, b"n", 900, 1, 2, 3),
     ),
     AcceptChanges(1),
     AnswerQuestion(2, b"true", "ann (k1)"),
