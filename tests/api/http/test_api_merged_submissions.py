@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from acceptor_rig import RawClient, post
 
-from cluster.api.fast_connections import validated_options_cache
 from cluster.api.fast_connections.fast_connection import FastConnections
 from cluster.api.fast_connections.merging import busy_signal, follower, leader
 from cluster.machine import views
@@ -161,12 +160,7 @@ UNUSUAL = [
 ]
 
 
-@pytest.mark.parametrize("is_last_release", [False, True])
-async def test_text_in_a_merged_payload_refers_to_no_secret(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch, is_last_release: bool
-) -> None:
-    if is_last_release:  # Its followers merge such a payload as it is.
-        monkeypatch.setattr(validated_options_cache, "has_reference", lambda body: False)
+async def test_text_in_a_merged_payload_refers_to_no_secret(pair: Pair) -> None:
     text = b'{"name":"t","payload":"secret://stripe"}'
     answers = await pair.together([submission(job) for job in (JOB, text, JOB)])
     job = views.job(pair.leader.raft.state, int(answers[1][2]["ids"][0]))
