@@ -4,6 +4,9 @@ The comparison knows the keywords that msgspec and pydantic generate. In doubt, 
 for an unknown keyword that has changed, a malformed schema, or a comparison that takes too long.
 An object with `properties` is a model, which neither writes nor keeps other fields unless
 `additionalProperties` says so.
+
+A stored schema has what its libraries and its Python printed at the time. Where an earlier version
+of those said less or spelled it differently, that is no change of the code.
 """
 
 import math
@@ -133,6 +136,8 @@ class SchemaComparer:
 
     def _covers_member(self, new: Schema, old: Schema) -> bool:
         self._spend(1 + len(new))
+        if "enum" in new and old.keys() == {"format"}:
+            return True  # msgspec 0.22 took an enum with a metaclass, as in Django, for any class.
         kind = old.get("type")
         if new.get("type", kind) != kind and (new["type"], kind) != ("number", "integer"):
             return False
@@ -148,7 +153,7 @@ class SchemaComparer:
         return kind is not None or STRUCTURE.isdisjoint(new)
 
     def _covers_object(self, new: Schema, old: Schema) -> bool:
-        if "properties" in new and old.get(CLASS_KEYWORD) not in (None, new.get(CLASS_KEYWORD)):
+        if "properties" in new and _class_name(old) not in ("", _class_name(new)):
             return False
         if not {*new.get("required", ())} <= {*old.get("required", ())}:
             return False
@@ -160,12 +165,19 @@ class SchemaComparer:
         old_rest = old.get("additionalProperties", "properties" not in old)
         return (
             self._covers(new_rest, old_rest)
-            and self._covers(new.get("propertyNames", True), old.get("propertyNames", True))
+            and self._covers_keys(new, old)
             and all(
                 self._covers(new_fields.get(name, new_rest), old_fields.get(name, old_rest))
                 for name in {**new_fields, **old_fields}
             )
         )
+
+    def _covers_keys(self, new: Schema, old: Schema) -> bool:
+        keys = new.get("propertyNames", True)
+        members = self._members(keys, self._new_root)
+        if "propertyNames" not in old and all("enum" in each for each in members):
+            return True  # msgspec 0.22 did not describe keys that are enums or literals.
+        return self._covers(keys, old.get("propertyNames", True))
 
     def _covers_array(self, new: Schema, old: Schema) -> bool:
         new_rest, old_rest = _further_items(new), _further_items(old)
@@ -174,6 +186,11 @@ class SchemaComparer:
             self._covers(new_rest if ours is None else ours, old_rest if theirs is None else theirs)
             for ours, theirs in pairs
         )
+
+
+def _class_name(schema: Schema) -> str:
+    """Return the name that a marker has. Type arguments are spelled differently by each Python."""
+    return str(schema.get(CLASS_KEYWORD, "")).partition("[")[0]
 
 
 def _numbers(members: list[str] | dict[str, int]) -> dict[str, int]:

@@ -1,81 +1,134 @@
-"""Jobs store contracts, so unchanged classes keep those that release 0.7.0 has computed."""
+"""Jobs and manifests store contracts, so unchanged code must fit those of earlier releases.
 
-from dataclasses import InitVar, dataclass, field
-from typing import Any, Generic, TypeVar
-from uuid import UUID, uuid4
+released_contracts.jsonl has what those releases have computed for released_annotations.py. It lists
+an earlier release or Python only where that differs from the later one.
+"""
 
-import attrs
+import asyncio
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
 import msgspec
-import pydantic
 import pytest
-from pydantic import AliasChoices, AliasPath, BaseModel, Field
+import released_annotations as released
 
+from cluster.actors.applications.call_comparison import call_problem, may_misread_result
 from quorate import Scheduler
-from quorate.application.arguments.contracts import short_digest
+from quorate.deploys.deploying import deploy
+from quorate.deploys.plan import plan_deploy
+from quorate.wire.applications import DeclaredTaskRequest
+from quorate.wire.contracts import Contract, assigned_text
+from tests.quorate.application.application_site import Site, site
 
-T = TypeVar("T")
+__all__ = ["site"]  # a fixture
 
-
-@dataclass
-class Plain:
-    number: int
-    note: str | None = None
-    tags: list[str] = field(default_factory=list)
-    token: UUID = field(default_factory=uuid4)
-    size: int = Field(default=3, gt=0)
-    parts: list[int] = Field(default_factory=list)  # noqa: RUF009
-
-
-@attrs.define
-class Attrs:
-    number: int
-    note: str = "none"
-    tags: list[str] = attrs.Factory(list)
-    _hidden: int = 1
-    late: int = attrs.field(default=2, init=False)
+LATEST = "0.8.0 on Python 3.15"
+LINES = Path(__file__).with_name("released_contracts.jsonl").read_text().splitlines()
+RECORDED = {(each["annotation"], each["release"]): each for each in map(json.loads, LINES)}
+# 0.8.0 has not seen the classes behind these type variables and this recursive alias.
+WITH_MORE_SHAPES = ("UserOk", "UserOk | Err", "Many[User]", "pydantic.JsonValue")
 
 
-class Struct(msgspec.Struct, rename="camel"):
-    order_number: int
-    all_tags: list[str] = []
-    note: str | msgspec.UnsetType = msgspec.UNSET
-    token: UUID = msgspec.field(default_factory=uuid4)
+def task_of(declaration: dict[str, Any]) -> DeclaredTaskRequest:
+    return msgspec.json.decode(msgspec.json.encode(declaration["task"]), type=DeclaredTaskRequest)
 
 
-class Model(BaseModel):
-    number: int = Field(gt=0, alias="Number")
-    tags: list[str] = Field(default_factory=list, serialization_alias="Tags")
-    plain: Plain | None = Field(None, validation_alias=AliasChoices("a", AliasPath("b", 0)))
+@pytest.mark.matrix(3)
+@pytest.mark.parametrize("annotation", released.annotations())
+def test_an_annotation_keeps_its_digests(annotation: str) -> None:
+    ours = released.declaration_of(annotation)
+    theirs = RECORDED[annotation, LATEST]
+    assert Contract.parse(ours["job"]).agrees_with(Contract.parse(theirs["job"]))
+    for part in ("parameters", "result"):
+        assert ours["task"][part] == theirs["task"][part]
+    if annotation not in WITH_MORE_SHAPES:
+        assert (ours["job"], ours["task"]) == (theirs["job"], theirs["task"])
 
 
-class ByAlias(Model, serialize_by_alias=True):
-    pass
-
-
-@pydantic.dataclasses.dataclass
-class Validated(Generic[T]):
-    item: T = Field(alias="Item")
-    size: int = Field(default=3)
-    seed: InitVar[int] = 0
-
-
-def digest_of(kind: Any) -> str:
-    def take(value: kind) -> None: ...
-
-    contract = Scheduler(name="shop").task()(take)._contract.text
-    return short_digest(contract.encode())
+@pytest.mark.parametrize("key", [key for key in RECORDED if key[1] != LATEST], ids=", ".join)
+def test_unchanged_code_fits_what_other_libraries_have_declared(key: tuple[str, str]) -> None:
+    new = task_of(released.declaration_of(key[0]))
+    old = task_of(RECORDED[key])
+    assert not call_problem(new, old)
+    assert not may_misread_result(new, old)
 
 
 @pytest.mark.parametrize(
-    ("kind", "digest"),
+    ("old", "new"),
     [
-        (Plain, "a1c6d8081b30"),
-        (Attrs, "232ababbdcfa"),
-        (Struct, "3464da8a9485"),
-        (Model, "af36a8e98ec7"),
-        (ByAlias, "e4c21e160b86"),
-        (Validated[Plain], "18f7fbd3e7ec"),
+        ("dict[Currency, int]", "dict[Choices, int]"),
+        ("dict[str, int]", "dict[Short, int]"),
+        ("str", "Choices"),
+        ("Ok[Optional[User]] | Err", "Ok[User] | Err"),
+        ("Ok[User] | Err", "UserOk | Err"),
     ],
 )
-def test_a_class_keeps_its_digests(kind: Any, digest: str) -> None:
-    assert digest_of(kind) == digest
+def test_a_real_change_is_still_found(old: str, new: str) -> None:
+    before = task_of(RECORDED[old, LATEST])
+    after = task_of(released.declaration_of(new))
+    assert call_problem(after, before)
+
+
+def use_recorded_contract(app: Scheduler, recorded: dict[str, Any]) -> None:
+    """Makes the task `echo` declare and send what the earlier release did."""
+    task = app.tasks["echo"]
+    declared = task_of(recorded)
+    job = Contract.parse(recorded["job"])
+    vars(task)["_contract"] = SimpleNamespace(
+        annotations=task._contract.annotations,
+        parameters=[(each.name, bytes(each.schema), each.optional) for each in declared.parameters],
+        result=bytes(declared.result),
+        exact=declared.exact,
+        basic=Contract.parse(declared.contract),
+        declared=job._replace(defaults=()),
+        text=job.text,
+        assigned=assigned_text([declared.contract]),
+    )
+
+
+@pytest.mark.matrix(2)
+@pytest.mark.parametrize("releases", [("v1", "v2"), (None, None)])
+@pytest.mark.parametrize(
+    ("annotation", "release", "value"),
+    [
+        ("dict[Currency, int]", "0.7.0 on Python 3.11", {released.Currency.EUR: 1}),
+        ("Choices", "0.7.0 on Python 3.11", released.Choices.SENT),
+        ("Ok[Optional[User]] | Err", "0.8.0 on Python 3.11", released.Ok(released.User("Ann"))),
+    ],
+)
+async def test_unchanged_code_deploys_and_keeps_its_work(
+    site: Site, annotation: str, release: str, value: Any, releases: tuple[Any, Any]
+) -> None:
+    def application() -> tuple[Scheduler, Any, Any]:
+        app = site.app()
+        kind = eval(annotation, vars(released))
+
+        @app.task("echo", cache="1d")
+        async def echo(value: kind) -> kind:
+            return value
+
+        flow = app.workflow("later")
+        flow.add(echo)
+        return app, echo, flow
+
+    old, old_echo, old_flow = application()
+    use_recorded_contract(old, RECORDED[annotation, release])
+    await deploy(old, site.client, release=releases[0])
+    worker = await site.start(old, release=releases[0])
+    cached = await old_echo.submit(value)
+    assert await cached.result(10) == value
+    await site.stop(worker)
+    job = await old_echo.submit(value, cache=False, delay="1h")
+    run = await old_flow.submit(value)
+
+    new, new_echo, _ = application()
+    plan = await plan_deploy(new, site.client, release=releases[1])
+    assert (plan.findings, plan.strict_findings) == ([], [])
+    await deploy(new, site.client, release=releases[1])
+    await site.start(new, release=releases[1])
+    assert (await new_echo.submit(value)).id == cached.id
+    await asyncio.sleep(3_600)
+    assert await job.result(10) == value
+    assert (await run.wait(10)).status == "completed"
