@@ -6,11 +6,12 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from quorate import Context, JobFailed, NonRetryable, QuorateError, Scheduler
+from quorate import Batch, Context, JobFailed, NonRetryable, QuorateError, Scheduler
 from quorate.testing import eager
 
 ARGUMENT_ROUTES = ["argument", "named", "many"]
 ROUTES = [*ARGUMENT_ROUTES, "result", "step"]
+ALL_ROUTES = [*ROUTES, "call", "workflow", "batch"]
 
 
 def exact(value: Any) -> Any:
@@ -21,6 +22,8 @@ def exact(value: Any) -> Any:
         return type(value), exact(msgspec.structs.asdict(value))
     if hasattr(value, "__dataclass_fields__"):
         return type(value), exact(vars(value))
+    if isinstance(value, frozendict):
+        return frozendict, exact(dict(value))
     if isinstance(value, dict):
         return {exact(key): exact(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
@@ -55,7 +58,23 @@ def send(route: str, kind: Any, value: Any) -> Any:
     async def durable(ctx: Context) -> None:
         arrived.append(await ctx.run("make", make.function))
 
+    @app.task()
+    async def caller(ctx: Context) -> None:
+        await ctx.call("one", one, await ctx.call("make", make))
+
+    if route == "batch":
+
+        @app.task(batch=Batch(size=10))
+        async def rows(items: list[kind]) -> list[kind]:
+            return items
+
+    flow = app.workflow("flow")
+    if route == "workflow":
+        flow.add(one, after=flow.add(make))
+
     with eager(app):
+        if route == "batch":
+            return rows.submit_sync(value).result()
         if route == "result":
             return make.submit_sync().result()
         routes: dict[str, Any] = {
@@ -63,6 +82,8 @@ def send(route: str, kind: Any, value: Any) -> Any:
             "named": lambda: two.submit_sync(1, item=value),
             "many": lambda: one.submit_many_sync([value])[0],
             "step": durable.submit_sync,
+            "call": caller.submit_sync,
+            "workflow": flow.submit_sync,
         }
         routes[route]().result()
     return arrived[0]

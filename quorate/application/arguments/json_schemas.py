@@ -63,7 +63,8 @@ class SchemaWriter:
             if has_pydantic_model(kind) or has_pydantic_rules(kind) or needs_pydantic(kind):
                 return self._pydantic_schema(kind)
         with suppress(Exception):
-            return msgspec.json.schema(kind, schema_hook=self._custom_schema)
+            if not types.msgspec_gap(kind):
+                return msgspec.json.schema(kind, schema_hook=self._custom_schema)
         return self._from_parts(kind, (*enclosing, kind))
 
     def pydantic_generator(self) -> Any:
@@ -101,7 +102,9 @@ class SchemaWriter:
         if types.is_record(kind) or types.is_typed_dict(kind):
             fields = types.fields_of(kind).values()
             properties = {field.key: self.generate(field.kind, enclosing) for field in fields}
-            record = {"type": "object", "title": name_of(kind), "properties": properties}
+            record: Schema = {"type": "object", "title": name_of(kind), "properties": properties}
+            if (extra := types.extra_items(kind)) is not None:
+                record["additionalProperties"] = self.generate(extra, enclosing)
             return record | self.record_keywords(kind)
         parts = [self.generate(part, enclosing) for part in types.parts_of(kind)]
         if not parts:

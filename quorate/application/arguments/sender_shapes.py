@@ -167,6 +167,8 @@ def _kept_fields(kind: Any) -> dict[str, Any]:
     config = getattr(origin, "model_config", getattr(origin, "__pydantic_config__", None))
     if isinstance(config, dict) and config.get("extra") == "allow":
         parts[ANY_KEY] = Any
+    elif (extra := types.extra_items(kind)) is not None:
+        parts[ANY_KEY] = extra
     return parts
 
 

@@ -111,7 +111,7 @@ def _is_dropped(fields: dict[Any, Any], key: Any, kind: Any, received: Any) -> b
     if str(key).startswith("$"):  # a marker, or a reference that is replaced later
         return False
     if types.is_typed_dict(kind):
-        return key not in types.fields_of(kind)
+        return key not in types.fields_of(kind) and types.extra_items(kind) is None
     if not is_pydantic_model(kind):
         return bool(types.is_record(kind))
     if kind.model_config.get("extra") == "ignore" or key in types.computed_keys(kind).values():

@@ -143,6 +143,11 @@ def with_default_arguments(kind: Any) -> Any:
     return kind if arguments == _arguments(kind) else _origin(kind)[arguments]
 
 
+def has_variadic_variable(kind: Any) -> bool:
+    """Returns whether the annotation is a class or alias with a TypeVarTuple."""
+    return any(isinstance(each, TypeVarTuple) for each in _variables(kind))
+
+
 def substituted(kind: Any, bindings: Bindings, *, in_models: bool = False) -> Any:
     """Replaces type variables. With `in_models`, that includes those of pydantic's `Page[T]`."""
     if not bindings:
@@ -170,6 +175,8 @@ def _unknown(variable: Any) -> tuple[Any, ...]:
 
 def _variables(kind: Any) -> tuple[Any, ...]:
     origin = _origin(kind)
+    if not (isinstance(origin, type) or is_alias(kind)):  # Metadata may have any attribute.
+        return ()
     variables = origin.__type_params__ if is_alias(kind) else getattr(origin, "__parameters__", ())
     return variables if isinstance(variables, tuple) else ()  # `Union` has a descriptor.
 
@@ -205,11 +212,16 @@ def _with_arguments(kind: Any, replacements: Iterable[Any]) -> Any:
     return next(iter(rebuilt)) if kind.__unpacked__ else rebuilt
 
 
+def with_spliced_items(kind: Any) -> Any:
+    """Returns the annotation itself, unless it is a tuple that unpacks another one."""
+    return _with_arguments(kind, _arguments(kind))
+
+
 def _spliced(items: tuple[Any, ...]) -> tuple[Any, ...]:
     """Turns the items of `tuple[int, *tuple[str, bool]]` into those of `tuple[int, str, bool]`."""
     spliced: list[Any] = []
     for item in items:
         unpacked = getattr(item, "__typing_unpacked_tuple_args__", None)
-        is_possible = unpacked is not None and (... not in unpacked or len(items) == 1)
-        spliced += unpacked if unpacked is not None and is_possible else [item]
+        is_kept = unpacked is None or (... in unpacked and len(items) > 1)
+        spliced += [item] if is_kept else _spliced(tuple(unpacked or ()))
     return tuple(spliced)

@@ -6,16 +6,18 @@ This is the one module that reads how those libraries describe their fields: see
 import dataclasses
 import inspect
 import typing
+from annotationlib import Format, get_annotations
 from collections import abc
 from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
-from types import NoneType, UnionType
+from types import NoneType, UnionType, get_original_bases
 from typing import Any
 
 import msgspec
 
 from ..custom_codecs import cached, is_pydantic_field, is_pydantic_model
+from . import type_hints
 from .type_hints import signature_of
 
 # Maps the annotations of JSON arrays to the class that the receiver gets.
@@ -25,7 +27,7 @@ ARRAYS: dict[Any, type] = {
     tuple: tuple,
     frozenset: frozenset,
 }
-MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
+MAPPINGS = (dict, frozendict, abc.Mapping, abc.MutableMapping)
 EMPTY_FACTORIES = (list, dict, set, frozenset, tuple)
 NO_DEFAULT: Any = dataclasses.MISSING
 
@@ -105,13 +107,16 @@ def members_of(kind: Any) -> tuple[Any, ...]:
         return (Any if kind is object else kind,)
     origin = typing.get_origin(kind)
     if origin in (typing.Union, UnionType):
-        return tuple(each for part in typing.get_args(kind) for each in members_of(part))
+        parts = type_hints.without_sentinels(kind)
+        return tuple(each for part in parts for each in members_of(part))
     if origin in (typing.Annotated, typing.Final):
         return members_of(typing.get_args(kind)[0])
     if isinstance(kind, typing.NewType):
         return members_of(kind.__supertype__)
-    if type(kind).__name__ == "TypeAliasType":
-        return members_of(kind.__value__)
+    if type_hints.is_alias(kind):
+        return members_of(*alias_targets(kind))
+    if origin is tuple:
+        return (type_hints.with_spliced_items(kind),)
     return (Any if kind is None or isinstance(kind, typing.TypeVar) else kind,)
 
 
@@ -131,8 +136,50 @@ def is_typed_dict(kind: Any) -> bool:
     return hasattr(origin_of(kind), "__required_keys__")
 
 
+@cached
+def extra_items(kind: Any) -> Any:
+    """Returns the annotation of the keys that a TypedDict has besides its fields, or None."""
+    if not is_typed_dict(kind):
+        return None
+    for cls, bindings in _with_bases(kind):
+        extra = getattr(cls, "__extra_items__", typing.NoExtraItems)
+        if extra is typing.Never or getattr(cls, "__closed__", None):
+            break
+        if extra is not typing.NoExtraItems:
+            extra = _without_qualifier(type_hints.evaluated(extra, cls))
+            return type_hints.substituted(extra, bindings)
+    return None
+
+
+def _with_bases(kind: Any) -> abc.Iterator[tuple[Any, type_hints.Bindings]]:
+    """Yields a class and then its bases, each with the types for which its variables stand."""
+    cls = origin_of(kind)
+    bindings = type_hints.bindings_of(kind)
+    yield cls, bindings
+    for base in get_original_bases(cls):
+        if isinstance(origin_of(base), type) and origin_of(base) not in (object, typing.Generic):
+            yield from _with_bases(type_hints.substituted(base, bindings))
+
+
+def _bindings_by_field(kind: Any) -> dict[str, type_hints.Bindings]:
+    """Returns the type arguments of the class that declares each field."""
+    found: dict[str, type_hints.Bindings] = {}
+    for cls, bindings in _with_bases(kind):
+        for name in get_annotations(cls, format=Format.FORWARDREF):
+            if name not in found:
+                found[name] = bindings
+            elif is_typed_dict(cls):  # It repeats the annotations of its bases.
+                found[name] = {**bindings, **found[name]}
+    return found
+
+
 def is_mapping(kind: Any) -> bool:
     return origin_of(kind) in MAPPINGS or is_typed_dict(kind)
+
+
+def mapping_class(kind: Any) -> type:
+    """Returns the class that the receiver of a mapping gets."""
+    return frozendict if origin_of(kind) is frozendict else dict
 
 
 def is_enum_literal(kind: Any) -> bool:
@@ -174,7 +221,11 @@ def fields_of(kind: Any) -> dict[str, Field]:
         names = [field.name for field in cls.__attrs_attrs__]
     else:
         names = list(getattr(cls, "__struct_fields__", getattr(cls, "_fields", hints)))
-    bound = dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(kind), strict=False))
+    bindings = _bindings_by_field(kind)
+    hints = {
+        name: type_hints.substituted(_without_qualifier(hint), bindings.get(name, {}))
+        for name, hint in hints.items()
+    }
     keys = getattr(cls, "__struct_encode_fields__", names)
     defaults = _defaults_of(cls)
     aliases = {name: field.aliases for name, field in pydantic_fields_of(cls).items()}
@@ -183,7 +234,7 @@ def fields_of(kind: Any) -> dict[str, Field]:
             name=name,
             key=key,
             saved_key=key,
-            kind=_substitute(_without_qualifier(hints.get(name, Any)), bound),
+            kind=hints.get(name, Any),
             default=defaults.get(name, Default()),
             aliases=aliases.get(name, ()),
         )
@@ -269,9 +320,14 @@ def required_keys(typed_dict: Any) -> set[str]:
     hints = {}
     with suppress(NameError, TypeError):
         hints = typing.get_type_hints(cls, include_extras=True)
-    return {
-        key for key in cls.__required_keys__ if origin_of(hints.get(key)) is not typing.NotRequired
-    }
+    return {key for key in cls.__required_keys__ if not _is_not_required(hints.get(key))}
+
+
+def _is_not_required(kind: Any) -> bool:
+    origin = typing.get_origin(kind)
+    if origin in (typing.Annotated, typing.ReadOnly):
+        return _is_not_required(typing.get_args(kind)[0])
+    return origin is typing.NotRequired
 
 
 def _without_qualifier(kind: Any) -> Any:
@@ -297,19 +353,11 @@ def with_constraints_of(default: Any, kind: Any) -> Any:
     return annotated(inner, [*default.metadata, *metadata])
 
 
-def _substitute(kind: Any, bound: dict[Any, Any]) -> Any:
-    if isinstance(kind, typing.TypeVar):
-        return bound.get(kind, kind)
-    if bound and typing.get_origin(kind) and (variables := getattr(kind, "__parameters__", ())):
-        return kind[tuple(bound.get(each, Any) for each in variables)]
-    return kind
-
-
 def item_type(container: Any, key: Any) -> Any:
     """Returns the annotation of the item with this key or index."""
     if is_typed_dict(container) or is_record(container):
         field = fields_of(container).get(key)
-        return Any if field is None else field.kind
+        return (extra_items(container) or Any) if field is None else field.kind
     origin, arguments = origin_of(container), typing.get_args(container)
     if hasattr(origin, "_fields"):
         origin, arguments = tuple, tuple(field.kind for field in fields_of(container).values())
@@ -340,7 +388,8 @@ def member_for(kind: Any, value: Any) -> Any:
         return members[0]
     for member in members:
         origin = origin_of(member)
-        if type(value) is (dict if is_mapping(member) else ARRAYS.get(origin, origin)):
+        decoded = mapping_class(member) if is_mapping(member) else ARRAYS.get(origin, origin)
+        if type(value) is decoded:
             return member
     return Any
 
@@ -377,7 +426,7 @@ def excluded_fields(cls: Any) -> tuple[str, ...]:
 def parts_of(kind: Any) -> list[Any]:
     """Returns the annotations of the fields, keys and items of a type that is not a union."""
     if is_record(kind) or is_typed_dict(kind):
-        return [field.kind for field in fields_of(kind).values()]
+        return _field_types(kind)
     if origin_of(kind) in (*ARRAYS, *MAPPINGS):
         return [part for part in typing.get_args(kind) if part is not ...]
     return []
@@ -432,14 +481,38 @@ def contents_of(kind: Any) -> tuple[Any, ...]:
     return tuple(found)
 
 
+@cached
 def alias_targets(kind: Any) -> list[Any]:
     """Returns the type for which a `NewType` or a type alias stands. Other types have none."""
     if isinstance(kind, typing.NewType):
         return [kind.__supertype__]
-    origin = origin_of(kind)
-    return [origin.__value__] if type(origin).__name__ == "TypeAliasType" else []
+    return [type_hints.alias_target(kind)] if type_hints.is_alias(kind) else []
 
 
 def _field_types(cls: Any) -> list[Any]:
     has_fields = is_record(cls) or is_typed_dict(cls) or hasattr(cls, "_fields")
-    return [field.kind for field in fields_of(cls).values()] if has_fields else []
+    kinds = [field.kind for field in fields_of(cls).values()] if has_fields else []
+    return kinds if extra_items(cls) is None else [*kinds, extra_items(cls)]
+
+
+@cached
+def msgspec_gap(kind: Any) -> str:
+    """Returns which part of the annotation msgspec would misread or crash on, or ""."""
+    contents = contents_of(kind)
+    if any(map(type_hints.is_recursive_alias, contents)):
+        return "a recursive alias"
+    if any(map(type_hints.is_sentinel, contents)):
+        return "a sentinel"
+    if any(map(type_hints.has_variadic_variable, contents)):
+        return "a TypeVarTuple"
+    if any(type_hints.with_spliced_items(each) is not each for each in contents):
+        return "an unpacked tuple"
+    if any(extra_items(each) is not None for each in filter(is_typed_dict, contents)):
+        return "the extra items of a TypedDict"
+    return ""
+
+
+@cached
+def omits_type_arguments(kind: Any) -> bool:
+    """Returns whether a part relies on the default of a type variable, which msgspec ignores."""
+    return any(type_hints.with_default_arguments(each) is not each for each in contents_of(kind))

@@ -104,7 +104,7 @@ def test_an_import_for_type_checkers_is_named(shop: Scheduler) -> None:
     @shop.task()
     def archive(ids: Sequence[int]) -> None: ...
 
-    with pytest.raises(TaskDefinitionError, match=r"`Sequence` .* outside `if TYPE_CHECKING:`"):
+    with pytest.raises(TaskDefinitionError, match=r"`Sequence` .* `lazy from ... import Sequence`"):
         archive.signature()
 
 

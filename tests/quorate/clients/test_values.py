@@ -27,6 +27,7 @@ from quorate.errors import MessageRejected, NonRetryable, PayloadInvalid
 from quorate.testing import ContextStub, local_node, run_task
 
 pytest.importorskip("pydantic")
+from annotation_forms import ALIASES, GENERICS
 from pydantic import (
     BaseModel,
     Field,
@@ -438,8 +439,9 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
     if depth == 0:
         leaf: tuple[Any, Any] = draw(st.sampled_from(LEAVES))
         return leaf
-    shapes = ["model", "dataclass", "list", "dict", "tuple", "optional"]
-    shape = draw(st.sampled_from(shapes + ["struct"] * (not in_model) + ["any"] * 2 * erases))
+    shapes = ["model", "dataclass", "list", "dict", "tuple", "optional", *ALIASES]
+    shapes += [] if in_model else ["struct", *GENERICS]  # pydantic reads the fields of a model.
+    shape = draw(st.sampled_from(shapes + ["any"] * 4 * erases))
     kind, values = draw_type(draw, depth - 1, erases, in_model or shape == "model")
     keys = st.sampled_from(["a", "$quorate_type", "$quorate_unset"])
     containers = {
@@ -449,6 +451,8 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
         "optional": (kind if kind is Any else kind | None, values | st.none()),
         "any": (Any, values),
     }
+    if shape in ALIASES | GENERICS:
+        return (ALIASES | GENERICS)[shape](kind, values)
     if shape in containers:
         return containers[shape]
     makers: dict[str, Any] = {
@@ -465,7 +469,7 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
 @pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
-@settings(max_examples=150, derandomize=True, deadline=None)
+@settings(max_examples=400, derandomize=True, deadline=None)
 @given(data=st.data())
 def test_a_loss_is_reported_exactly_if_the_value_changes(erases: bool, data: st.DataObject) -> None:
     kind, values = draw_type(data.draw, data.draw(st.integers(1, 4)), erases)
