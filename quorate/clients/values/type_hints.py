@@ -170,7 +170,7 @@ def _substituted_all(
 
 
 def _unknown(variable: Any) -> tuple[Any, ...]:
-    return (*tuple[Any, ...],) if isinstance(variable, TypeVarTuple) else (Any,)
+    return (*GenericAlias(tuple, (Any, ...)),) if isinstance(variable, TypeVarTuple) else (Any,)
 
 
 def _variables(kind: Any) -> tuple[Any, ...]:

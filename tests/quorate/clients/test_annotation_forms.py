@@ -23,11 +23,11 @@ import pytest
 from pydantic import BaseModel, Field
 from value_routes import ALL_ROUTES, exact, send
 
-from quorate import Batch, Context, Scheduler
+from quorate import Batch, Context, EndedJob, Scheduler
 from quorate.application.manifest import manifest_of
 from quorate.clients import one_time_warnings
-from quorate.errors import PayloadInvalid, TaskDefinitionError
-from quorate.testing import eager
+from quorate.errors import NonRetryable, PayloadInvalid, TaskDefinitionError
+from quorate.testing import eager, run_task
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -120,6 +120,7 @@ type Odd = dict[str, Even] | Decimal
 type Cents = Annotated[int, Field(gt=0)]
 type Rows = list[Paid]
 type Ctx = Context
+type Ended = EndedJob
 Quoted = TypeAliasType("Quoted", "list[Paid | Refunded]")
 
 
@@ -243,6 +244,31 @@ def test_keywords_may_be_extra_items() -> None:
 
     with eager(app):
         assert tag.submit_sync(id=1, note="x").result() == {"attempt": 1, "id": 1, "note": "x"}
+
+
+def test_a_step_may_get_the_ended_job_through_an_alias() -> None:
+    app = Scheduler(name="shop")
+    flow = app.workflow("alarm")
+
+    @flow.task(max_retries=0)
+    async def sms() -> None:
+        raise ConnectionError
+
+    @flow.task(handles_failure=True)
+    async def mail(sms: Ended) -> str | None:
+        return sms.error_type
+
+    with eager(app):
+        assert flow.submit_sync().result() == "ConnectionError"
+
+
+async def test_a_question_refuses_a_recursive_alias() -> None:
+    @Scheduler(name="shop").task()
+    async def approve(ctx: Context) -> None:
+        await ctx.ask("Which?", Json, timeout=1)
+
+    with pytest.raises(NonRetryable, match="must not have a recursive alias"):
+        await run_task(approve)
 
 
 def test_the_contract_has_the_extra_items() -> None:
