@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -319,3 +320,16 @@ async def test_an_erasure_removes_the_senders_job(tenants: Tenants) -> None:
     erased = await tenants("red", "POST", "/v1/jobs/erase", {"ids": [job_id]})
     assert erased.status < 300, erased
     assert b"the sender's arguments" not in b"".join(dump(state))
+
+
+async def test_a_date_stays_and_the_queue_timeout_starts_anew(tenants: Tenants) -> None:
+    job_id, _ = await running(tenants)
+    node = tenants.api.node
+    run_at_ms = (node.wall.now_ms() // 1_000 + 5) * 1_000
+    run_at = datetime.fromtimestamp(run_at_ms / 1_000, UTC).isoformat()
+    sent = await send_late(tenants, run_at=run_at, queue_timeout_seconds=3)
+    node.wall.advance(10_000)
+    await complete(tenants, job_id)
+    row = node.raft.state.tables.jobs[int((await current(tenants, sent))["job_id"])]
+    assert row.run_at_ms == row.created_ms > run_at_ms
+    assert row.extra is not None and row.extra.expires_at_ms - row.created_ms == 3_000
