@@ -9,11 +9,20 @@ import sys
 import typing
 from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from types import GenericAlias, NoneType, SimpleNamespace
 from typing import Any, TypeVar, TypeVarTuple
 
 # The types for which type variables stand. Only a TypeVarTuple may have more or fewer than one.
 Bindings = Mapping[Any, tuple[Any, ...]]
+# A class with one of these has fields that msgspec decodes. pydantic applies defaults itself.
+_FIELD_LISTS = (
+    "__dataclass_fields__",
+    "__attrs_attrs__",
+    "__struct_fields__",
+    "__required_keys__",
+    "_fields",
+)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -122,10 +131,10 @@ def bindings_of(kind: Any) -> Bindings:
         count = len(arguments) - len(variables[position + 1 :]) if is_variadic else 1
         given = tuple(arguments[: max(count, 0)])
         del arguments[: len(given)]
-        default = getattr(variable, "__default__", typing.NoDefault)
+        default = _default_of(variable)
         # A class fills in its defaults itself, but leaves the variables in them.
         if default is not typing.NoDefault and given in ((), (default,)):
-            bindings[variable] = (*_substituted_all([evaluated(default, variable)], bindings),)
+            bindings[variable] = (*_substituted_all([default], bindings),)
         elif given or (is_variadic and not is_bare):
             bindings[variable] = given
     return bindings
@@ -135,8 +144,9 @@ def with_default_arguments(kind: Any) -> Any:
     """Returns `Box[Decimal]` for a bare `class Box[T = Decimal]`. Returns the annotation itself if
     no default says more than it does."""
     variables = _variables(kind)
-    defaults = (getattr(each, "__default__", typing.NoDefault) for each in variables)
-    if all(each in (Any, typing.NoDefault) for each in defaults) or _model_variables(kind):
+    if all(_default_of(each) in (Any, typing.NoDefault) for each in variables):
+        return kind
+    if not (is_alias(kind) or any(hasattr(_origin(kind), each) for each in _FIELD_LISTS)):
         return kind
     bindings = bindings_of(kind)
     arguments = tuple(each for name in variables for each in bindings.get(name, _unknown(name)))
@@ -167,6 +177,14 @@ def _substituted_all(
             yield from bindings[_arguments(kind)[0]]
         else:
             yield substituted(kind, bindings, in_models=in_models)
+
+
+def _default_of(variable: Any) -> Any:
+    """Only type checkers may know a default, because Python evaluates it on first use."""
+    with suppress(NameError):
+        if (default := getattr(variable, "__default__", typing.NoDefault)) is not typing.NoDefault:
+            return evaluated(default, variable)
+    return typing.NoDefault
 
 
 def _unknown(variable: Any) -> tuple[Any, ...]:

@@ -67,6 +67,11 @@ class Box[T = Decimal]:
 
 
 @dataclass
+class Hidden[T = Fraction]:
+    item: T
+
+
+@dataclass
 class Pair[A, B = A]:
     first: A
     second: B
@@ -170,6 +175,8 @@ FORMS: list[tuple[Any, Any]] = [
     (frozendict[str, Patch] | None, frozendict(a=Patch(name="Ann"))),
     (Box, Box(ONE)),
     (Box | Err, Box(ONE)),
+    (Hidden[Decimal] | Err, Hidden(ONE)),
+    (Hidden, Hidden(1)),
     (Pair[Decimal], Pair(ONE, ONE)),
     (Ok[Counted], Ok(Counted(1))),
     (Settled, Settled(Refunded(ONE))),
