@@ -33,6 +33,7 @@ from .running_attempt import (
     JobDefinition,
     RunningAttempt,
 )
+from .step_store import WorkerStepStore
 
 logger = logging.getLogger("quorate.worker")
 
@@ -433,6 +434,21 @@ class Runner(AttemptTasks):
         for task in tasks:
             task.cancel()
         return tasks
+
+    def unanswered_moves(self) -> dict[AttemptKey, int] | None:
+        """Returns the number of each attempt's last move, if every attempt is a durable function
+        that runs no step and waits for an answer of the cluster. Otherwise returns None."""
+        numbers = {}
+        for key, run in self.running.items():
+            context = run.created_context
+            store = None if context is None else context._store
+            if context is None or not isinstance(store, WorkerStepStore):
+                return None
+            calls = () if context._function is None else context._function.open
+            if any(call.is_executing for call in calls) or not store.awaits_answer:
+                return None
+            numbers[key] = store.number
+        return numbers
 
     async def wait_idle(self) -> None:
         """Returns once no job runs, apart from hung ones."""

@@ -42,6 +42,7 @@ REGISTER_SECONDS = 5.0
 BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 2.0
 STOPPING_BACKOFF_MAX_SECONDS = 0.25  # A stopping worker has only seconds to find the leader.
+STABLE_SECONDS = 5.0  # Only a connection that has lasted so long ends the backoff.
 DOUBT_SECONDS = 0.5
 # Asks a node to pass the stream on to the leader. The response has it if the node does so.
 RELAY = "X-Quorate-Relay"
@@ -103,6 +104,7 @@ class WebSocketLink:
             self._finder.session = self._session
             while True:
                 self._registered = self._bye_sent = False
+                began_at = time.monotonic()
                 try:
                     await self._serve(await self._finder.leader())
                 except KeyRefused as error:
@@ -118,7 +120,8 @@ class WebSocketLink:
                     if self._leaving and not self._must_deregister(error):
                         break
                     self._outage_log.record_failure(str(error) or type(error).__name__)
-                tries = 0 if self._registered else tries + 1
+                is_stable = self._registered and time.monotonic() - began_at >= STABLE_SECONDS
+                tries = 0 if is_stable else tries + 1
                 pause_max = STOPPING_BACKOFF_MAX_SECONDS if self._draining else BACKOFF_MAX_SECONDS
                 pause = min(pause_max, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
                 await asyncio.sleep(random.uniform(pause / 4, pause))

@@ -25,6 +25,7 @@ class OpenCall(Struct, eq=False):
     handled: BaseException | None  # The exception in whose handler the call was made.
     thread: ThreadWait | None = None  # The thread that waits for it.
     state: Literal["held", "running", "waiting", "ready"] = "held"
+    is_executing: bool = False  # The step's own code runs. Saving its outcome does not count.
     is_brief: bool = True  # It ends soon by itself, unlike a long sleep or a wait for an event.
     is_shielded: bool = False  # See `Context.uninterrupted`.
     is_hurried: bool = False  # It times out at once, because a cancellation waits behind it.

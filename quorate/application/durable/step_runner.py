@@ -77,6 +77,7 @@ class StepRunner:
             if step.has_undo:
                 self._postpone_deadline(key)
             token = STEP.set(threads)
+            step.is_executing = True
             try:
                 try:
                     try:
@@ -91,6 +92,7 @@ class StepRunner:
                         raise
                     finally:
                         STEP.reset(token)
+                        step.is_executing = False
                     if threads.is_saved_for_undo:  # The function must not get the result.
                         deferred = deferred or asyncio.CancelledError()
                 except CheckpointRefused as error:

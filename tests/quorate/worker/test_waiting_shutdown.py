@@ -10,12 +10,16 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from observed_nodes import ObservedCluster, ObservedNode, StartProcess, ended, simulation
 
 from quorate import Client, Context, Handle, SyncContext, ThreadStopped
 from quorate.testing import local_node
+from quorate.worker import ResultsUndelivered
+from quorate.worker.link_interface import LinkLost
+from quorate.worker.websocket_link import WebSocketLink
 
 MAILS = [*range(40)]
 KINDS = ("", "process_")
@@ -421,6 +425,42 @@ async def test_the_worker_waits_for_a_cluster_that_is_down_to_take_its_result(
     cluster.restart(0)
     await worker.task
     assert ((await job.wait()).status, sent) == ("completed", [0])
+
+
+@pytest.mark.parametrize("activity", ["sleep", "step", "long step"])
+@simulation()
+async def test_a_function_that_cannot_reach_the_cluster_keeps_its_worker_for_a_minute(
+    cluster: ObservedCluster, activity: str
+) -> None:
+    sent: list[int] = []
+    step_seconds = {"sleep": 0, "step": 3, "long step": 90}[activity]
+
+    @cluster.app.task()
+    async def reminder(ctx: Context) -> None:
+        await ctx.run("send", send, sent, 0, step_seconds)
+        await ctx.sleep("rest", "1h")
+
+    worker = await cluster.start_worker(grace=None)
+    await reminder.submit()
+    await cluster.until(lambda: sent)
+    await asyncio.sleep(1)
+    cluster.kill(0)
+    worker.stop()
+    await asyncio.sleep(step_seconds + 45)
+    assert not worker.task.done()
+    with pytest.raises(ResultsUndelivered):
+        await asyncio.wait_for(worker.task, 15)
+
+
+@simulation()
+async def test_a_worker_backs_off_from_a_node_that_closes_each_connection(
+    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "quorate.worker")
+    with patch.object(WebSocketLink, "_exchange_frames", side_effect=LinkLost("disk full")):
+        await cluster.start_worker()
+        await asyncio.sleep(20)
+    assert 5 < caplog.text.count("is connected") < 30
 
 
 APP = """
