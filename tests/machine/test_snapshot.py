@@ -123,7 +123,7 @@ def busy() -> bytes:
     function_id = max(state.tables.functions.by_job)
     streamed = StreamedCall(function_id + 1, b'"answer"', "", (1, 0), 0)
     state.tables[StreamedCalls].put(StreamingCaller(function_id, "default", (streamed,)))
-    state.tables.loose_ends.put(LooseEnd(function_id, UNCOVERED, 1, "default", "a", 1, 10**13, 1))
+    state.tables.loose_ends.put(LooseEnd(function_id, UNCOVERED, 1, "default", "a", 1, 10**13))
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
     state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))

@@ -21,19 +21,19 @@ if TYPE_CHECKING:
 TIMER_PREFIX = "o:"
 CHECK_MS_MIN = 1_000
 CHECK_MS_MAX = 60_000
-UNCOVERED_KEPT_MS = 7 * 86_400_000
+UNCOVERED_KEPT_MS = 86_400_000
 UNCOVERED_MAX = 10_000  # Beyond this number, a new row replaces the oldest one.
 
 # The kinds of rows.
 OUTLASTING = 0  # The job was given up, but may finish so that it can be undone.
 ENDING = 1  # The job only waited, and was told to end.
 UNCOVERED = 2  # The job has ended in that way, and has left work that no undo has reversed.
-UNDOING = 3  # The job is the last of the undos of a caller's calls.
+UNDOING = 3  # The job is the last of the undos that were created together.
 
 
 class LooseEnd(Struct, array_like=True, frozen=True, gc=False):
     """`owner_id` is the caller or the workflow. For the kind UNDOING, `count` is the number of
-    undos, whose ids are consecutive. For UNCOVERED, it is the number of steps and calls."""
+    undos, whose ids are consecutive."""
 
     job_id: int
     kind: int
@@ -109,11 +109,11 @@ class LooseEnds(KeyedTable[int, LooseEnd]):
     def note_end(self, state: State, function: Function) -> None:
         """Call this when a function that has a row ends without completing."""
         row = self._rows[function.job_id]
-        if row.kind != ENDING or not (count := function.count_not_undone()):
+        if row.kind != ENDING or not function.has_work_not_undone():
             return
         if len(self._uncovered) >= UNCOVERED_MAX:
             self.drop(min(self._uncovered))
-        self.check_later(state, replace(row, kind=UNCOVERED, since_ms=state.now_ms, count=count))
+        self.check_later(state, replace(row, kind=UNCOVERED, since_ms=state.now_ms))
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((f"{TIMER_PREFIX}{row.job_id}", row.check_ms) for row in self._rows.values())

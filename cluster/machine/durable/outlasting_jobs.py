@@ -17,7 +17,7 @@ from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.durable.child_calls import end_abandoned_call
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.idle_jobs import idle_tree
-from cluster.machine.durable.loose_ends import ENDING, OUTLASTING, UNCOVERED, UNDOING, LooseEnd
+from cluster.machine.durable.loose_ends import ENDING, OUTLASTING, UNDOING, LooseEnd
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
@@ -59,10 +59,19 @@ def is_outlasting(state: State, row: LooseEnd) -> bool:
     return called is not None and called.is_abandoned
 
 
-def unfinished_undos(state: State, row: LooseEnd) -> Iterator[int]:
-    """Yield the undos of a row of the kind UNDOING that are live or dead letters."""
+def awaited_job(state: State, row: LooseEnd) -> Job | None:
+    """Return the job for which the undos of the row's owner wait, or None if there is none any
+    more. That job may be an undo itself, which counts until it is no dead letter either."""
     tables = state.tables
-    return (i for i in row.undo_ids if i in tables.jobs or i in tables.dead)
+    if row.kind != UNDOING:
+        is_awaited = row.kind == ENDING or is_outlasting(state, row)
+        return tables.jobs.get(row.job_id) if is_awaited else None
+    for job_id in row.undo_ids:
+        if (letter := tables.dead.get(job_id)) is not None:
+            return letter.job
+        if job_id in tables.jobs:
+            return tables.jobs.get(job_id)
+    return None
 
 
 def check_loose_end(state: State, key: str, due_ms: int, effects: Effects) -> None:
@@ -72,7 +81,7 @@ def check_loose_end(state: State, key: str, due_ms: int, effects: Effects) -> No
     row = table.by_job.get(int(key))
     if row is None or key_bucket(row.check_ms) != due_ms:
         return
-    if row.kind == UNCOVERED or not _is_current(state, row):
+    if awaited_job(state, row) is None:
         table.drop(row.job_id)
         return
     table.check_later(state, row)
@@ -95,12 +104,6 @@ def add_outlasting_jobs(state: State) -> None:
             if is_given_up and plan.finishes_once_begun(state.level):
                 for job_id in job_ids_of(step):
                     tables.loose_ends.outlast(state, job_id, flow.id)
-
-
-def _is_current(state: State, row: LooseEnd) -> bool:
-    if row.kind == UNDOING:
-        return any(unfinished_undos(state, row))
-    return row.job_id in state.tables.jobs if row.kind == ENDING else is_outlasting(state, row)
 
 
 def _with_callers(state: State, job_ids: list[int]) -> list[int]:

@@ -387,13 +387,13 @@ class Function(Struct, array_like=True, gc=False):
             return True
         return sum(each.is_result for each in self.records) > sum(map(marks.count, UNDO_MARKS))
 
-    def count_not_undone(self) -> int:
-        """Return how many completed steps and calls no undo reverses."""
+    def has_work_not_undone(self) -> bool:
+        """Return whether a step or call has completed that no undo reverses."""
         steps = sum(each.has_effect for each in self.records)
         marks = [each.event_number for each in self.records if each.kind == COMPLETED]
         calls = [each.event_number for each in self.records if each.kind == ENDED]
         undone_steps = sum(map(marks.count, UNDO_MARKS))
-        return max(steps - undone_steps, 0) + len(calls) - calls.count(UNDOABLE_MARK)
+        return steps > undone_steps or len(calls) > calls.count(UNDOABLE_MARK)
 
     def has_done_work(self) -> bool:
         """Return whether a step or call has completed or used its key, even if it was undone."""

@@ -17,7 +17,7 @@ from cluster.actors.history.cluster_reads import (
     read_history,
 )
 from cluster.actors.node_parts import NodeParts
-from cluster.actors.payloads.tenant_key_cache import tenant_of
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, tenant_of
 from cluster.history import HistoryError
 from cluster.history.step_journals import OmittedValue
 from cluster.machine import views
@@ -60,7 +60,7 @@ from cluster.services.base.times import time_field, time_text
 from cluster.services.manifests.job_versions import version_of_attempt
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
-from quorate.wire.durable import FUNCTION_RAISES, STEP_BYTES_MAX, name_text
+from quorate.wire.durable import FUNCTION_RAISES, STEP_BYTES_MAX, UNDO, name_text
 from quorate.wire.durable_values import (
     ADDED,
     ARGUMENTS,
@@ -370,6 +370,26 @@ def _describe_called_job(node: NodeParts, job_id: int) -> str:
     if view is None or not (PRINCIPAL.get().sees(view.spec.queue) and has_diverged(node, view)):
         return f"job {job_id}"
     return f"job {job_id}, which has stopped (`quorate why {job_id}`)"
+
+
+def names_not_undone(node: NodeParts, row: Function) -> list[str]:
+    """Returns the display names of the first completed steps and calls that no undo reverses, if
+    the caller may see them."""
+    if not PRINCIPAL.get().sees_payloads:
+        return []
+    undos = [each for each in row.records if is_completed_undo(each)]
+    results = [
+        each
+        for each in row.records
+        if each.has_effect or (each.kind == ENDED and each.event_number != UNDOABLE_MARK)
+    ]
+    try:
+        undo_names = {_step_display_name(node, each.name) for each in undos}
+        names = [_step_display_name(node, each.name) for each in results]
+    except DataKeyMissing:
+        return []
+    left = [name for name in names if name_text((name, UNDO)) not in undo_names]
+    return left[:WAITS_REPORTED_MAX]
 
 
 def _step_display_name(node: NodeParts, name: bytes) -> str:

@@ -202,6 +202,17 @@ KINDS = {
         "application {subject} is pinned to {pinned}, which holds back the newer release {newer}",
         "Run `quorate apps unpin {subject}`, or stop the workers of {newer}.",
     ),
+    "undos_overdue": Kind(
+        "warning", READ_QUEUE, "jobs", "unfinished-undos",
+        "the undos of {owners} have waited for over a minute for {subject} in {queue}",
+        "`quorate why {owner}` names the job that they wait for, and what holds it.",
+    ),
+    "work_not_undone": Kind(
+        "warning", READ_QUEUE, "jobs", "unfinished-undos",
+        "{jobs} of {subject} in {queue}: ended during a wait, after completed steps{steps} that no "
+        "undo covers",
+        "Check their effects with `quorate jobs steps {job}`, and give such steps an `undo=`.",
+    ),
     "late_dates": Kind(
         "warning", READ_QUEUE, "schedules", "late-dates",
         "pipeline {subject}: {late}, {dates}",

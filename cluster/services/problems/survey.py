@@ -21,6 +21,7 @@ from cluster.services.problems.mailboxes import undelivered_messages
 from cluster.services.problems.nodes import NODE_KINDS, all_warnings, node_problems
 from cluster.services.problems.overdue_jobs import overdue_jobs
 from cluster.services.problems.shards import misplaced_jobs
+from cluster.services.problems.undos import overdue_undos, work_not_undone
 from cluster.services.problems.waiting_jobs import WaitingJobs
 from cluster.services.problems.workers import resting_workers, worker_problems
 
@@ -71,6 +72,8 @@ class Survey:
             ending_calendars(node),
             resting_workers(node),
             undelivered_messages(node),
+            overdue_undos(node),
+            await work_not_undone(node),
             overdue_jobs(await node.overdue.find()),
         )
         now_ms = node.clock.monotonic_ms()

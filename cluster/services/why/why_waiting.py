@@ -52,6 +52,7 @@ from cluster.services.limits.budgets import resets_ms
 from cluster.services.limits.declared_limits import application_of, binding_release
 from cluster.services.manifests.job_versions import version_of_attempt, why_no_version
 from cluster.services.why.concurrency_limit_text import concurrency_text
+from cluster.services.why.pending_undos import with_pending_undos
 from cluster.services.why.why_run_waits import explain_run, visible_run
 from cluster.services.why.withheld_workers import (
     avoidance_obstacles,
@@ -95,9 +96,12 @@ STORED_ERRORS = {
 
 
 async def why_job(node: NodeParts, job_id: int) -> Why:
+    explain_job = partial(_explain_job, node)
     if flow := visible_run(node, job_id):
-        return await explain_run(node, flow, partial(_explain_job, node))
-    return _explain_job(node, await find_job(node, job_id))
+        why = await explain_run(node, flow, explain_job)
+    else:
+        why = explain_job(await find_job(node, job_id))
+    return with_pending_undos(node, why, explain_job)
 
 
 def _explain_job(node: NodeParts, view: JobView) -> Why:

@@ -10,6 +10,7 @@ import pytest
 from shop_releases import Shop, open_shop
 
 from cluster.machine.durable import idle_jobs
+from cluster.services.problems import undos
 from quorate import Context, EndedJob, Retry, RetryLater, Scheduler
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.errors import Conflict
@@ -158,8 +159,7 @@ class Order:
             await shop.job.cancel()
 
     async def shipment(self) -> Any:
-        name = "checkout.ship" if "workflow" in self.end else "ship"
-        (job,) = (await self.shop.jobs.list(name=name)).items
+        (job,) = (await self.shop.jobs.list(name="ship")).items
         return job
 
     async def problems(self, kind: str) -> list[Any]:
@@ -249,3 +249,43 @@ async def test_a_working_call_cannot_be_cancelled_by_its_id(shop: Shop) -> None:
     await order.place("nap")
     with pytest.raises(Conflict, match="must finish"):
         await shop.jobs.cancel((await order.shipment()).id)
+
+
+@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize("first", ["step", "step with undo"])
+async def test_problems_names_a_step_that_no_undo_covers(shop: Shop, end: str, first: str) -> None:
+    order = Order(shop, end)
+    await order.place("answer", first=first)
+    await asyncio.sleep(3)
+    texts = [each.text for each in await order.problems("work_not_undone")]
+    if first == "step":
+        assert f"job {(await order.shipment()).id} of" in texts[0]
+        assert "(label)" in texts[0]
+    assert len(texts) == (first == "step") == ("no undo covers" in await shop.why())
+
+
+@pytest.mark.parametrize("end", ["cancel", "late workflow"])
+async def test_why_and_problems_name_what_the_undos_wait_for(shop: Shop, end: str) -> None:
+    order = Order(shop, end)
+    await order.place("attempt")
+    await order.client.task_names.pause("refund")
+    with patch.object(undos, "OVERDUE_MS", 2_000):
+        await asyncio.sleep(1.5)
+        assert (
+            f"its undos wait for the end of job {(await order.shipment()).id}" in await shop.why()
+        )
+        assert not await order.problems("undos_overdue")
+        await asyncio.sleep(2)
+        (problem,) = await order.problems("undos_overdue")
+        assert problem.subject == "ship"
+        assert f"quorate why {shop.job.id}" in problem.fix
+
+        await asyncio.sleep(4)
+        assert "(refund), is pending" in await shop.why()
+        assert [each.subject for each in await order.problems("undos_overdue")] == ["refund"]
+
+        await order.client.task_names.resume("refund")
+        await asyncio.sleep(1)
+        assert shop.done[-1] == "refund"
+        assert "its undo" not in await shop.why()
+        assert not await order.problems("undos_overdue")

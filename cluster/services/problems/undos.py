@@ -1,0 +1,81 @@
+"""Lists the undos that are overdue, and the work that no undo covers, by queue and task."""
+
+from functools import partial
+
+from cluster.actors.node_parts import NodeParts
+from cluster.machine.durable.loose_ends import UNCOVERED, LooseEnd
+from cluster.machine.durable.outlasting_jobs import awaited_job
+from cluster.machine.durable.step_journal import Function
+from cluster.services.jobs.step_journal_queries import names_not_undone
+from cluster.services.problems.finding import Finding, Findings, pending_jobs, stored
+
+OVERDUE_MS = 60_000
+IDS_MAX = 10
+JOURNALS_MAX = 100  # read from the history in one survey
+
+Groups = dict[tuple[str, str], list[LooseEnd]]  # by queue and task
+
+
+def overdue_undos(node: NodeParts) -> Findings:
+    state = node.raft.state
+    groups: Groups = {}
+    for row in [*state.tables.loose_ends.rows()]:
+        is_overdue = node.raft.now_ms - row.since_ms >= OVERDUE_MS
+        if is_overdue and (job := awaited_job(state, row)) is not None:
+            spec = job.spec_row.spec
+            groups.setdefault((spec.queue, spec.name), []).append(row)
+        yield None
+    for (queue, task), rows in groups.items():
+        rows.sort(key=lambda each: each.since_ms)
+        owners = [*dict.fromkeys(each.owner_id for each in rows)]
+        yield Finding(
+            "undos_overdue",
+            (queue, task),
+            task,
+            {"owners": _listed(owners), "owner": str(owners[0]), "queue": stored(queue)},
+            link=pending_jobs(queue, task),
+            since_ms=rows[0].since_ms,
+            queues=(queue,),
+        )
+
+
+async def work_not_undone(node: NodeParts) -> Findings:
+    """Each finding names the steps of its latest job."""
+    groups: Groups = {}
+    for row in node.raft.state.tables.loose_ends.rows():
+        if row.kind == UNCOVERED and row.job_id not in node.raft.state.tables.jobs:
+            groups.setdefault((row.queue, row.task), []).append(row)
+    findings = list[Finding]()
+    for (queue, task), rows in groups.items():
+        rows.sort(key=lambda each: -each.since_ms)
+        job_id = rows[0].job_id
+        journal = node.raft.state.tables.functions.find(job_id)
+        if journal is None and len(findings) < JOURNALS_MAX:
+            journal = await node.history.step_journals.find(job_id, ())
+        findings.append(
+            Finding(
+                "work_not_undone",
+                (queue, task),
+                task,
+                {
+                    "jobs": _listed([each.job_id for each in rows]),
+                    "job": str(job_id),
+                    "steps": partial(_steps_text, node, journal),
+                    "queue": stored(queue),
+                },
+                link=pending_jobs(queue, task) | {"status": "cancelled"},
+                since_ms=rows[-1].since_ms,
+                queues=(queue,),
+            )
+        )
+    return iter(findings)
+
+
+def _steps_text(node: NodeParts, journal: Function | None) -> str:
+    names = [] if journal is None else names_not_undone(node, journal)
+    return f" ({', '.join(names)})" if names else ""
+
+
+def _listed(ids: list[int]) -> str:
+    rest = f" and {len(ids) - IDS_MAX:,} more" if len(ids) > IDS_MAX else ""
+    return f"job{'s' * (len(ids) > 1)} {', '.join(map(str, ids[:IDS_MAX]))}{rest}"
