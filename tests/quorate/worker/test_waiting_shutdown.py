@@ -170,18 +170,31 @@ async def test_a_job_that_checks_for_its_stop_ends_its_item_and_commits(
     assert table == sent == MAILS
 
 
+@pytest.mark.parametrize("kind", ["plain", "async"])
 @simulation()
-async def test_a_job_that_never_checks_for_its_stop_is_interrupted(
-    cluster: ObservedCluster,
+async def test_a_job_that_never_checks_for_its_stop_commits_all_its_rows(
+    cluster: ObservedCluster, kind: str
 ) -> None:
     sent: list[int] = []
+    table: list[int] = []
 
-    @cluster.app.task()
-    async def newsletter(ctx: Context) -> None:
-        for mail in remaining_mails(ctx, "checkpoint"):
-            await send(sent, mail, 0.9)
+    @cluster.app.task("plain")
+    def plain(ctx: Context) -> None:
+        with transaction(table) as rows:
+            for mail in remaining_mails(ctx, "checkpoint"):
+                sent.append(mail)
+                time.sleep(0.9)
+                rows.append(mail)
 
-    assert await deploy(cluster, await newsletter.submit(), sent) == (6, 2)
+    @cluster.app.task("async")
+    async def coroutine(ctx: Context) -> None:
+        with transaction(table) as rows:
+            for mail in remaining_mails(ctx, "checkpoint"):
+                await send(sent, mail, 0.9)
+                rows.append(mail)
+
+    assert await deploy(cluster, await cluster.app.submit(kind), sent) == (40, 1)
+    assert table == MAILS
 
 
 @simulation()
