@@ -249,6 +249,9 @@ def _resume(state: State, item: StoredJob, job: Job, waits: Dependents, effects:
         is_coming = child_id > job.id and not receipts.imported_as(state, child_id)
         if called.is_open and not is_coming and child_id not in tables.jobs:
             _repeat_call(state, tables.callers.get(job.id), child_id, effects)
+    for caller in tables.callers.callers_of(job.id):
+        if caller.calls[job.id].awaits_retry:
+            tables.loose_ends.outlast(state, job.id, caller.job_id)
     if function is not None:
         for wait in function.waits:
             if wait.events and not is_receive(wait):
