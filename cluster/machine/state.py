@@ -258,8 +258,8 @@ class State:
             if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:
                 if self.level >= LEVEL_15 and (undos := self.tables.callers.unused_undos(job.id)):
                     ended = replace(ended, unused_undos=undos)
-                if job.id in self.tables.loose_ends.by_job and job.state == lifecycle.CANCELLED:
-                    self.tables.loose_ends.note_end(self, ended)
+                if job.id in self.tables.loose_ends.by_job:
+                    self.tables.loose_ends.note_end(self, job, ended)
                 effects.functions_ended.append((job, ended))
 
     def dead_letter(self, job: Job, finished: Finished, effects: Effects) -> None:
@@ -271,7 +271,7 @@ class State:
             job, finished.finished_ms, finished.error_type, finished.error_message, finished.log
         )
         self.tables.dead.add(letter)
-        if job.id in self.tables.loose_ends.by_job and job.id in self.tables.functions.by_job:
-            self.tables.loose_ends.note_end(self, self.tables.functions.by_job[job.id])
+        if job.id in self.tables.loose_ends.by_job:
+            self.tables.loose_ends.note_end(self, job, self.tables.functions.find(job.id))
         if self.tables.checkpoints.states:
             move_checkpoint_to_letter(self, job.id)

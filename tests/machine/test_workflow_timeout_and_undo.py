@@ -217,3 +217,12 @@ def test_level_17_gives_the_job_the_deadline_of_its_workflow() -> None:
     run.time_out()
     run.complete(payment)
     assert run.flow.state == lifecycle.COMPLETED
+
+
+def test_a_step_that_has_failed_for_waiting_leaves_no_row_for_its_retry() -> None:
+    run = Run(PAY)
+    postpone(run, run.begin("pay"))
+    run.time_out()
+    tell(run.state, c.RaiseLevel(LEVEL_19))  # Any entry fires the deadline.
+    assert run.flow.state == lifecycle.FAILED
+    assert not run.state.tables.loose_ends

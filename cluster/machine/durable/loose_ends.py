@@ -12,10 +12,12 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.jobs import lifecycle
 
 if TYPE_CHECKING:
     from cluster.machine.durable.step_journal import Function
     from cluster.machine.state import State
+    from cluster.machine.tables import Job
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 TIMER_PREFIX = "o:"
@@ -106,10 +108,15 @@ class LooseEnds(KeyedTable[int, LooseEnd]):
         self.put(replace(row, check_ms=state.now_ms + interval_ms))
         state.timers.expire_key(f"{TIMER_PREFIX}{row.job_id}", state.now_ms + interval_ms)
 
-    def note_end(self, state: State, function: Function) -> None:
-        """Call this when a function that has a row ends without completing."""
-        row = self._rows[function.job_id]
-        if row.kind != ENDING or not function.has_work_not_undone():
+    def note_end(self, state: State, job: Job, function: Function | None) -> None:
+        """Call this when a job that has a row fails, or its function ends. A retry of the job must
+        not find the old row."""
+        row = self._rows[job.id]
+        if row.kind == UNDOING:
+            return
+        was_ended = row.kind != OUTLASTING and job.state != lifecycle.COMPLETED
+        if not (was_ended and function is not None and function.has_work_not_undone()):
+            self.drop(job.id)
             return
         if len(self._uncovered) >= UNCOVERED_MAX:
             self.drop(min(self._uncovered))

@@ -289,3 +289,23 @@ async def test_why_and_problems_name_what_the_undos_wait_for(shop: Shop, end: st
         assert shop.done[-1] == "refund"
         assert "its undo" not in await shop.why()
         assert not await order.problems("undos_overdue")
+
+
+@pytest.mark.parametrize("how", ["message", "postponed"])
+async def test_the_timeout_of_a_retried_workflow_ends_its_step_again(shop: Shop, how: str) -> None:
+    order = Order(shop, "late workflow")
+    await order.place(how)
+    async with asyncio.timeout(5):
+        await shop.job.wait()
+    await order.client.workflows.retry(shop.job.id, confirm="yes")
+    await asyncio.sleep(END_S + 3)
+    assert shop.done == ["charge", "refund"] * 2
+
+
+async def test_a_retried_caller_charges_and_calls_again(shop: Shop) -> None:
+    order = Order(shop, "total timeout")
+    await order.place("message", first="step with undo")
+    await asyncio.sleep(3)
+    await shop.retry(from_step="charge")
+    assert shop.done == ["charge", "label", "void", "refund", "charge", "label"]
+    assert len({*shop.keys["label"]}) == 2
