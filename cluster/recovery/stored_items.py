@@ -30,6 +30,7 @@ from cluster.machine.jobs.dead_letters import DeadJob, encode_dead_letters
 from cluster.machine.jobs.ending.side_data_for_history import needs_of
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS
+from cluster.machine.jobs.lock_retention import holder_to_recover
 from cluster.machine.jobs.storage.submit_commands import IN_ORDER_POLICIES
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.splitting.cross_tenant_references import queue_of
@@ -161,6 +162,7 @@ def _stored_job(tail: Tail, origin: Origin, job: Job, *, may_rerun: bool) -> Sto
             tables.mailboxes.rewind(job.id, function.records, [False] * len(function.records))
     else:
         item.function = function and _with_known_events(function, tail.last_event_number)
+        item.holder = holder_to_recover(tail.state, job) if end is None else None
         _add_progress(tail, item, is_blocked=job.run_at_ms == lifecycle.BLOCKED_DUE_MS)
     item.mailbox = tables.mailboxes.by_job.get(job.id)
     if end is not None and not is_rerun:

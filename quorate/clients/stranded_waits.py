@@ -10,7 +10,7 @@ A wait for a lock is stranded if a suspended function retains the lock, and no w
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 
 from ..errors import QuorateError
@@ -36,6 +36,10 @@ class OpenWait:
         self._loop = asyncio.get_running_loop()
         self._variables = copy_context()  # They hold the job's tenant.
         self._task: asyncio.Task[None] | None = None
+
+    def get[T](self, variable: ContextVar[T]) -> T | None:
+        """Returns the value that a context variable has in the waiting code."""
+        return self._variables.get(variable)
 
     def check(self, on_stranded: Callable[[], None]) -> None:
         """Starts asking the cluster and returns at once. Any thread may call this."""

@@ -60,7 +60,8 @@ class _WaitReports:
             **self._awaited,
             lock_owners=[*LOCK_OWNERS.get()],
             attempt=job.attempt,
-            keeps_slot=job.keeps_slot if loan is None else not loan.is_lent,
+            keeps_slot=job.keeps_slot,
+            has_lent_slot=loan is not None and loan.is_lent,
             is_over=is_over,
         )
         path = path_of("jobs", job.job_id, "waits")

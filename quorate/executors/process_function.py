@@ -159,6 +159,7 @@ class ProcessFunction(Executor):
                 context._stops_for_result,
                 context._as_parent,
                 may_leave_early=context._may_leave_early,
+                has_locks=context._has_locks,
                 has_past=context._is_replaying,
                 hides_logical_time=context._hides_logical_time,
             )

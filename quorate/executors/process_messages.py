@@ -62,6 +62,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     stops_for_result: bool = False
     as_parent: str = ""
     may_leave_early: bool = False
+    has_locks: bool = False
     has_past: bool = False  # Earlier attempts have saved steps or waits.
     hides_logical_time: bool = False
 

@@ -19,6 +19,7 @@ MARKS = {
     "maybe_compensated": "a handler may have compensated it",
     "after_undo": "followed undone work",
     "outlasts_undo": "outlasts an undo",
+    "lock_released": "ran under a lock that was released since",
     "list_may_change": "its list is computed again",
 }
 IF_UNMARKED = "if_unmarked"

@@ -444,7 +444,8 @@ class UsedRequest(Request):
 class WaitsRequest(Request):
     """Reports, for deadlock detection, that a job waits without a timeout for a job, a workflow or
     a lock. Send it again with `is_over` when the wait ends. `lock_owners` are the owner names of
-    the locks that the job holds during the wait. `keeps_slot` is true if it also holds its slot."""
+    the locks that the job holds during the wait. `keeps_slot` is true if it also holds its slot.
+    A wait for a lock holds the slot unless `has_lent_slot`."""
 
     job_id: str | None = None
     lock: Label | None = None
@@ -454,3 +455,4 @@ class WaitsRequest(Request):
     worker_id: str | None = None
     workflow_id: str | None = None
     keeps_slot: bool = False
+    has_lent_slot: bool = False

@@ -251,6 +251,10 @@ class JobPort:
         run = self.running.get(context.key)
         return run is not None and run.definition.may_leave_early
 
+    def has_locks(self, context: Context) -> bool:
+        run = self.running.get(context.key)
+        return run is not None and run.definition.has_locks
+
     def leave_early(self, context: Context, *, interrupts: bool, may_finish: bool) -> None:
         """Hands a job back, as the worker is shutting down; from any thread."""
         self._on_loop(partial(self._hand_back, context.key, interrupts, may_finish))

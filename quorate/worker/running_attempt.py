@@ -57,10 +57,10 @@ class JobDefinition(msgspec.Struct):
     @property
     def may_leave_early(self) -> bool:
         """Whether a shutdown hands a job back that can resume, instead of waiting for its end. That
-        would let another job take its locks halfway, or stop the other jobs of its batch."""
+        would stop the other jobs of its batch."""
         task = self.executor.task
         is_batched = task is not None and task.batch is not None
-        return "shutdown" in self.executor.repeats and not (self.has_locks or is_batched)
+        return "shutdown" in self.executor.repeats and not is_batched
 
 
 class RunningAttempt(msgspec.Struct, eq=False):

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine import feature_level_support
-from cluster.machine.base.feature_levels import LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_18, LEVEL_19
 from cluster.machine.durable.step_journal import AdvanceFunctions, Call, Function, Wait
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -35,6 +35,7 @@ def calling(state: State, m: Move) -> c.Command | None:
         keys = KeySet((JobKey("k", "v"),)) if m.d % 4 == 0 else None
         wait = Wait(job.attempt * 100 + number, b'"c%d"' % number)
         call = Call(job.id, job.attempt, number, wait, [group], keys, undo if m.b % 4 else None)
+        call = replace(call, stops_for_locks=state.level >= LEVEL_19 and m.d % 2 == 0)
         streams = state.level >= LEVEL_18 and m.c % 2
         calls.append(replace(call, streams_after=0) if streams else call)
     return AdvanceFunctions(0, [*calls])

@@ -10,12 +10,14 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Leave, Record, Save
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.imports import receipts
 from cluster.machine.imports.commands import Item, StoredJob
 from cluster.machine.invariants import check_invariants
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitLinked
+from cluster.machine.locks import AcquireLock
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workers.table import WorkerSpec
@@ -159,3 +161,24 @@ def test_a_failed_job_that_is_imported_twice_has_one_dead_letter() -> None:
     for each in (item, replace(item, is_rerun=True)):
         assert import_all(state, tail, [each]) == [1]
     assert [*state.tables.dead] == [1]
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_a_function_gets_its_lock_back_if_it_is_free(is_suspended: bool, is_taken: bool) -> None:
+    state = new_state()
+    tell(state, c.RegisterWorker(WorkerSpec("w", 2, ("default",), ("t",), {}, 10_000)))
+    tail = Tail(copy_of(state))
+    moves: list[Any] = [Save(1, 1, 1, Record(b'"read"', COMPLETED, b"0"))]
+    if is_suspended:
+        moves.append(Leave(1, 1, 2, 0, state.now_ms + 60_000))
+    group = LinkedGroup(JobSpec("t", "default"), [b"1", b"2"], locks=("account",))
+    for command in SubmitLinked([group]), c.AssignJobs(1, [1]), AdvanceFunctions(1, moves):
+        tail.apply(c.Batch(1, state.now_ms, [command]))
+    tell(state, failover_command(state, 0))
+    if is_taken:
+        tell(state, AcquireLock("account", "program", 30_000))
+    assert import_all(state, tail, stored_items(tail, with_finished=False)) == [1, 2]
+    check_invariants(state)
+    [holder] = state.tables.locks.by_name["account"].holders
+    assert holder.owner == ("program" if is_taken else "job 1")

@@ -63,6 +63,8 @@ class DeadlockSearch:
         self._awaited = live.awaited
         self._slot_holders = live.slot_holders
         self._waiting_holders = live.waiting
+        # A waiter that keeps its slot only lends it after a refusal, so a likely cycle suffices.
+        self._may_guess = False
         # A cache, because thousands of similar jobs may wait at the same gates.
         self._gate_cache: dict[tuple[tuple[str, str], KeyRow | None, bool], WaitConditions] = {}
 
@@ -76,6 +78,7 @@ class DeadlockSearch:
         job = self._tables.jobs.get(wanted) if isinstance(wanted, int) else None
         if job is not None and job.state == lifecycle.RUNNING:
             return []
+        self._may_guess = isinstance(wanted, str) and waiter in self._slot_holders
         stuck = self._stuck_nodes(waiter, wanted)
         frontier, predecessor = deque[WaitTarget]([wanted]), dict[WaitTarget, WaitTarget]()
         while frontier and waiter in stuck:
@@ -155,11 +158,16 @@ class DeadlockSearch:
             held_during_waits = [waits.get(wanted, ())] if job_id == waiter else waits.values()
             if not job_id or (
                 is_acquired_in_code
+                and not self._likely_awaited(job_id)
                 and not any(holder.owner in lock_owners for lock_owners in held_during_waits)
             ):
                 return NOT_BLOCKED
             holders.append(job_id)
         return [holders]
+
+    def _likely_awaited(self, job_id: int) -> list[int]:
+        """Return the open calls of a running function, which does not report such waits."""
+        return self._tables.callers.open_calls(job_id) if self._may_guess else []
 
     def _needs(self, node: int | tuple[str, str] | ExhaustedResource | StepJobs) -> WaitConditions:
         if isinstance(node, ExhaustedResource):
@@ -174,7 +182,7 @@ class DeadlockSearch:
         if job is None:
             return NOT_BLOCKED
         if job.state == lifecycle.RUNNING:
-            awaited = self._awaited.get(node)
+            awaited = self._awaited.get(node) or self._likely_awaited(node)
             return [[*awaited]] if awaited else NOT_BLOCKED
         if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             return [*self._prerequisites(job)]

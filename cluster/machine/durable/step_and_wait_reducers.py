@@ -59,7 +59,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, suspend_attempt
-from cluster.machine.jobs.lock_cycles import break_cycles, cycle_of_call
+from cluster.machine.jobs.lock_cycles import awaited_calls, break_cycles, cycle_of_call
 from cluster.machine.jobs.lock_retention import Retention, retention_of
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.mailboxes import delivery
@@ -412,7 +412,7 @@ def _apply_control_move(
 def _suspend(state: State, job: Job, until_ms: int, retained: Retention, effects: Effects) -> None:
     suspend_attempt(state, job, until_ms, effects, retention=retained)
     if retained is Retention.LOCKS:
-        break_cycles(state, job.id, state.tables.callers.open_calls(job.id))
+        break_cycles(state, job.id, awaited_calls(state.tables, job.id))
 
 
 def _call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:

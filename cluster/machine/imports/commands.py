@@ -5,12 +5,13 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.access.payload_encryption_keys import PayloadKey
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_19
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.command_results import Done
 from cluster.machine.durable.child_call_table import Called
 from cluster.machine.durable.declarations import Declaration
+from cluster.machine.durable.lock_holders import LockHolder
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs import lifecycle
@@ -74,6 +75,7 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
     * `is_rerun`: the job had finished, and the operator wants it to run again.
     * `superseded_by`: a newer job with the same key, which the leader has found. None means that
       the history may have dropped such a job.
+    * `holder`: what a function had retained.
     """
 
     origin: Origin
@@ -98,6 +100,7 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
     follows: list[Predecessor] = []
     other_keys: list[str] = []
     overwritten: list[tuple[str, Count]] = []
+    holder: LockHolder | None = None
 
     def __post_init__(self) -> None:
         rows = (self.checkpoint, self.function, self.declaration, self.mailbox, *self.questions)
@@ -228,6 +231,6 @@ RESOURCE_TYPE = ResourceType(
     name="import",
     level=LEVEL_13,
     commands=(ImportLost, ImportSignals),
-    later={LEVEL_14: (ImportSignals,)},
+    later={LEVEL_14: (ImportSignals,), LEVEL_19: ("StoredJob.holder",)},
     reducers=("imports.reducer",),
 )

@@ -22,6 +22,7 @@ from cluster.machine.jobs.keys.in_order_and_debounce import was_debounced_since
 from cluster.machine.jobs.links.dependencies_and_callbacks import skip_dependents
 from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
 from cluster.machine.jobs.links.tables import DEPENDENTS, Dependents
+from cluster.machine.jobs.lock_retention import retain_again
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_IN_ORDER,
     ON_CONFLICT_IN_STRICT_ORDER,
@@ -243,6 +244,8 @@ def _resume(state: State, item: StoredJob, job: Job, waits: Dependents, effects:
     if job.extra is not None and not job.attempt and 0 < job.extra.expires_at_ms <= state.now_ms:
         fail_pending_job(state, job, "expired", "nobody started it before expires_at", effects)
         return
+    if item.holder is not None and function is not None and not waits.open:
+        retain_again(state, item.holder)
     if job.state == lifecycle.READY:
         effects.jobs_ready.append(job)
     for child_id, called in item.calls.items():

@@ -56,6 +56,13 @@ def break_cycles(state: State, caller: int, called: Iterable[int]) -> None:
         state.attempts_ended.append(hold.job_id)  # `lock_handover` then releases its locks.
 
 
+def awaited_calls(tables: Tables, job_id: int) -> list[int]:
+    """Return a function's open calls. Its clean-up also waits for its abandoned calls."""
+    open_calls, stopping = tables.callers.open_calls(job_id), tables.callers.stopping_calls(job_id)
+    row = tables.functions.find(job_id) if stopping else None
+    return open_calls + stopping if row is not None and row.only_cleans_up() else open_calls
+
+
 def is_called_under_lock(tables: Tables, job_id: int) -> bool:
     """Return whether a function with locks waits for this job, directly or through other calls."""
     if not tables.lock_queues.by_job:
@@ -96,7 +103,7 @@ def _find_cycle(
         if job_id in seen or job_id not in tables.jobs:
             continue
         seen.add(job_id)
-        awaited = *tables.callers.open_calls(job_id), *tables.dependents.open_dependencies(job_id)
+        awaited = *awaited_calls(tables, job_id), *tables.dependents.open_dependencies(job_id)
         to_visit += [(other, path) for other in awaited]
         for hold in _holds(tables, tables.lock_holders.missing_locks(job_id), keeps):
             if hold.job_id != job_id:

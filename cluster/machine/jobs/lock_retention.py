@@ -20,8 +20,10 @@ from enum import Enum, auto
 from cluster.machine.base.feature_levels import LEVEL_18, LEVEL_19
 from cluster.machine.durable.lock_holders import LockHolder
 from cluster.machine.durable.step_journal import ENDED, TRIED, Function, Leave
+from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assignment_limit_checks import job_limit_checks
 from cluster.machine.limits.table import LimitSubject
+from cluster.machine.locks import take_for_job
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Tables
 
@@ -72,6 +74,29 @@ def retain_locks(state: State, job: Job, retention: Retention) -> None:
         holders.put(LockHolder(job.id, (), first_attempt, locks))
     else:
         holders.drop(job.id)
+
+
+def holder_to_recover(state: State, job: Job) -> LockHolder | None:
+    """Return what a job of a lost primary retains, or would retain after the loss of its worker."""
+    if state.level < LEVEL_19 or job.id not in state.tables.lock_queues.by_job:
+        return None
+    holder = state.tables.lock_holders.by_job.get(job.id)
+    if holder is None and job.state == lifecycle.RUNNING and has_exclusive_step(state.tables, job):
+        return LockHolder(job.id, (), job.attempt)
+    return holder
+
+
+def retain_again(state: State, holder: LockHolder) -> None:
+    """Give a recovered function its locks back, unless another owner has taken one of them."""
+    tables = state.tables
+    turn = tables.lock_queues.get(holder.job_id)
+    if turn is None or not {*holder.only_locks} <= {*turn.locks}:
+        return
+    wants = {name: turn.wants[name] for name in holder.only_locks or turn.locks}
+    if all(tables.locks.has_room(name, places) for name, places in wants.items()):
+        for name, places in wants.items():
+            take_for_job(state, name, holder.job_id, places)
+        tables.lock_holders.put(holder)
 
 
 def _locks_to_keep(tables: Tables, job: Job) -> tuple[str, ...]:

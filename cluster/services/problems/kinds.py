@@ -244,6 +244,12 @@ KINDS = {
         "warning", READ_QUEUE, "jobs", "stuck-queue",
         "{jobs} of {subject} in {queue}: the task is paused",
     ),
+    "lock_retained": Kind(
+        "warning", READ_QUEUE, "jobs", "retained-lock",
+        "job {job} of {task} has kept lock {subject} for more than a minute, and others need it",
+        "`quorate why {job}` says what that job waits for. To free the lock, end that wait or "
+        "cancel the job.",
+    ),
     "queue_delayed": Kind(
         "warning", READ_QUEUE, "jobs", "stuck-queue",
         "the oldest job in queue {subject} has waited for more than a minute",

@@ -20,6 +20,7 @@ from cluster.services.problems.limits import open_breakers, refusing_limits
 from cluster.services.problems.mailboxes import undelivered_messages
 from cluster.services.problems.nodes import NODE_KINDS, all_warnings, node_problems
 from cluster.services.problems.overdue_jobs import overdue_jobs
+from cluster.services.problems.retained_locks import retained_locks
 from cluster.services.problems.shards import misplaced_jobs
 from cluster.services.problems.undos import overdue_undos, work_not_undone
 from cluster.services.problems.waiting_jobs import WaitingJobs
@@ -71,6 +72,7 @@ class Survey:
             late_pipelines(node),
             ending_calendars(node),
             resting_workers(node),
+            retained_locks(node),
             undelivered_messages(node),
             overdue_undos(node),
             await work_not_undone(node),

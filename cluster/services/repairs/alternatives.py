@@ -94,6 +94,8 @@ def _retries_from_steps(
     starts: dict[str, str] = {}  # the first step for each reason
     compensated: list[str] = []
     for work in own:
+        if "lock_released" in work.marks:
+            starts.setdefault("repeats that step and all later steps under the lock", work.name)
         if work.status == "undone" and "after_undo" in risks:
             starts.setdefault(
                 "repeats the undone work and all later steps, with new keys", work.name

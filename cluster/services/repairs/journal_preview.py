@@ -41,19 +41,30 @@ HIDDEN = "(hidden)"
 
 
 def describe_trim(
-    node: NodeParts, row: Function, trim: Trim, *, may_change_path: bool = False, depth: int = 0
+    node: NodeParts,
+    row: Function,
+    trim: Trim,
+    *,
+    may_change_path: bool = False,
+    depth: int = 0,
+    locks: Sequence[str] = (),
 ) -> list[RepairedWork]:
-    """`may_change_path` is true if the repair lets the code leave out recorded work."""
+    """`may_change_path` is true if the repair lets the code leave out recorded work. `locks` are
+    those of a job that has left the state."""
     kept = trim.remaining(row.records)
     comparison = JournalComparison(node, row, kept, trim, depth)
-    return [*comparison.rows(may_change_path=may_change_path)]
+    return [*comparison.rows(locks, may_change_path=may_change_path)]
 
 
 def describe_copy(
-    node: NodeParts, row: Function, copied: Sequence[Record] = (), depth: int = 0
+    node: NodeParts,
+    row: Function,
+    copied: Sequence[Record] = (),
+    depth: int = 0,
+    locks: Sequence[str] = (),
 ) -> list[RepairedWork]:
     """Describes a new job, with its own keys, that starts with the `copied` records."""
-    return [*JournalComparison(node, row, copied, None, depth).rows(may_change_path=False)]
+    return [*JournalComparison(node, row, copied, None, depth).rows(locks, may_change_path=False)]
 
 
 class JournalComparison:
@@ -100,7 +111,7 @@ class JournalComparison:
                 record = Record(wait.name, TRIED, began=wait.began, attempt=row.attempt)
                 self._before.by_name.setdefault(name, Work(name, len(row.records), record, "call"))
 
-    def rows(self, *, may_change_path: bool) -> Iterator[RepairedWork]:
+    def rows(self, locks: Sequence[str], *, may_change_path: bool) -> Iterator[RepairedWork]:
         recorded = self._before.by_name
         actions = {name: self._action(name, work) for name, work in recorded.items()}
         redone = [
@@ -112,6 +123,7 @@ class JournalComparison:
         last_redone = max(redone, default=-1)
         handler_at = self._handler_index()
         keeps_public_id = self._trim is not None and self._has_read_public_id()
+        has_released = self._has_released_lock(locks)
         for name, work in sorted(recorded.items(), key=lambda each: each[1].index):
             action = actions[name]
             key_use = self._key_use(name, work)
@@ -125,11 +137,21 @@ class JournalComparison:
                 "maybe_compensated": has_no_new_effect and work.index < handler_at,
                 "after_undo": has_no_new_effect and work.record.began > first_redone,
                 "outlasts_undo": is_value and action == KEPT and work.index < last_redone,
+                "lock_released": has_released and stands and action == KEPT,
                 "key_stays": keeps_public_id and action == NEW_KEY and not is_value,
             }
             yield self._row_of(work, action, [mark for mark, applies in marks.items() if applies])
             if work.kind == "call" and action != KEPT:
                 yield from self._rows_of_failed_call(name, action, may_change_path)
+
+    def _has_released_lock(self, locks: Sequence[str]) -> bool:
+        """A semaphore does not count, because it excludes no other job."""
+        tables, job_id = self._state.tables, self._row.job_id
+        if self._only_cleans_up or job_id in tables.jobs:
+            return False
+        turn = tables.lock_queues.get(job_id)
+        rows = map(tables.locks.by_name.get, locks if turn is None else turn.locks)
+        return any(each is None or each.size == 1 for each in rows)
 
     def _row_of(self, work: Work, action: str, marks: list[str]) -> RepairedWork:
         row = RepairedWork(HIDDEN, work.kind, work.status, action, marks, str(self._row.job_id))

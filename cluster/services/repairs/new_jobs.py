@@ -229,7 +229,7 @@ class NewJobs:
             if _has_begun_again(function) and not is_clone:  # A clone has the latest payload.
                 name = f"{row.name} (earlier rounds)"
                 self.add_unknown(replace(row, name=name, status="completed"))
-            work = describe_copy(self._node, function, copied)
+            work = describe_copy(self._node, function, copied, locks=view.locks)
             work = _with_public_id(work, row, public_id_marks(self._node.raft.state, view))
             self._add(replace(each, workflow_id=row.workflow_id) for each in work)
         elif self._has_lost_journal(view):

@@ -40,6 +40,8 @@ WARNINGS = {
     "other systems will not redo it",
     "outlasts_undo": "A random value outlasts an undo. If it was the key of the undone work, other "
     "systems will ignore the repetition",
+    "lock_released": "Work keeps a result from before the job released its locks, and another job "
+    "may have changed what it read. The job may then overwrite that change",
     "list_may_change": "The list of a fan-out is computed again, but only its old items count. A "
     "new item does not run, and the step fails if the list has grown",
 }

@@ -81,7 +81,7 @@ class UndoPlan:
         for row in image.functions:
             if row.job_id in restored:
                 decision = await self._decide(row, side_data)
-                work = describe_trim(self._node, row, decision.trim)
+                work = self._work_of(image, row, decision.trim)
                 self._digests[row.job_id] = Preview(work).answer().digest
                 preview.add(work)
 
@@ -97,7 +97,7 @@ class UndoPlan:
             side_data = UndoPageData.of(raft.state, page, image, completed)
             for row in image.functions:
                 decisions[row.job_id] = await self._decide(row, side_data)
-                self._require_confirmed(row, decisions[row.job_id].trim)
+                self._require_confirmed(image, row, decisions[row.job_id].trim)
         return Undo(page.undo_id, page.number, completed, decisions or None)
 
     async def _decide(self, row: Function, side_data: UndoPageData) -> Decision:
@@ -106,10 +106,14 @@ class UndoPlan:
         state = self._node.raft.state
         return Decision(restoration_checksum(state, row), plan_restoration(state, row, side_data))
 
-    def _require_confirmed(self, row: Function, trim: Trim) -> None:
+    def _work_of(self, image: BeforeImage, row: Function, trim: Trim) -> list[RepairedWork]:
+        needs = image.needs.get(row.job_id)
+        return describe_trim(self._node, row, trim, locks=() if needs is None else needs.locks)
+
+    def _require_confirmed(self, image: BeforeImage, row: Function, trim: Trim) -> None:
         if self._confirm == YES or row.job_id not in self._digests:
             return
-        preview = Preview(describe_trim(self._node, row, trim)).answer()
+        preview = Preview(self._work_of(image, row, trim)).answer()
         if preview.digest == self._digests[row.job_id]:
             return
         if self._confirm not in UNLESS_MARKED or preview.needs_confirmation:

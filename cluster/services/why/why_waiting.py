@@ -202,7 +202,19 @@ def _held_locks(node: NodeParts, view: JobView) -> Obstacle:
         stalls = [_stall_text(node, view, holder.job_id) for holder in lock.holders]
         if stalls and all(stalls):
             return Obstacle("locks", f"{text}; {stalls[0]}", "operator")
+    for lock in locks:
+        if lock.size == 1 and (wait := _wait_of_holder(node, lock.holders[0].job_id)):
+            return Obstacle("locks", f"{text}; {wait}", "passes")
     return Obstacle("locks", text or "other jobs are ahead of it in line for its locks", "passes")
+
+
+def _wait_of_holder(node: NodeParts, holder_id: int) -> str:
+    """Says what a suspended function waits for while it retains a lock, or returns ""."""
+    holder = views.job(node.raft.state, holder_id)
+    if holder is None or not holder.is_away or not PRINCIPAL.get().sees(holder.spec.queue):
+        return ""
+    wait, _ = next(describe_waits(node, holder), ("", 0))
+    return wait and f"job {holder_id} keeps it between its steps: {wait}"
 
 
 def _stall_text(node: NodeParts, view: JobView, holder_id: int) -> str:

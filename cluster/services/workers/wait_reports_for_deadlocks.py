@@ -57,9 +57,8 @@ def _record_wait(
     node: NodeParts, waiter: int, awaited: AwaitedJobOrLock, body: WaitsRequest
 ) -> None:
     live, state = node.live, node.raft.state
-    live.set_awaited(
-        waiter, awaited, body.lock_owners, is_over=body.is_over, keeps_slot=body.keeps_slot
-    )
+    keeps_slot = not body.has_lent_slot if isinstance(awaited, str) else body.keeps_slot
+    live.set_awaited(waiter, awaited, body.lock_owners, is_over=body.is_over, keeps_slot=keeps_slot)
     if body.is_over:
         return
     cycle = DeadlockSearch(state, node.registry, live).find_cycle(waiter, awaited)

@@ -5,36 +5,11 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, RetryLater, Scheduler, SyncContext
+from quorate import Conflict, Context, Retry, RetryLater, SyncContext
 from quorate.testing import simulated
-from tests.quorate.durable.test_retained_locks import Refused, check_state
+from tests.quorate.durable.locked_bank import Bank, Refused, check_state
 
 pytestmark = pytest.mark.slow
-
-
-class Bank:
-    def __init__(self) -> None:
-        self.app = Scheduler(name="bank")
-        self.balance = 0
-        self.events: list[Any] = []
-
-        @self.app.task()
-        async def check(seconds: float = 0.2) -> None:
-            await asyncio.sleep(seconds)
-
-        self.check = check
-
-    async def read(self) -> int:
-        return self.balance
-
-    async def write(self, balance: int) -> None:
-        self.balance = balance
-
-    async def note(self, event: Any) -> None:
-        self.events.append(event)
-
-    async def problems(self) -> set[str]:
-        return {each.kind for each in await self.app.client.problems.list()}
 
 
 @pytest.fixture
@@ -288,6 +263,35 @@ async def test_the_undo_of_a_call_gets_its_callers_lock(bank: Bank) -> None:
     assert bank.events == ["undone"]
 
 
+async def test_clean_up_lets_an_abandoned_call_finish_under_its_lock(bank: Bank) -> None:
+    @bank.app.task(locks=["account"], retry=Retry(base_seconds=60, jitter=False))
+    async def charge(ctx: Context) -> None:
+        if ctx.attempt == 1:
+            raise OSError
+
+    @charge.undo()
+    async def refund(job: Any) -> None:
+        bank.events.append("refund")
+
+    @bank.app.task(locks=["account"])
+    async def parent(ctx: Context) -> None:
+        call = asyncio.ensure_future(ctx.call("charge", charge))
+        await ctx.event("paid", timeout=10)
+        call.cancel()
+        await ctx.run("read", bank.read)
+        try:
+            await ctx.sleep("pause", "1d")
+        finally:
+            await ctx.run("close", bank.note, "close")
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        job = await parent.submit()
+        await world.run(40)
+        await job.cancel()
+        await world.settle("1h")
+    assert sorted(bank.events) == ["close", "refund"]
+
+
 @pytest.mark.parametrize("wait", ["lock", "result", "workflow"])
 async def test_a_plain_child_that_waits_for_the_lock_gets_a_deadlock(bank: Bank, wait: str) -> None:
     flow = bank.app.workflow("flow")
@@ -378,3 +382,59 @@ async def test_jobs_that_wait_in_a_lock_block_leave_a_slot_for_the_holder(
         assert min(count, 17) <= len(bank.events) <= 32  # A longer line would cause timeouts.
         await world.run(3 if count == 20 else 10)
         assert [job.status for job in world.jobs].count("completed") > count
+
+
+# -- what users see -------------------------------------------------------------------------------
+
+
+async def test_why_and_problems_name_a_holder_that_waits(bank: Bank) -> None:
+    @bank.app.task(locks=["account"])
+    async def holder(ctx: Context) -> None:
+        await ctx.run("read", bank.read)
+        await ctx.ask("May I?", bool, timeout="1d")
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        job = await holder.submit()
+        await world.run(120)
+        assert not await bank.problems()
+        waiting = await bank.check.submit(locks=["account"])
+        await world.run(120)
+        explanation = str(await bank.app.client.jobs.why(waiting.id))
+        assert f"job {job.id} keeps it" in explanation
+        assert "an answer to question" in explanation
+        [problem] = await bank.app.client.problems.list()
+        assert (problem.kind, problem.subject) == ("lock_retained", "account")
+        assert f"quorate why {job.id}" in problem.fix
+
+
+@pytest.mark.parametrize("lock", ["account", "licence"])
+async def test_a_retry_that_keeps_a_step_under_a_lock_needs_a_yes(bank: Bank, lock: str) -> None:
+    errors = [OSError()]
+
+    async def write(balance: int) -> None:
+        if errors:
+            raise errors.pop()
+        bank.balance = balance
+
+    @bank.app.task(locks=[lock], max_retries=0)
+    async def deposit(ctx: Context) -> None:
+        balance = await ctx.run("read", bank.read)
+        await ctx.run("write", write, balance + 10)
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        client = bank.app.client
+        await client.locks.resize("licence", 2)
+        failed = await deposit.submit()
+        await world.settle()
+        await (await deposit.submit()).result()
+        if lock == "licence":  # A semaphore excludes nothing.
+            await client.jobs.retry(failed.id)
+            return
+        with pytest.raises(Conflict, match="another job may have changed") as refusal:
+            await client.jobs.retry(failed.id)
+        preview = refusal.value.preview
+        assert [each.marks for each in preview.work] == [["lock_released"], []]
+        assert {"from_step": "read"} in [each.options for each in preview.alternatives]
+        await client.jobs.retry(failed.id, from_step="read")
+        await world.settle()
+    assert bank.balance == 20

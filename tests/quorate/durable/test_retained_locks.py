@@ -9,14 +9,13 @@ from typing import Any
 
 import pytest
 
-from cluster.machine import snapshot
-from cluster.machine.invariants import check_invariants
 from quorate import Conflict, Context, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.testing import local_node, simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from quorate.testing.simulation.time_and_fault_control import World
 from tests.nightly import first
 from tests.quorate.application.application_site import Site
+from tests.quorate.durable.locked_bank import Refused, check_state
 
 pytestmark = pytest.mark.slow
 
@@ -30,13 +29,6 @@ GUARDS: dict[str, dict[str, Any]] = {
 }
 all_guards = pytest.mark.parametrize("guard", GUARDS)
 each_guard = pytest.mark.parametrize("guard", ["lock", "declared task", "key"])
-
-
-class Refused(Exception):
-    status_code = 429
-
-    def __init__(self, retry_after: int = 0) -> None:
-        self.headers = {"Retry-After": str(retry_after)}
 
 
 class Account:
@@ -110,17 +102,6 @@ class Account:
     async def lock_owners(self) -> list[str]:
         leader_locks = await self.app.client.locks.list()
         return [holder.owner for lock in leader_locks for holder in lock.holders]
-
-
-def check_state(world: World) -> None:
-    """Checks the leader's state, and a copy of it that is loaded from a snapshot."""
-    leader = world.cluster.leader()
-    assert leader is not None
-    state = leader.raft.state
-    check_invariants(state)
-    loaded = snapshot.load([b"".join(snapshot.dump(state))])
-    check_invariants(loaded)
-    assert loaded.tables.lock_holders.by_job == state.tables.lock_holders.by_job
 
 
 # -- what retains ---------------------------------------------------------------------------------

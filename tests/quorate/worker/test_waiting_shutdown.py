@@ -285,7 +285,7 @@ async def test_a_job_with_step_blocks_leaves_at_its_next_boundary(
             closed.append(ctx.attempt)
 
     closed: list[int] = []
-    leaves = case in ("may leave", "has no retry")
+    leaves = case != "fails on a shutdown"
     job = await cluster.app.submit(kind)
     assert await deploy(cluster, job, sent) == ((2, 2) if leaves else (40, 1))
     assert sent == MAILS
@@ -359,7 +359,7 @@ async def test_a_function_leaves_at_its_next_step(
         finally:
             await ctx.run("close", send, sent, "close")
 
-    leaves = case in ("may leave", "has no retry")
+    leaves = case != "fails on a shutdown"
     job = await cluster.app.submit(kind)
     assert await deploy(cluster, job, sent) == ((1, 2) if leaves else (3, 1))
     assert sent == ["charge", "ship", "close"]

@@ -13,6 +13,7 @@ const MARKS = {
   maybe_compensated: "a handler may have compensated it",
   after_undo: "followed undone work",
   outlasts_undo: "outlasts an undo",
+  lock_released: "ran under a lock that was released since",
   list_may_change: "its list is computed again",
 };
 
