@@ -17,7 +17,7 @@ from tests.releases import INSTALLER_ENVIRONMENT
 
 PATIENCE_S = 90
 COMMAND_S = 600
-SYSTEM_PYTHON = "/usr/bin/python3"
+PYTHON_FOLDER = Path(sys.base_prefix)  # Debian's own Python is too old.
 
 
 def require(*programs: str) -> None:
@@ -60,7 +60,7 @@ def eventually(check: Callable[[], object]) -> None:
 def build_wheels(folder: Path, *requirements: str, npm_cache: Path | None = None) -> None:
     """The namespaces reach no package index, so their pip installs from this folder. A build in a
     namespace takes the browser libraries from `npm_cache`."""
-    pip = [sys.executable, "-m", "pip", "--python", SYSTEM_PYTHON]
+    pip = [sys.executable, "-m", "pip"]
     environment = dict(INSTALLER_ENVIRONMENT)
     if npm_cache:
         environment["NPM_CONFIG_CACHE"] = str(npm_cache)

@@ -8,7 +8,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.deployment.machines import Shell, eventually, network_namespace, private_podman, run
+from tests.deployment.machines import (
+    PYTHON_FOLDER,
+    Shell,
+    eventually,
+    network_namespace,
+    private_podman,
+    run,
+)
 
 NUMBERS = (1, 2, 3)
 SUBNET = "10.77.0"
@@ -56,6 +63,8 @@ class Host:
             f"--network=ns:{self.network}",
             *(f"--add-host=n{each}.quorate.internal:{SUBNET}.{each}" for each in NUMBERS),
             "--volume=/usr:/usr:ro",
+            f"--volume={PYTHON_FOLDER}:/opt/python:ro",
+            "--env=PATH=/usr/sbin:/usr/bin:/opt/python/bin",
             f"--volume={self._folder}/wheels:/mnt/wheels:ro",
             f"--volume={self._folder}/backups:/mnt/backups/quorate",
             *("--rootfs", self.root, "/lib/systemd/systemd", "--unit=multi-user.target"),

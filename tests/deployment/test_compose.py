@@ -1,6 +1,6 @@
 """Types the manual's page on Docker Compose, with the real Compose on Podman's Docker API.
 
-No registry is within reach, so stand-ins have the names of two images: Debian with its own Python
+No registry is within reach, so stand-ins have the names of two images: Debian with this Python
 for `python:3.15-slim`, and the same with Debian's Prometheus. Grafana is not started.
 """
 
@@ -18,6 +18,7 @@ import pytest
 import yaml
 
 from tests.deployment.machines import (
+    PYTHON_FOLDER,
     Shell,
     build_wheels,
     eventually,
@@ -43,12 +44,15 @@ def import_stand_ins(folder: Path, podman: dict[str, str]) -> None:
         run("tar", "-C", root, "-cf", folder / "image.tar", ".")
         flags = [
             f"--change={change}"
-            for change in ("ENV PATH=/usr/local/bin:/usr/bin:/usr/sbin", *changes)
+            for change in ("ENV PATH=/usr/local/bin:/opt/python/bin:/usr/bin:/usr/sbin", *changes)
         ]
         run("podman", "import", *flags, folder / "image.tar", name, env=podman)
 
     root = folder / "image"
     run("cp", "-a", DEBIAN, root)
+    run("cp", "-aT", PYTHON_FOLDER, root / "opt/python")
+    (root / "usr/local/bin/pip").write_text('#!/bin/sh\nexec python -m pip "$@"\n')
+    (root / "usr/local/bin/pip").chmod(0o755)
     build_wheels(
         root / "wheels",
         f"{ROOT}[secrets,oidc,stores]",

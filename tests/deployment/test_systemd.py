@@ -323,8 +323,6 @@ def install(host: Host, page: Page, wheel: Path) -> None:
 
 def rehearse(host: Host, page: Page, wheel: Path) -> None:
     run("cp", wheel, host.root / "var/tmp")
-    host.shell(
-        f"/usr/bin/python3.15 -m venv /opt/new; /opt/new/bin/pip install /var/tmp/{wheel.name}"
-    )
+    host.shell(f"python3.15 -m venv /opt/new; /opt/new/bin/pip install /var/tmp/{wheel.name}")
     script = page["quorate rehearse"].replace("NODE:", "n2.quorate.internal:").replace("1h", "5s")
     host.shell(f"(cd /etc/quorate; PATH=/opt/new/bin:$PATH\n{script})")
