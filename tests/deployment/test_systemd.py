@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.deployment.machines import build_wheels, eventually, require, run
+from tests.deployment.machines import build_wheels, eventually, require
 from tests.deployment.manual_pages import Page
 from tests.deployment.systemd_hosts import Host, three_hosts
 from tests.releases import LAST_RELEASE, RELEASES, ROOT, unpack
@@ -20,7 +21,8 @@ pytestmark = [pytest.mark.real, pytest.mark.nightly, pytest.mark.timeout(1_200)]
 
 READY = "curl -fsSk http://localhost:8000/readyz || curl -fsSk https://localhost:8000/readyz"
 RESTART = "systemctl restart quorate-node"
-WORKER_UNIT = "config/systemd/quorate-worker.service"
+NEW_FOR_OLD = "/opt/quorate/|/opt/quorate-new/"
+OLD_FOR_NEW = "/opt/quorate-new/|/opt/quorate/"
 SOME_JOBS_S = 3
 SLACK = """
 from wsgiref.simple_server import make_server
@@ -73,7 +75,7 @@ class Operator:
         for host in self.hosts:
             for file in (wheel, *self._checkout.glob("config/systemd/*")):
                 shutil.copy(file, host.root / "root")
-        self.everywhere(page["python3.15 -m venv"])
+        self.everywhere(page["-m venv /opt/quorate"])
         self.first.shell(page[makes_secrets])
         for host in self.hosts[1:]:
             host.copy_from(self.first, "etc/quorate", "etc/quorate")
@@ -229,9 +231,9 @@ def restore(operator: Operator) -> None:
     assert operator.ask(f"jobs show {kept}")["status"] == "pending"
 
 
-def wheel_of(checkout: Path, folder: Path) -> Path:
+def wheel_of(checkout: Path, folder: Path, python: str = sys.executable) -> Path:
     """Returns the release's wheel, and puts its dependencies where the hosts' pip finds them."""
-    build_wheels(folder / "wheels", f"{checkout}[tls]")
+    build_wheels(folder / "wheels", f"{checkout}[tls]", python=python)
     (wheel,) = (folder / "wheels").glob("quorate*.whl")
     (folder / checkout.name).mkdir(exist_ok=True)
     return wheel.rename(folder / checkout.name / wheel.name)
@@ -273,31 +275,35 @@ def test_the_manual_from_the_installation_to_a_restore(folder: Path) -> None:
 
 
 def test_the_manual_upgrades_the_last_release(folder: Path) -> None:
-    """The cluster was installed with the guide, the units and the settings of that release."""
+    """The cluster was installed with the guide, the units and the settings of that release, on
+    Debian's own Python."""
     released = unpack(RELEASES[LAST_RELEASE], folder / "released")
-    old = wheel_of(released, folder)
+    old = wheel_of(released, folder, "/usr/bin/python3")
     new = wheel_of(ROOT, folder)
     page = Page("upgrade.md")
     with three_hosts(folder) as hosts:
         operator = Operator(hosts, released)
-        operator.start_nodes(old, "openssl rand")
+        operator.start_nodes(old, "cluster keygen")
         operator.start_workers(has_https=False)
         operator.prepare_for_traffic()
         first = operator.first
         with operator.jobs_arriving(hosts[1]):
+            for host in hosts:
+                shutil.copy(new, host.root / "var/tmp")
+            operator.everywhere(f"(umask 022; cd /var/tmp; {page['-m venv']})")
             first.shell(page["quorate cluster status"])
-            rehearse(first, page, new)
+            rehearsal = page["quorate rehearse"].replace("NODE:", "n2.quorate.internal:")
+            first.shell(f"(cd /etc/quorate; {rehearsal.replace('1h', '5s')})")
             first.shell(page["cluster backup"])
             leader = operator.leader()
             follower = operator.other_than(leader)
-            for wheel in (new, old):  # Until the level rises, a node can go back.
-                install(follower, page, wheel)
+            restart(follower, page, page["sed -i"])
+            # Until the level rises, a node can go back.
+            restart(follower, page, page["sed -i"].replace(NEW_FOR_OLD, OLD_FOR_NEW))
             for host in sorted(hosts, key=lambda host: host is leader):
-                install(host, page, new)
-            for host in hosts:  # The new unit switches nothing off.
-                shutil.copy(ROOT / WORKER_UNIT, host.root / "etc/systemd/system")
-            operator.everywhere("systemctl daemon-reload")
-            operator.everywhere("systemctl restart quorate-worker")
+                restart(host, page, page["sed -i"])
+            first.shell(f"(cd /opt/app; {page['apps plan'].replace('shop:', 'tasks:')})")
+            operator.everywhere(page["sed -i"].replace("quorate-node", "quorate-worker"))
             first.shell(page["quorate cluster upgrade"])
         level = operator.ask("cluster status")["feature_level"]
         assert level["level"] == level["known"]
@@ -307,22 +313,7 @@ def test_the_manual_upgrades_the_last_release(folder: Path) -> None:
     assert page.unused == []
 
 
-def install(host: Host, page: Page, wheel: Path) -> None:
-    """Restarts the host's node with another release, and with the same settings."""
-    shutil.copy(wheel, host.root / "var/tmp")
-    host.shell("systemctl stop quorate-node")
-    if wheel.name.startswith("quorate_scheduler-"):
-        commands = page["pip uninstall"]
-    else:
-        commands = f"pip uninstall --yes quorate-scheduler\npip install ./{wheel.name}\n"
-    host.shell(f"(umask 022; cd /var/tmp; PATH=/opt/quorate/bin:$PATH\n{commands})")
-    host.shell("systemctl start quorate-node")
+def restart(host: Host, page: Page, commands: str) -> None:
+    host.shell(commands)
     wait = page["/readyz"].replace("NODE", f"{host.name}.quorate.internal")
     eventually(lambda: '"ok"' in host.shell(wait))
-
-
-def rehearse(host: Host, page: Page, wheel: Path) -> None:
-    run("cp", wheel, host.root / "var/tmp")
-    host.shell(f"python3.15 -m venv /opt/new; /opt/new/bin/pip install /var/tmp/{wheel.name}")
-    script = page["quorate rehearse"].replace("NODE:", "n2.quorate.internal:").replace("1h", "5s")
-    host.shell(f"(cd /etc/quorate; PATH=/opt/new/bin:$PATH\n{script})")
