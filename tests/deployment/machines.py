@@ -17,7 +17,7 @@ from tests.releases import INSTALLER_ENVIRONMENT
 
 PATIENCE_S = 90
 COMMAND_S = 600
-PYTHON_FOLDER = Path(sys.base_prefix)  # Debian's own Python is too old.
+PYTHON_FOLDER = Path(sys.base_prefix).resolve()  # Debian's own Python is too old.
 
 
 def require(*programs: str) -> None:

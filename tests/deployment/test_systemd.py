@@ -102,6 +102,7 @@ class Operator:
 
     def start_workers(self, *, has_https: bool) -> None:
         page = self.deploy
+        self.first.shell("cp /etc/quorate/worker.key .")
         self.first.shell(page["access create shop-web"])
         install = page["enable --now quorate-worker"]
         if not has_https:
@@ -250,7 +251,6 @@ def test_the_manual_from_the_installation_to_a_restore(folder: Path) -> None:
         operator = Operator(hosts)
         operator.start_nodes(wheel, "cluster keygen", then="systemctl reload quorate-node")
         operator.encrypt()
-        hosts[0].shell("cp /etc/quorate/worker.key .")
         operator.start_workers(has_https=True)
         with operator.jobs_arriving(hosts[1]):
             operator.prepare_for_traffic()
