@@ -1,12 +1,15 @@
 """A function keeps its locks through calls, sleeps and questions, and that hangs no other job."""
 
 import asyncio
+from contextlib import suppress
+from random import Random
 from typing import Any
 
 import pytest
 
-from quorate import Conflict, Context, Retry, RetryLater, SyncContext
+from quorate import Conflict, Context, JobCancelled, Retry, RetryLater, SyncContext
 from quorate.testing import simulated
+from tests.nightly import first
 from tests.quorate.durable.locked_bank import Bank, Refused, check_state
 
 pytestmark = pytest.mark.slow
@@ -438,3 +441,56 @@ async def test_a_retry_that_keeps_a_step_under_a_lock_needs_a_yes(bank: Bank, lo
         await client.jobs.retry(failed.id, from_step="read")
         await world.settle()
     assert bank.balance == 20
+
+
+# -- random programs ------------------------------------------------------------------------------
+
+
+def random_options(rng: Random) -> dict[str, Any]:
+    locks = rng.sample(["a", "b", "c", "d", "licence"], rng.choice([0, 1, 1, 2]))
+    return {"locks": locks, "priority": rng.choice(["low", "normal", "high"])}
+
+
+@pytest.mark.parametrize("seed", first(2, range(60)))
+async def test_no_program_of_calls_and_waits_hangs_without_a_stop(bank: Bank, seed: int) -> None:
+    @bank.app.task()
+    async def work(ctx: Context, number: int, depth: int) -> None:
+        rng = Random(number)
+
+        async def act(name: Any, kind: str, child: int, options: dict[str, Any]) -> None:
+            if kind == "call" and depth:
+                with suppress(JobCancelled):
+                    await ctx.call(name, work, child, depth - 1, **options)
+            elif kind == "sleep":
+                await ctx.sleep(name, 5)
+            elif kind == "event":
+                await ctx.event(name, "never", timeout=5)
+            else:
+                await ctx.run(name, asyncio.sleep, 0.5)
+
+        kinds = ["step", "call", "call", "sleep", "event"]
+        for turn in range(3):
+            plans = [
+                (("act", turn, at), rng.choice(kinds), rng.randrange(10**9), random_options(rng))
+                for at in range(rng.choice([1, 1, 2]))
+            ]
+            await asyncio.gather(*(act(*plan) for plan in plans))
+
+    rng = Random(seed)
+    async with simulated(bank.app, seed=seed, nodes=1, workers=1) as world:
+        client = bank.app.client
+        await client.locks.resize("licence", 2)
+        for _ in range(4):
+            await work.submit(rng.randrange(10**9), 2, **random_options(rng))
+        for _ in range(200):
+            await world.run(20)
+            leader = world.cluster.leader()
+            assert leader is not None
+            check_state(world)
+            tables = leader.raft.state.tables
+            if not tables.jobs:
+                assert "failed" not in {job.status for job in world.jobs}
+                return
+            for job_id in [*tables.functions.declarations.diverged]:
+                await client.jobs.cancel(str(job_id))
+        pytest.fail("jobs are left, and none has stopped")
