@@ -204,6 +204,30 @@ async def test_an_http_sensor_decodes_a_body_exactly_or_fails(url: str) -> None:
         await check(sensors.http(f"{url}encoded/utf-8?charset=none-such"))
 
 
+@pytest.mark.parametrize("kind", ["plain", "async"])
+@pytest.mark.parametrize("make", [int, float, str, list, dict, set, lambda: map(str, [])])
+async def test_an_empty_result_does_not_pass(make: Callable[[], Any], kind: str) -> None:
+    async def make_later() -> Any:
+        return make()
+
+    sensor = sensors.Sensor("exports", make if kind == "plain" else make_later)
+    with pytest.raises(NonRetryable, match=r"None or False to keep waiting.*True"):
+        await sensor.wait(timeout="1h")
+    with pytest.raises(NonRetryable, match="None or False"):
+        await asyncio.to_thread(sensor.wait_sync, timeout="1h")
+
+
+async def test_the_results_of_pathlib_and_numpy_are_understood(tmp_path: Path) -> None:
+    numpy = pytest.importorskip("numpy")
+    files = sensors.Sensor("exports", lambda: tmp_path.glob("*.csv"))
+    with pytest.raises(NonRetryable, match="empty"):
+        await files.wait(timeout="1h")
+    (tmp_path / "a.csv").touch()
+    assert [*await files.wait(timeout="1h")] == [tmp_path / "a.csv"]
+    assert await check(sensors.Sensor("rows", numpy.zeros(2).any)) == "waiting for rows"
+    assert len(await sensors.Sensor("rows", lambda: numpy.zeros(2)).wait(timeout="1h")) == 2
+
+
 def test_bad_times_fail_the_job_at_once(app: Scheduler) -> None:
     @app.task()
     def arrived(every: Any) -> int:
