@@ -15,6 +15,7 @@ _WORDS = (
     "outage",
     "gateway",
     "brokenpipe",
+    "remoteprotocol",  # from httpx: the server has closed the connection
     "ratelimit",
     "toomanyrequests",
     "overloaded",

@@ -1,7 +1,7 @@
 """Recognises the errors that show an outage of a service, and reads their `Retry-After` header.
 
 The cluster sees only the name of an error's class, and most clients use one class for every status.
-So the worker examines the error and its causes, by their attributes and without knowing any client.
+So the worker examines the error and its causes, by their attributes, and imports no client.
 """
 
 from collections.abc import Iterator, Mapping
@@ -13,6 +13,12 @@ from ...errors import QuorateError
 from ...wire.parsing.retry_after import retry_after_seconds
 
 OUTAGE_STATUSES = (429, 502, 503, 504)
+# The classes with which HTTP clients report a lost connection that has no `ConnectionError` as its
+# cause: those of httpx, of http.client and urllib3, and of aiohttp.
+BROKEN_CONNECTIONS = frozenset(
+    {"RemoteProtocolError", "NetworkError", "IncompleteRead"}
+    | {"ServerDisconnectedError", "ContentLengthError"}
+)
 CAUSES_MAX = 20  # The causes of an error can form a cycle.
 GROUP_DEPTH_MAX = 3
 
@@ -46,9 +52,13 @@ class OutageRule(NamedTuple):
                 return all(self.matches(member, depth + 1) for member in cause.exceptions)
             if (response := _response_of(cause)) is not None:
                 return self.counts_http and response.status in OUTAGE_STATUSES
-            if isinstance(cause, ConnectionError | TimeoutError):
+            if isinstance(cause, ConnectionError | TimeoutError) or _is_broken_connection(cause):
                 return self.counts_http
         return False
+
+
+def _is_broken_connection(error: BaseException) -> bool:
+    return any(each.__name__ in BROKEN_CONNECTIONS for each in type(error).__mro__)
 
 
 def header_delay_seconds(error: BaseException, depth: int = 0) -> float:

@@ -1,8 +1,10 @@
 """Which errors a worker takes for an outage, and which delay it reads from them."""
 
 import os
+import tarfile
 from collections.abc import Callable
 from http import HTTPStatus
+from http.client import IncompleteRead
 from typing import Any
 
 import pytest
@@ -61,10 +63,17 @@ def test_the_ordinary_errors_of_real_clients_do_not_count(client: str, status: s
 
 
 @pytest.mark.real
-def test_httpx_reports_a_closed_connection_without_a_cause() -> None:
-    error = error_of("httpx", "closed")
-    assert not counts(error)
-    assert OutageRule(classes=(pytest.importorskip("httpx").RemoteProtocolError,)).matches(error)
+@pytest.mark.parametrize("client", ["httpx", "httpx2", "requests", "aiohttp", "urllib"])
+def test_a_closed_connection_counts_also_as_a_cause(client: str) -> None:
+    error = error_of(client, "closed")
+    assert counts(error)
+    assert counts(error_with(error))
+
+
+def test_a_broken_transfer_counts_unlike_a_broken_file_or_request() -> None:
+    httpx = pytest.importorskip("httpx")
+    assert all(map(counts, (httpx.ReadError(""), httpx.WriteError(""), IncompleteRead(b""))))
+    assert not any(map(counts, (tarfile.ReadError(), httpx.LocalProtocolError(""))))
 
 
 @pytest.mark.parametrize(
