@@ -42,6 +42,7 @@ from .task_payloads_and_discovery import (
     find_task,
     framework_call,
     job_priority,
+    loaded_task,
     name_in,
     new_id,
 )
@@ -142,7 +143,8 @@ class TaskBackend(BaseTaskBackend):
             bound.apply_defaults()
             options = compute_keys(options, bound.arguments, task.module_path)
         options["queue"] = task.queue_name
-        if task.priority:  # Otherwise the task's declared priority applies.
+        # `using(priority=0)` overrides the priority that the task declares.
+        if task.priority or getattr(loaded_task(task.module_path), "priority", 0):
             options["priority"] = job_priority(task.priority)
         # With a time in the past the task runs at once, as with other backends.
         if task.run_after is not None and (run_at := _aware(task.run_after)) > timezone.now():

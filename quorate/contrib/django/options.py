@@ -90,16 +90,15 @@ def options_of(function: Callable[..., Any]) -> Mapping[str, Any]:
     return getattr(function, OF_FUNCTION, {})
 
 
-def constant_keys(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the options `keys` and `costs`, without the values that depend on a job's arguments.
-    A task declares them, so that limits also cover its jobs from schedules and from HTTP."""
+def constant_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options without the keys and costs that depend on a job's arguments."""
     keys = {name: key for name, key in (options.get("keys") or {}).items() if isinstance(key, str)}
     costs = {
         name: cost
         for name, cost in (options.get("costs") or {}).items()
         if name in keys and isinstance(cost, int)
     }
-    return {name: value for name, value in (("keys", keys), ("costs", costs)) if value}
+    return {**options, "keys": keys or None, "costs": costs or None}
 
 
 def job_options[F: Callable[..., Any]](**options: Unpack[TaskOptions]) -> Callable[[F], F]:

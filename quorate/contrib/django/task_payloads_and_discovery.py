@@ -87,11 +87,14 @@ def find_task(name: str) -> Any:
 
     Any submitter can choose the name, so the name never decides which module is imported.
     """
+    return loaded_task(name) or _importable_tasks().get(name)
+
+
+def loaded_task(name: str) -> Any:
+    """Like `find_task`, but imports nothing."""
     module, _, attribute = name.rpartition(".")
     found: Any = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
-    if issubclass(type(found), Task) and found.module_path == name:
-        return found
-    return _importable_tasks().get(name)
+    return found if issubclass(type(found), Task) and found.module_path == name else None
 
 
 def as_called(task: Any, call: Call, queue: str, backend: str) -> Any:

@@ -95,3 +95,50 @@ def test_a_key_comes_from_a_default_and_a_misspelt_argument_is_refused() -> None
     keys, refusal = result.stdout.splitlines()[-2:]
     assert keys == "{'account': 'main'}"
     assert "no argument `acount`" in refusal
+
+
+SCHEDULED = """
+import asyncio
+from quorate import Worker
+from quorate.testing import local_node
+
+@tasks.task(priority=50)
+@job_options(locks=["billing"], timeout="6h", tags=["money"], metadata={"team": "a"})
+def bill(): ...
+
+async def main():
+    task_payloads_and_discovery.tasks.cache_clear()
+    project = Project()
+    async with local_node() as url:
+        project.use_nodes(url)
+        async with Worker(project):
+            client = project.client
+            await (await project.submit("native")).result(60)  # The worker has registered.
+            await client.schedules.create("__main__.bill", id="nightly", every="1d")
+            async with project.lock("billing"):
+                await client.schedules.trigger("nightly")
+                await bill.aenqueue()
+                await bill.using(priority=0).aenqueue()
+                ids = [job.id async for job in client.jobs.iterate(name="__main__.bill")]
+                for job_id in sorted(ids, key=int):
+                    print(json.dumps(await client.transport.json("GET", f"/v1/jobs/{job_id}")))
+            for job_id in ids:
+                await client.handle(job_id).result(60)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.real
+def test_a_scheduled_job_has_the_options_of_an_enqueued_job() -> None:
+    pytest.importorskip("django")
+    program = PROGRAM.replace('"shop"}', '"shop", "total_timeout": "9h"}') + SCHEDULED
+    command = [sys.executable, "-c", program]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stderr
+    scheduled, enqueued, ordinary = map(json.loads, result.stdout.splitlines()[-3:])
+    assert scheduled["reason"] == "locks"
+    assert scheduled["metadata"]["team"] == "a"
+    for name in ("timeout_seconds", "total_timeout_seconds", "tags", "priority", "max_retries"):
+        assert scheduled[name] == enqueued[name], name
+    assert ordinary["priority"] == 5 != enqueued["priority"]
