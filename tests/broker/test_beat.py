@@ -1,12 +1,13 @@
 """Celery's scheduler against a real node. The tests set the time, so they count runs exactly."""
 
-import runpy
+import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from itertools import cycle, product
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -78,15 +79,13 @@ def any_key(request: pytest.FixtureRequest, beats: Beats, monkeypatch: pytest.Mo
         monkeypatch.setattr(beat, "_current_period", lambda _: (str(beats.now.hour), 60))
 
 
-def test_each_site_sends_each_run_once(beats: Beats, any_key: None, caplog: Any) -> None:
+def test_each_site_sends_each_run_once(beats: Beats, any_key: None) -> None:
     schedulers = [
-        beats.start(site + number, site=site, args=[site])
-        for number, site in product("12", ("north", "south"))
+        beats.start(site + number, site=site) for number, site in product("12", ("north", "south"))
     ]
     for first in range(4):
         beats.tick(*schedulers[first:], *schedulers[:first])
         assert beats.sent().total() == 2 * (first + 1)
-    assert "quorate_beat_site" not in caplog.text
 
 
 def test_a_cancelled_run_is_not_sent_again(beats: Beats, any_key: None) -> None:
@@ -111,9 +110,7 @@ def test_naming_a_site_neither_repeats_nor_skips_a_run(beats: Beats, any_key: No
 
 @pytest.mark.parametrize("site", [None, "north"])
 @pytest.mark.parametrize("way", ["options", "default", "routes", "function"])
-def test_another_queue_repeats_no_run_and_is_reported(
-    beats: Beats, caplog: Any, way: str, site: str | None
-) -> None:
+def test_each_queue_gets_each_run_once(beats: Beats, way: str, site: str | None) -> None:
     def start(file: str, queue: str) -> Any:
         routing: dict[str, Any] = {
             "options": {"options": {"queue": queue}},
@@ -123,33 +120,36 @@ def test_another_queue_repeats_no_run_and_is_reported(
         }
         return beats.start(file, site=site, **routing[way])
 
-    new = start("c", "new")
-    beats.tick(start("a", "old"), start("b", "old"))
-    assert "quorate_beat_site" not in caplog.text
-    beats.tick(new, new, hours=0)
-    assert beats.sent() == {"old": 1}
-    assert caplog.text.count("another queue") == caplog.text.count("quorate_beat_site") == 1
+    schedulers = [start(number + queue, queue) for number, queue in product("12", "ab")]
+    for first in range(3):
+        beats.tick(*schedulers[first:], *schedulers[:first])
+        assert beats.sent() == {"a": first + 1, "b": first + 1}
 
 
-def test_a_router_is_called_once_for_each_run(beats: Beats) -> None:
-    queues = cycle("ab")
-    scheduler = beats.start("a", settings={"task_routes": [lambda *_, **__: next(queues)]})
-    beats.tick(scheduler)
-    beats.tick(scheduler)
-    assert beats.sent() == {"a": 1, "b": 1}
+def test_a_router_that_lets_queues_take_turns_repeats_no_run(beats: Beats) -> None:
+    def start(file: str) -> Any:
+        queues = cycle(file)
+        return beats.start(file, settings={"task_routes": [lambda *_, **__: next(queues)]})
+
+    schedulers = start("ab"), start("ba")
+    for _ in range(4):
+        beats.tick(*schedulers)
+    assert beats.sent() == {"a": 2, "b": 2}
 
 
-@pytest.mark.parametrize("options", [{}, {"countdown": 60}])
-def test_other_arguments_are_reported(
-    beats: Beats, any_key: None, caplog: Any, options: Any
-) -> None:
-    first, second = (beats.start(file, args=[BeatLazyFunc(int)], options=options) for file in "ab")
-    beats.tick(first, second)
-    assert "quorate_beat_site" not in caplog.text
-    beats.tick(first, beats.start("c", args=[2], options=options))
-    assert "other arguments" in caplog.text
-    assert "quorate_beat_site" in caplog.text
-    assert beats.sent() == {"celery": 2}
+@pytest.mark.parametrize("values", [(1, 2), (UUID(int=1), UUID(int=2))])
+def test_each_set_of_arguments_gets_each_run_once(beats: Beats, any_key: None, values: Any) -> None:
+    schedulers = [
+        beats.start(f"{number}-{value}", args=[[value]]) for number, value in product("12", values)
+    ]
+    for first in range(3):
+        beats.tick(*schedulers[first:], *schedulers[:first])
+        assert beats.sent().total() == 2 * (first + 1)
+
+
+def test_a_lazy_argument_repeats_no_run(beats: Beats, any_key: None) -> None:
+    beats.tick(*(beats.start(file, args=[BeatLazyFunc(str, file)]) for file in "ab"))
+    assert beats.sent().total() == 1
 
 
 def test_the_name_of_a_site_must_be_a_string(beats: Beats) -> None:
@@ -157,15 +157,36 @@ def test_the_name_of_a_site_must_be_a_string(beats: Beats) -> None:
         beats.start("a", site=["north"])
 
 
+@pytest.fixture
+def old(beats: Beats) -> Any:
+    """Returns the `SharedSchedule` of the last release."""
+    path = "quorate/contrib/broker"
+    folder = unpack(RELEASES[LAST_RELEASE], beats.project.folder / "old", path) / path
+    entries = (folder / "beat_entries.py").read_text()
+    source = re.sub(r"from \.beat_entries import .*", "", (folder / "beat.py").read_text())
+    released: dict[str, Any] = {"__name__": __name__, "__package__": "quorate.contrib.broker"}
+    exec(entries, released)
+    exec(source, released)
+    beat.signals.beat_init.disconnect(released["_on_beat_init"])
+    released["_now"] = beats.timestamp
+    released["_current_period"] = beat._current_period
+    return released["SharedSchedule"]
+
+
+@pytest.mark.nightly
+def test_a_run_of_the_last_release_is_remembered_beside_other_arguments(
+    beats: Beats, any_key: None, old: Any
+) -> None:
+    schedulers = beats.start("a", old, args=[1]), beats.start("b", args=[2])
+    beats.tick(*schedulers, beats.start("c", args=[1]))
+    assert beats.sent().total() == 2
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("site", [None, "north"])
-def test_an_upgrade_and_a_rollback_neither_repeat_nor_skip_a_run(beats: Beats, site: Any) -> None:
-    path = "quorate/contrib/broker/beat.py"
-    source = unpack(RELEASES[LAST_RELEASE], beats.project.folder / "old", path) / path
-    released = runpy.run_path(str(source), run_name="quorate.contrib.broker.released_beat")
-    beat.signals.beat_init.disconnect(released["_on_beat_init"])
-    old = released["SharedSchedule"]
-    old.is_due.__globals__["_now"] = beats.timestamp
+def test_an_upgrade_and_a_rollback_neither_repeat_nor_skip_a_run(
+    beats: Beats, any_key: None, old: Any, site: Any
+) -> None:
     new = beat.SharedSchedule
     runs = 0
     for codes in ((old, old), (new, new), (old, old), (old, new), (new, old), (new, new)):

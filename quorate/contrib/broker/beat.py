@@ -4,8 +4,11 @@ All processes are active. When an entry is due in one of them, that process take
 reads when the entry was last sent, and sends it only if it is still due by that time. So no process
 needs a current schedule file, and nothing has to fail over.
 
-Sites that share a project name themselves with `quorate_beat_site`, and each gets its own record.
-Every run is also written to the entry's common record, which is all that processes without a site
+Entries with other arguments or another queue are separate variants. A record holds the latest run
+of any variant, and the run that it replaces moves to a record of that run's variant.
+
+Sites that send identical entries name themselves with `quorate_beat_site`, and each gets its own
+record. Every run is also written to the common record, which is all that processes without a site
 use. Their runs count for every site, so a site can adopt a name without a duplicate.
 
 The job's unique key is derived from the previous run. It stops a duplicate if a process is killed
@@ -17,10 +20,11 @@ clock, and is all that stops a duplicate. The job's metadata says who has sent i
 
 import hashlib
 import heapq
+import json
 import logging
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -32,7 +36,7 @@ from kombu.exceptions import OperationalError
 
 from quorate.wire.broker import NewRecord
 
-from .beat_entries import destination_of, digest_of_arguments, noting_destination
+from .beat_entries import Variant, Variants, digests_of_arguments
 from .cluster import Cluster, as_json, label
 from .messages import sent_once
 from .worker_hooks import DRIVER
@@ -58,7 +62,7 @@ class SharedSchedule:
         self._is_due, scheduler.is_due = scheduler.is_due, self.is_due
         self._apply_async, scheduler.apply_async = scheduler.apply_async, self.apply_async
         self._unrecorded: dict[str, dict[str, Any]] = {}  # runs that an outage kept from the record
-        self._compared: dict[str, str] = {}  # by entry, the time of the last run that was left out
+        self._variants = Variants(scheduler.app)
         self._site = scheduler.app.conf.get(SITE_SETTING) or ""
         if not isinstance(self._site, str):  # Celery would ignore an ordinary exception.
             raise SystemExit(f'{SITE_SETTING} must be a string like "north", not {self._site!r}')
@@ -73,33 +77,32 @@ class SharedSchedule:
     def _is_of_other_site(self, run: Any) -> bool:
         return bool(self._site and run and run.get("site") and run["site"] != self._site)
 
-    def _common_run(self, name: str) -> Any:
-        return self._cluster.read_json(name) if self._cluster.covers_namespace else None
+    def _read(self, name: str, variant: Variant) -> Any:
+        """Returns the variant's last run in the records of this name, or None."""
+        if not self._cluster.covers_namespace:
+            return None
+        runs = map(self._cluster.read_json, (name, _with_variant(name, variant)))
+        return _latest(run for run in runs if run and variant.matches(Variant.of_run(run)))
 
-    def _last_run(self, name: str, common: Any) -> Any:
+    def _write(self, name: str, entry: Any, run: dict[str, Any]) -> None:
+        """Writes a run under the bare name, after moving another variant's run out of the way."""
+        replaced = self._cluster.read_json(name)
+        if replaced and (variant := Variant.of_run(replaced)) != Variant.of_run(run):
+            self._cluster.write(_record_of(_with_variant(name, variant), entry, replaced))
+        self._cluster.write(_record_of(name, entry, run))
+
+    def _last_run(self, name: str, variant: Variant, common: Any) -> Any:
         """Returns the last run that counts for this site, or None."""
-        runs = [self._unrecorded.get(name)]
+        runs = [self._unrecorded.get(_with_variant(name, variant))]
         runs.append(_unnamed_run(common) if self._is_of_other_site(common) else common)
-        if self._site and self._cluster.covers_namespace:
-            runs.append(self._cluster.read_json(self._with_site(name)))
-        return max(filter(None, runs), key=lambda run: run["at"], default=None)
+        if self._site:
+            runs.append(self._read(self._with_site(name), variant))
+        return _latest(filter(None, runs))
 
-    def _unique_key(self, name: str, last: Any, common: Any) -> str:
+    def _unique_key(self, name: str, variant: Variant, last: Any, common: Any) -> str:
         if self._is_of_other_site(common) and not (last and last.get("site")):
             name = self._with_site(name)  # The other site has followed the same run.
-        return f"{name} after {last and last['at']}"
-
-    def _warn_if_different(self, entry: Any, last: Any) -> None:
-        """Compares a run that is left out with the run that another process has sent."""
-        if self._compared.get(entry.name) == last["at"]:
-            return
-        self._compared[entry.name] = last["at"]
-        if "arguments" not in last:  # An earlier release stored this run.
-            return
-        if last["arguments"] != digest_of_arguments(entry):
-            _warn(entry, "with other arguments")
-        elif last.get("destination") != destination_of(self._scheduler.app, entry):
-            _warn(entry, "to another queue")
+        return f"{name} after {last['at']}" if last else f"{_with_variant(name, variant)} at first"
 
     def _seconds_until_due(self, entry: Any, last: Any) -> float | None:
         """Returns None unless another process has already sent the run that is due here."""
@@ -115,10 +118,9 @@ class SharedSchedule:
             return state
         try:
             name = self._name(entry)
-            last = self._last_run(name, self._common_run(name))
+            variant = self._variants.of(entry)
+            last = self._last_run(name, variant, self._read(name, variant))
             seconds = self._seconds_until_due(entry, last)
-            if seconds is not None:
-                self._warn_if_different(entry, last)
         except OperationalError as error:
             logger.warning("%s is due, and waits for the cluster: %s", entry.name, error)
             seconds = RETRY_SECONDS
@@ -137,15 +139,12 @@ class SharedSchedule:
         send = partial(self._apply_async, entry, producer=producer, advance=advance, **options)
         if not self._cluster.covers_namespace:
             return self._send_without_records(entry, send)
+        variant = self._variants.of(entry)
         with self._locked(name):
-            common = self._common_run(name)
-            last = self._last_run(name, common)
-            run = {
-                "owner": self._owner,
-                "at": _now(),
-                "schedule": repr(schedule),
-                "arguments": digest_of_arguments(entry),
-            }
+            common = self._read(name, variant)
+            last = self._last_run(name, variant, common)
+            run: dict[str, Any] = {"owner": self._owner, "at": _now(), "schedule": repr(schedule)}
+            run |= variant._asdict()
             if self._site:
                 run |= {"site": self._site, "unnamed": _unnamed_run(common)}
             is_repeated_one_off = (
@@ -156,35 +155,41 @@ class SharedSchedule:
             )
             if is_repeated_one_off or self._seconds_until_due(entry, last) is not None:
                 logger.info("%s was already sent by another beat process", entry.name)
-                self._warn_if_different(entry, last)
                 if advance:
                     self._scheduler.reserve(entry)
                 return None
-            key = self._unique_key(name, last, common)
-            with sent_once(key, UNIQUE_SECONDS), noting_destination(self._scheduler.app, run):
+            with sent_once(self._unique_key(name, variant, last, common), UNIQUE_SECONDS):
                 result = send()
-            self._unrecorded[name] = run
-            self._cluster.write(_record_of(name, entry, run))
+            self._unrecorded[_with_variant(name, variant)] = run
+            self._write(name, entry, run)
             if self._site:
-                self._cluster.write(_record_of(self._with_site(name), entry, run))
-            del self._unrecorded[name]
+                self._write(self._with_site(name), entry, run)
+            del self._unrecorded[_with_variant(name, variant)]
             return result
 
     def _send_without_records(self, entry: Any, send: Callable[..., Any]) -> Any:
-        """The first site uses the unique key of unnamed processes, and later sites use their own.
-        With an API key for single queues, each queue has its own unique keys."""
+        """The first sender uses the entry's common unique key. Another site, or a sender with other
+        arguments, then uses its own. With an API key for single queues, each queue has its own
+        unique keys."""
         period, seconds = _current_period(entry)
-        common_key = f"{self._name(entry)} in {period}"
-        arguments = digest_of_arguments(entry)
+        key = f"{self._name(entry)} in {period}"
+        arguments, objects = digests_of_arguments(entry)
+        variant = Variant(arguments, objects, None)
         site = _digest(self._site) if self._site else NO_SITE
-        for key in (common_key, self._with_site(common_key)):
-            metadata = {"beat_run": _digest(key), "beat_site": site, "beat_arguments": arguments}
-            with sent_once(key, seconds + UNIQUE_SECONDS, **metadata):
-                result = send() if key == common_key else send(advance=False)
+        metadata = {"beat_site": site, "beat_arguments": arguments}
+        if objects:
+            metadata["beat_objects"] = objects
+        for _ in range(3):  # The key may gain the site and the arguments.
+            with sent_once(key, seconds + UNIQUE_SECONDS, beat_run=_digest(key), **metadata):
+                result = send()
+            send = partial(send, advance=False)
             sent = self._metadata_of_jobs(key)
-            own = [each for each in sent if each.get("beat_site") in (site, NO_SITE)]
-            if own or not sent or not self._site:
+            own = [
+                each for each in sent if not self._site or each.get("beat_site") in (site, NO_SITE)
+            ]
+            if not sent or any(variant.matches(_variant_of_job(each)) for each in own):
                 break
+            key = _with_variant(key, variant) if own else self._with_site(key)
         if not sent:
             logger.warning(
                 "%s may have been left out for the run of another beat process, because its job "
@@ -192,8 +197,6 @@ class SharedSchedule:
                 entry.name,
                 ADVICE,
             )
-        elif all(each.get("beat_arguments") != arguments for each in sent):
-            _warn(entry, "with other arguments")
         return result
 
     def _metadata_of_jobs(self, key: str) -> list[dict[str, str]]:
@@ -223,10 +226,16 @@ def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def _warn(entry: Any, how: str) -> None:
-    logger.warning(
-        "%s is not sent, because another beat process has sent it %s. %s", entry.name, how, ADVICE
-    )
+def _with_variant(name: str, variant: Variant) -> str:
+    return label(f"{name} as {_digest(json.dumps(variant))}")
+
+
+def _variant_of_job(metadata: dict[str, str]) -> Variant:
+    return Variant(metadata.get("beat_arguments"), metadata.get("beat_objects"), None)
+
+
+def _latest(runs: Iterable[Any]) -> Any:
+    return max(runs, key=lambda run: run["at"], default=None)
 
 
 def _stays_due(schedule: Any) -> bool:
