@@ -8,6 +8,7 @@ from typing import Any
 
 from ...clients.texts.log_masking import record_message, record_traceback
 from ...wire.parsing.text_encodings import TRUNCATION_NOTICE
+from .log_filters import HandlerVerdicts, apply_filters
 lazy from ..context import Context
 
 LOG_BYTES_MAX = 16 * 1024  # per attempt: the durable log keeps the end, where the failure is
@@ -45,22 +46,16 @@ class BoundedLog:
         return f"{TRUNCATION_NOTICE}\n{tail[start:]}"
 
 
-def apply_filters(logger: logging.Filterer, record: logging.LogRecord) -> logging.LogRecord | None:
-    """Returns the record as the logger's filters have left it, or None if they drop it."""
-    verdict = logging.Filterer.filter(logger, record)
-    return verdict if isinstance(verdict, logging.LogRecord) else None
-
-
-def with_traceback(record: logging.LogRecord, message: str) -> str:
-    """Returns the entry of a job's log: the record's level, the message, and any traceback."""
-    text = f"{record.levelname} {message}"
+def with_traceback(record: logging.LogRecord, level: str, message: str) -> str:
+    """Returns the entry of a job's log: the level, the message, and any traceback."""
+    text = f"{level} {message}"
     trace = record.exc_text or record_traceback(record)  # A filter may have masked the text.
     return f"{text}\n{trace}" if trace else text
 
 
 class _FilteredLogger(logging.Logger):
-    """Passes records through another logger's filters, and then to the job's log and that logger's
-    handlers. Each filter runs once, because it may count or sample records."""
+    """Passes records to another logger's filters and handlers, and then to the job's log. Each
+    filter runs once, because it may count or sample records."""
 
     def __init__(self, logger: logging.Logger, context: Context) -> None:
         super().__init__(logger.name)
@@ -73,8 +68,11 @@ class _FilteredLogger(logging.Logger):
     def handle(self, record: logging.LogRecord) -> None:
         if (passed := apply_filters(self._logger, record)) is None:
             return
-        self._context.log(with_traceback(passed, record_message(passed)))
-        self._logger.callHandlers(passed)
+        level = passed.levelname
+        with HandlerVerdicts() as verdicts:
+            self._logger.callHandlers(passed)
+        if (shown := verdicts.shown(self._logger, passed)) is not None:
+            self._context.log(with_traceback(shown, level, record_message(shown)))
 
 
 class JobLogger(logging.LoggerAdapter[logging.Logger]):

@@ -1,9 +1,9 @@
 """Copies what a job writes with `logging` or `print` to the job's log.
 
-`Logger.filter` is replaced to capture the records that a logger's filters let through. A handler
-would not do: a later configuration of `logging` would remove it, and a root handler changes how
-unconfigured `logging` behaves. A wrapper of `Logger.callHandlers` would mislead handlers that
-search the stack for their caller. A record factory masks secrets before any filter sees them.
+`Logger.handle` is replaced to copy a record after the application's handlers have run, because
+their filters may hide data. A handler would not do: a later configuration of `logging` would remove
+it, and a root handler changes how unconfigured `logging` behaves. A record factory masks secrets
+before any filter sees them.
 """
 
 import logging
@@ -17,7 +17,8 @@ from ...clients.texts.log_masking import (
     record_message,
 )
 from ..context import CURRENT, Context
-from .attempt_log_buffer import apply_filters, with_traceback
+from .attempt_log_buffer import with_traceback
+from .log_filters import HandlerVerdicts, filter_and_note
 
 # Loggers that are not copied: those that write to the job's log themselves or describe the worker,
 # and asyncio's, which reports unrelated jobs' objects during garbage collection.
@@ -30,7 +31,8 @@ OPEN_LINES_MAX = 1000
 
 def capture_logs() -> None:
     """Starts copying the log records of jobs in this process to their job logs."""
-    logging.Logger.filter = _filter_and_capture  # type: ignore[method-assign]
+    logging.Logger.handle = _handle_and_capture  # type: ignore[method-assign]
+    logging.Handler.filter = filter_and_note  # type: ignore[method-assign]
     previous_factory = logging.getLogRecordFactory()
     if getattr(previous_factory, "masks_records", False):
         return
@@ -46,16 +48,28 @@ def capture_logs() -> None:
     logging.setLogRecordFactory(masking_factory)
 
 
-def _filter_and_capture(self: logging.Filterer, record: logging.LogRecord) -> Any:
-    passed = apply_filters(self, record)
-    if passed is None:
-        return False
+def _handle_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
+    if self.disabled or not (passed := self.filter(record)):
+        return
+    if isinstance(passed, logging.LogRecord):
+        record = passed
     get_context = CURRENT.get(None)
-    if get_context is not None and _is_kept(str(passed.name), get_context):
-        context = get_context()
-        if context._captures_logs:
-            context.log(_format_record(passed))
-    return passed
+    if get_context is None or not _is_kept(str(record.name), get_context):
+        self.callHandlers(record)
+        return
+    level = record.levelname  # A formatter may add colours to it.
+    with HandlerVerdicts() as verdicts:
+        self.callHandlers(record)
+    context = get_context()
+    if context._captures_logs and (shown := verdicts.shown(self, record)) is not None:
+        context.log(_format_record(shown, level))
+
+
+# Handlers such as loguru's find their caller by counting frames, or by skipping those of `logging`.
+# So the replacement adds no frame, and has the file name of the original.
+_handle_and_capture.__code__ = _handle_and_capture.__code__.replace(
+    co_filename=logging.Logger.handle.__code__.co_filename
+)
 
 
 def _is_kept(name: str, get_context: Callable[[], Context]) -> bool:
@@ -80,10 +94,10 @@ def log_event(context: Context, level: str, event: Mapping[str, Any]) -> None:
         context.log(f"{level.upper()} {text_of_event(event)}")
 
 
-def _format_record(record: logging.LogRecord) -> str:
+def _format_record(record: logging.LogRecord, level: str) -> str:
     is_event = isinstance(record.msg, dict) and "event" in record.msg
     message = text_of_event(record.msg) if is_event else record_message(record)  # type: ignore
-    return with_traceback(record, message)
+    return with_traceback(record, level, message)
 
 
 class StdoutTee:

@@ -1,4 +1,4 @@
-"""Tests that a job's log respects the filters of loggers, and that its capture can be off."""
+"""Tests that a job's log respects the application's filters, and that its capture can be off."""
 
 import pytest
 from observed_nodes import ObservedNode, StartProcess, ended
@@ -62,3 +62,120 @@ async def test_a_log_has_only_what_the_filters_let_through(
     worker.terminate()
     console = await ended(worker)
     assert [console.count(text) for text in ("card ****", "own ****", "quiet")] == [2, 2, 0]
+
+
+HANDLERS = """
+import copy, logging, logging.config
+from django.conf import settings
+from django.utils.log import RequireDebugTrue
+from quorate import Context, Scheduler
+
+app = Scheduler(name="shop")
+settings.configure(DEBUG=False)
+
+def in_place(record):
+    record.msg, record.args = record.getMessage().replace("4111-1111", "****"), ()
+    return "password" not in record.msg
+
+def on_copy(record):
+    record = copy.copy(record)
+    return in_place(record) and record
+
+def handler(*filters, level="DEBUG"):
+    return {"class": "logging.StreamHandler", "filters": filters, "level": level}
+
+def logger(*handlers):
+    return {"handlers": handlers, "propagate": False, "level": "INFO"}
+
+logging.config.dictConfig({
+    "version": 1,
+    "handlers": {
+        "in_place": handler(in_place),
+        "on_copy": handler(on_copy),
+        "errors": handler(in_place, level="ERROR"),
+        "debug": handler(RequireDebugTrue(), in_place),
+        "nothing": handler(lambda record: False),
+        "null": {"class": "logging.NullHandler"},
+    },
+    "loggers": {
+        "in_place": logger("in_place", "null"),
+        "on_copy": logger("nothing", "on_copy"),
+        "errors": logger("errors"),
+        "debug": logger("debug"),
+        "quorate.task": logger("on_copy"),
+    },
+})
+
+def pay(ctx: Context) -> None:
+    for log in (*map(logging.getLogger, ("in_place", "on_copy", "errors", "debug")), ctx.logger):
+        log.warning("card %s", "4111-1111")
+        log.warning("password x")
+
+app.task("thread")(pay)
+app.task("process", kind="process")(pay)
+"""
+
+
+async def test_a_log_has_only_what_the_filters_of_handlers_let_through(
+    observed: ObservedNode, start_process: StartProcess
+) -> None:
+    pytest.importorskip("django")
+    await start_process(HANDLERS)
+    for task in ("thread", "process"):
+        job = await observed.finished(await observed.add(task))
+        assert job["log"].splitlines() == ["WARNING card ****"] * 5
+
+
+LIBRARIES = """
+import inspect, logging, sys
+import structlog
+from loguru import logger
+from quorate import Scheduler
+from quorate.integrations.logging import job_fields
+
+app = Scheduler(name="shop")
+
+class InterceptHandler(logging.Handler):
+    def emit(self, record):
+        frame, depth = inspect.currentframe(), 0
+        while frame and (depth == 0 or frame.f_code.co_filename == logging.__file__):
+            frame, depth = frame.f_back, depth + 1
+        logger.opt(depth=depth).info("searched " + record.getMessage())
+        logger.opt(depth=6).info("counted " + record.getMessage())
+
+def mask_record(record):
+    record.msg = record.msg.replace("4111-1111", "****")
+    return True
+
+def mask_event(_, method, event):
+    if "password" in event:
+        raise structlog.DropEvent
+    return {**event, "card": "****"}
+
+logger.configure(handlers=[{"sink": sys.stderr, "format": "{function}: {message}"}])
+handler = InterceptHandler()
+handler.addFilter(mask_record)
+logging.getLogger("shop").addHandler(handler)
+structlog.configure([job_fields, mask_event, structlog.dev.ConsoleRenderer()])
+
+@app.task()
+def pay() -> None:
+    logging.getLogger("shop").warning("card 4111-1111")
+    for _ in range(2):
+        structlog.get_logger().info("paid", card="4111-1111")
+    structlog.get_logger().info("signed in", password="x")
+"""
+
+
+async def test_loguru_finds_the_caller_and_the_processors_of_structlog_apply(
+    observed: ObservedNode, start_process: StartProcess
+) -> None:
+    pytest.importorskip("loguru")
+    pytest.importorskip("structlog")
+    worker = await start_process(LIBRARIES)
+    job = await observed.finished(await observed.add("pay"))
+    assert job["log"].splitlines() == ["WARNING card ****", *["INFO paid card='****'"] * 2]
+    worker.terminate()
+    console = await ended(worker)
+    assert "pay: searched card ****" in console
+    assert "pay: counted card ****" in console
