@@ -21,6 +21,7 @@ from .app_release import resolve_release
 from .current_job import CURRENT, comes_first, escape_placeholders, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
+from .request_secrets import refuse_secrets
 from .submission_telemetry_hooks import WATCHERS, current_traceparent, watchers_metadata
 
 Priority = int | Literal["critical", "high", "normal", "low"]
@@ -256,13 +257,21 @@ def encoded_size(texts: Sequence[bytes]) -> int:
 
 
 def encode_requests(requests: Iterable[JobRequest]) -> Sequence[bytes]:
-    """Encodes job requests for sending, with the caller's trace context and priority."""
+    """Encodes job requests for sending, with the caller's trace context and priority. Raises
+    PayloadInvalid if one contains a secret of the calling job."""
+    texts: Sequence[bytes]
+    is_in_job = CURRENT.get(None) is not None
     if type(requests) is HomogeneousBatch:
-        return requests.texts()
-    requests = [*requests]
-    _reject_trailing_json(requests)
-    texts = [*map(_encoder.encode, _with_caller_defaults(requests))]
-    return texts if CURRENT.get(None) is None else [*map(escape_placeholders, texts)]
+        texts = requests.texts()
+    else:
+        requests = [*requests]
+        _reject_trailing_json(requests)
+        texts = [*map(_encoder.encode, _with_caller_defaults(requests))]
+        if is_in_job:
+            texts = [*map(escape_placeholders, texts)]
+    if is_in_job:
+        refuse_secrets(texts, noun="submitted job")
+    return texts
 
 
 def _reject_trailing_json(requests: Sequence[JobRequest]) -> None:

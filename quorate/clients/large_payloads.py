@@ -24,6 +24,7 @@ from . import payloads, secret_reference
 from .connection.sync_async_bridge import call_blocking, switch_to_loop
 from .job_request_builder import JobRequest
 from .large_outputs import STORED_BYTES_MAX, LargeOutputStore
+from .request_secrets import refuse_secrets
 from .response_types import read
 from .transport import Transport
 
@@ -177,6 +178,7 @@ class LargePayloads:
                 f"{STORED_BYTES_MAX}"
             )
             raise PayloadTooLarge(message)
+        refuse_secrets([value], noun="payload")
         view = await self._view_for(queue)  # A cached answer could miss the start of encryption.
         write: Callable[[], bytes] = partial(
             self._outputs.put_payload, store_info.now(), value, view.mark, encrypt=view.encrypt

@@ -1,17 +1,19 @@
-"""Keeps a job's own secrets out of the data that it stores, such as its result and checkpoints.
+"""Keeps a job's own secrets out of the data that it stores, such as its results and requests.
 
 Programs read that data and would continue with a masked value, so the data is refused instead. Text
 for people, such as logs and errors, is masked (see secret_masking.py).
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import cached_property
 from typing import Any
 
-from msgspec import json
+from msgspec import DecodeError, json
 
 from ...clients.payloads import encode_result
-from ...clients.texts.secret_masking import CredentialMask, SecretMask
-from ...errors import PayloadInvalid
+from ...clients.texts.secret_masking import CredentialMask, SecretMask, UncommonCredentialMask
+from ...errors import NonRetryable, PayloadInvalid
 lazy from ..context import Context
 
 
@@ -30,19 +32,33 @@ class JobSecrets:
         """Returns the JSON to store. Raises `refusal` if it contains a secret."""
         if self._is_built_in:
             return self.masked(text)
-        masked_text = self._credentials.json(text)
-        if masked_text != text:
-            path = _path_of_difference(json.decode(text), json.decode(masked_text))
-            raise refusal(
-                f"the {noun} contains a secret of this job at `${path}`, so it is not stored: "
-                "leave out the secret and the passwords and keys in it, and pass a `Secret` to "
-                "each job that needs the value"
-            )
+        _refuse_masked(self._credentials, text, noun, refusal)
         return text
+
+    def refuse(self, text: bytes, noun: str, refusal: type[NonRetryable] = PayloadInvalid) -> None:
+        """Raises `refusal` if the JSON of a request or step contains a secret. A request is full of
+        names, so a password that is an ordinary word does not count there."""
+        if not self._is_built_in:
+            with suppress(DecodeError):  # The node refuses invalid JSON.
+                _refuse_masked(self._uncommon_credentials, text, noun, refusal)
+
+    @cached_property
+    def _uncommon_credentials(self) -> SecretMask:
+        return UncommonCredentialMask(self._values)
 
     def masked(self, text: bytes) -> bytes:
         """Returns the JSON with the secrets and their fragments hidden."""
         return SecretMask(self._values).json(text)
+
+
+def _refuse_masked(mask: SecretMask, text: bytes, noun: str, refusal: type[NonRetryable]) -> None:
+    if (masked_text := mask.json(text)) != text:
+        path = _path_of_difference(json.decode(text), json.decode(masked_text))
+        raise refusal(
+            f"the {noun} contains a secret of this job at `${path}`, so it is not stored: "
+            "leave out the secret and the passwords and keys in it, and pass a `Secret` to "
+            "each job that needs the value"
+        )
 
 
 def _path_of_difference(value: Any, masked: Any) -> str:

@@ -34,6 +34,7 @@ from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
 from . import step_names as names
 from .step_result_encoding import StepRefused, result_decoder
 from .step_store_interface import DurableRequest
+lazy from ..attempts.job_secrets import JobSecrets
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
 
@@ -63,7 +64,11 @@ class Producer(NamedTuple):
 
 
 def refusal_of(
-    producer: Producer, codec: Codec | None, value: Any, error: QuorateError
+    producer: Producer,
+    codec: Codec | None,
+    value: Any,
+    error: QuorateError,
+    secrets: JobSecrets | None,
 ) -> tuple[RefusedResult, bytes]:
     """Returns the record for a refused value, and the JSON that can be saved of it, or b""."""
     assert codec is not None
@@ -72,6 +77,11 @@ def refusal_of(
         text, lost = codec.preserve(value, plain)
     except TypeError, ValueError, QuorateError:
         return lost_result(producer, error), b""
+    if secrets is not None:
+        try:
+            secrets.refuse(text, "result")
+        except PayloadInvalid as refused:
+            return lost_result(producer, refused), b""
     if lost is None:  # The cluster has refused the JSON.
         return lost_result(producer, error), b""
     if fault := size_fault(len(text)):

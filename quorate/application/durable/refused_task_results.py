@@ -55,7 +55,9 @@ def error_for(
     if task is None or not stops_job(context, task):
         return error
     producer = _producer(task.name)
-    refusal, text = refused_results.refusal_of(producer, task.signature().result, value, error)
+    refusal, text = refused_results.refusal_of(
+        producer, task.signature().result, value, error, context._secrets
+    )
     return ResultRefused(replace(refusal, result=text.decode()))
 
 

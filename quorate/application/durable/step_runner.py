@@ -110,7 +110,7 @@ class StepRunner:
                     known = function.known
                     continue
                 try:
-                    text = encode_step_result(value, key, step.codec)
+                    text = encode_step_result(value, key, step.codec, self._context._secrets)
                     if step.has_undo:
                         function.undos.note_result(key, function.known + 1, text)
                         if deferred is not None:
@@ -138,7 +138,7 @@ class StepRunner:
                         self._context.has_saved_step = not self._context.is_stopped
                 except StepRefused as error:
                     refused = refused_results.refusal_of(
-                        Producer.of(step), step.codec, value, error
+                        Producer.of(step), step.codec, value, error, self._context._secrets
                     )
                     break
                 return text
@@ -357,12 +357,12 @@ class StepRunner:
             value = returned[0]
         try:
             if text is None:
-                text = encode_step_result(value, step.key, step.codec)
+                text = encode_step_result(value, step.key, step.codec, self._context._secrets)
             await self._save_result(step, threads, tries, began, text)
         except StepRefused as error:
             if text is None:
                 refusal, text = refused_results.refusal_of(
-                    Producer.of(step), step.codec, value, error
+                    Producer.of(step), step.codec, value, error, self._context._secrets
                 )
             else:
                 refusal = refused_results.lost_result(Producer.of(step), error)

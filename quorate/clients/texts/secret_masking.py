@@ -172,6 +172,23 @@ class CredentialMask(SecretMask):
         return text
 
 
+class UncommonCredentialMask(CredentialMask):
+    """Like `CredentialMask`, but a credential that is one word or number, such as `password`, may
+    be a coincidence. It is hidden only if it is a whole secret, and is all of a value."""
+
+    def __init__(self, secrets: Sequence[str]) -> None:
+        self._whole = {each for each in map(str.strip, secrets) if len(each) >= FRAGMENT_CHARACTERS}
+        super().__init__(secrets)
+
+    def _forms_of(self, secret: str) -> Iterator[str]:
+        if not _COMMON_VALUE.fullmatch(secret):
+            yield from super()._forms_of(secret)
+
+    def _masked_value(self, value: Any) -> Any:
+        is_whole = isinstance(value, str) and value in self._whole
+        return HIDDEN if is_whole else super()._masked_value(value)
+
+
 # -- secret encodings ------------------------------------------------------------------------------
 # Lists the encodings in which a secret may appear in output: JSON, repr, URL, HTML and base64.
 #
@@ -191,6 +208,7 @@ _PASSWORD_SETTING = re.compile(_PASSWORD_NAME + r""" *[=:] *('[^']*'|"[^"]*"|[^\
 _SEPARATOR = re.compile(r"""://[^\s/?;,]*/?|\\n|[\s;&=?,:"']""")
 _HOST = re.compile(r"[a-z0-9.@-]+\.[a-z]{2,}")
 _WORD_OR_NUMBER = re.compile(r"([A-Z]{,15}|[a-z]{,15}([A-Z][a-z]{2,15})*)\d{,2}|\d{,12}")
+_COMMON_VALUE = re.compile(r"[A-Za-z][a-z]{,11}|[A-Z]{,12}|\d{,12}")
 _MARKUP = re.compile("[<>&]")
 _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 
