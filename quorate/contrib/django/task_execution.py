@@ -50,12 +50,12 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
             else Attempt(*attempt_args)
         )
         # Signal receivers may use the database.
-        await sync_to_async(attempt.send_signal)("task_started")
+        await sync_to_async(attempt.send_signal)(signals.task_started)
         try:
             value = normalize_json(await task.func(*attempt.arguments, **attempt.result.kwargs))
         except BaseException as error:
             if attempt.has_failed(error):
-                await sync_to_async(attempt.send_signal)("task_finished")
+                await sync_to_async(attempt.send_signal)(signals.task_finished)
             raise
         end_task_call(ctx)
         await sync_to_async(attempt.has_returned)(value)

@@ -301,7 +301,6 @@ if "--preload" in sys.argv:  # Django itself has to be imported after the patch.
     from gevent import monkey
     monkey.patch_all()
 
-from importlib import import_module
 import django
 from django.conf import settings
 
@@ -317,16 +316,16 @@ django.setup()
 from django.core.wsgi import get_wsgi_application
 from django.db import connection
 from django.http import HttpResponse
+from django.tasks import task
 from django.urls import path
 from quorate import Scheduler
-from quorate.contrib.django.django_tasks_imports import PACKAGE
 
 app = Scheduler(NODE, name="web", retry_seconds=30)
 
 @app.task()
 def work(): ...
 
-@import_module(PACKAGE).task
+@task
 def mail(): ...
 
 def answer(text):

@@ -10,19 +10,15 @@ from datetime import timedelta
 from django.contrib.auth.models import Permission, User
 from django.db import connections, transaction
 from django.db.backends.signals import connection_created
+from django.tasks import TaskResultStatus, task_backends
+from django.tasks.exceptions import InvalidTaskBackend, TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
 from shop_settings import OURS
 
 from quorate import QuorateError, Unavailable, Worker
 from quorate.clients.sync import LoopThread
-from quorate.contrib.django.django_tasks_imports import (
-    InvalidTaskBackend,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    signal,
-    task_backends,
-)
 from quorate.contrib.django.task_payloads_and_discovery import job_priority
 from quorate.django import app as project
 
@@ -73,7 +69,7 @@ class Running(TransactionTestCase):
 
     def test_results_tell_what_became_of_a_task(self):
         heard = []
-        signals = [signal(f"task_{name}") for name in ("enqueued", "started", "finished")]
+        signals = [task_enqueued, task_started, task_finished]
         for each in signals:
             each.connect(lambda task_result, **_: heard.append(task_result.id), weak=False)
         due = count.using(priority=70, run_after=timezone.now() - timedelta(days=1))
