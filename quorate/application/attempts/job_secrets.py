@@ -11,10 +11,16 @@ from typing import Any
 
 from msgspec import DecodeError, json
 
-from ...clients.payloads import encode_result
+from ...clients.payloads import encode_payload, encode_result
 from ...clients.texts.secret_masking import CredentialMask, SecretMask, UncommonCredentialMask
 from ...errors import NonRetryable, PayloadInvalid
+from .checkpoints import CheckpointRefused
 lazy from ..context import Context
+
+
+class RequestRefused(CheckpointRefused):
+    """A request contains a secret. Like a refused checkpoint, this stops a job whose failure would
+    undo or affect other work."""
 
 
 class JobSecrets:
@@ -35,12 +41,22 @@ class JobSecrets:
         _refuse_masked(self._credentials, text, noun, refusal)
         return text
 
-    def refuse(self, text: bytes, noun: str, refusal: type[NonRetryable] = PayloadInvalid) -> None:
+    def refuse(self, text: bytes, noun: str, refusal: type[NonRetryable] = RequestRefused) -> None:
         """Raises `refusal` if the JSON of a request or step contains a secret. A request is full of
         names, so a password that is an ordinary word does not count there."""
         if not self._is_built_in:
             with suppress(DecodeError):  # The node refuses invalid JSON.
                 _refuse_masked(self._uncommon_credentials, text, noun, refusal)
+
+    def refusal_of_restart(self, payload: Any) -> RequestRefused | None:
+        """Returns the error for a payload of `BeginAgain` that contains a secret."""
+        try:
+            self.refuse(encode_payload(payload), "payload of BeginAgain")
+        except RequestRefused as refusal:
+            return refusal
+        except PayloadInvalid:  # The restart itself reports a payload that is not JSON.
+            pass
+        return None
 
     @cached_property
     def _uncommon_credentials(self) -> SecretMask:

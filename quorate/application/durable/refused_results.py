@@ -129,11 +129,11 @@ def lost_result(producer: Producer, error: QuorateError) -> RefusedResult:
 
 
 def unfinished(producer: Producer, error: QuorateError) -> RefusedResult:
-    """Returns the record for a step or task whose checkpoint was refused."""
+    """Returns the record for a step or task whose checkpoint or request was refused."""
     key, noun, name = producer
     problem = (
         f"The {noun} {name!r} has not finished: {error}. Fix the {noun}, and use {ACCEPT} to run "
-        "it again from its previous checkpoint."
+        "it again, from its previous checkpoint if it has one."
     )
     return RefusedResult(json.decode(key), problem, is_lost=True, is_unfinished=True)
 

@@ -14,7 +14,7 @@ async def refuse_secrets(function: Function, name: Name, text: bytes, noun: str)
     secrets = function.context._secrets
     assert secrets is not None
     try:
-        secrets.refuse(text, noun)
+        secrets.refuse(text, noun, PayloadInvalid)
     except PayloadInvalid as error:
         await function.read_journal()
         if function.has_saved(name) or names.key_of(name) in function.journal.opened:

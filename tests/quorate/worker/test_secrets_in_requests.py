@@ -78,28 +78,38 @@ async def test_a_request_with_the_secret_is_refused(
 
 
 @pytest.mark.matrix(2)
-@pytest.mark.parametrize("way", ["call", "ask", "step", "step of another type"])
+@pytest.mark.parametrize(
+    "way", ["call", "ask", "step", "step of another type", "submit", "submit in step", "again"]
+)
 async def test_a_function_that_has_begun_stops_without_undos(app: Scheduler, way: str) -> None:
     undone: list[int] = []
 
     @app.task()
     async def child(text: str) -> None: ...
 
+    async def submit(key: str) -> None:
+        await child.submit(key)
+
     @app.task()
     async def leak(ctx: Context, key: str) -> None:
         await ctx.with_options(undo=undone.append).run("charge", lambda: 1)
+        if way == "again":
+            raise BeginAgain({"key": key})
         await {
             "call": lambda: ctx.call("child", child, key),
             "ask": lambda: ctx.confirm(f"Use {key}?", timeout=1),
+            "submit": lambda: child.submit(key),
+            "submit in step": lambda: ctx.run("submit", submit, key),
             "step": lambda: ctx.run("login", lambda: {"token": key}),
             "step of another type": lambda: ctx.run("login", lambda: [key, datetime.now(UTC)]),
         }[way]()
 
     async with Worker(app):
         job = await leak.submit(KEY)
-        await until_stored(app, "contains a secret")
+        await until_stored(app, "'charge'")
         await asyncio.sleep(5)
         assert await job.status() not in ("failed", "completed")
+        assert "contains a secret" in await stored(app) + repr(await app.client.jobs.why(job.id))
     assert TOKEN not in await stored(app)
     assert not undone
 
