@@ -132,6 +132,7 @@ RESOURCE_TYPE = ResourceType(
     refusals={
         Rejected.JOB_OVER: ("conflict", "a job that this request refers to has already finished"),
         Rejected.TOO_MANY: ("conflict", "the function has too many steps and waits"),
+        Rejected.LOCK_CYCLE: ("conflict", "the called job needs a lock that its caller retains"),
         Rejected.TOO_LARGE: ("payload_too_large", "the results of the function are too large"),
         Rejected.AFTER_REFUSED: (
             "conflict",
