@@ -109,6 +109,10 @@ def _explain_job(node: NodeParts, view: JobView) -> Why:
     if status != "pending":
         return Why(str(view.id), status, _explain_start(node, view), [], None, None)
     obstacles = [*_not_due_obstacles(node, view), *_closed_gates(node, view)]
+    if view.state == lifecycle.RETRYING:  # A job waits in this state between two of its probes.
+        for check in wait_reasons.limits_of(node.raft.state, view):
+            if check.subject.kind == "breaker":
+                obstacles.append(_open_breaker(node, check))
     if cancellation := describe_cancellation(node, view):
         obstacles.insert(0, Obstacle("waiting", cancellation, "passes"))
     position, estimate = None, None
@@ -160,6 +164,9 @@ def _not_due_obstacles(node: NodeParts, view: JobView) -> Iterator[Obstacle]:
         waits += _token_waits(node, view)
         if not waits and needs_tokens(node, view.id):  # Only the leader knows the line.
             text = f"a step waits for a token of a rate limit, and asks again at {until}"
+            waits.append(Obstacle("waiting", text, "passes", time_field(view.run_at_ms)))
+        if not waits:  # The journal keeps only the first tries that a breaker has excused.
+            text = f"it is suspended, and resumes at {until}"
             waits.append(Obstacle("waiting", text, "passes", time_field(view.run_at_ms)))
         yield from waits
     elif has_diverged(node, view):

@@ -267,3 +267,25 @@ async def test_a_function_that_is_queued_at_an_open_breaker_cleans_up_at_once(
     await handle.wait(15)
     assert released == [1]
     assert is_open(cluster)
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@simulation()
+async def test_why_names_the_breaker_of_a_job_that_is_its_only_probe(
+    cluster: ObservedCluster, is_durable: bool
+) -> None:
+    provider = Provider()
+
+    @cluster.app.task(breaker=1, probe_seconds=2, max_retries=1)
+    async def ask(ctx: Context) -> None:
+        await (ctx.run("request", provider.call) if is_durable else provider.call())
+
+    await cluster.start_worker()
+    handle = await ask.submit()
+    explanations = []
+    while provider.refused < 14:  # The journal keeps only ten of these tries.
+        await asyncio.sleep(0.7)
+        if provider.refused and (why := await handle.why()).status == "pending":
+            explanations.append(why.explanation)
+    assert explanations
+    assert [each for each in explanations if "circuit breaker of ask" not in each] == []
