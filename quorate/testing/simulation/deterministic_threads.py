@@ -6,6 +6,7 @@ events.
 """
 
 import asyncio
+import inspect
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -214,7 +215,12 @@ class SimulatedLoopThread:
                 "a blocking call within async code would stop the simulation: await the same call "
                 "without _sync"
             )
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+        try:
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+        finally:
+            is_killed = (process := PROCESS.get()) is not None and process.is_dead
+            if is_killed and inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
+                work.close()  # A killed worker starts nothing, and Python would warn of that.
 
     call = run
 

@@ -289,3 +289,24 @@ async def test_a_job_without_retries_fails_when_its_killed_worker_has_not_return
         assert await job.status() == "running"
         await world.run("20s")
         assert await job.status() == "failed"
+
+
+async def test_a_plain_job_that_is_killed_in_a_wait_for_a_lock_causes_no_warning(
+    recwarn: pytest.WarningsRecorder,
+) -> None:
+    app = Scheduler(name="shop")
+
+    @app.task()
+    def work() -> None:
+        with app.lock("account"):
+            pass
+
+    async with simulated(app, nodes=1, workers=1) as world:
+        async with app.lock("account"):
+            job = await work.submit()
+            await world.run(1)
+            world.kill_worker()
+        await world.settle()
+        assert await job.status() == "completed"
+    gc.collect()
+    assert not recwarn.list
