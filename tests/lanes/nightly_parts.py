@@ -89,6 +89,7 @@ def all_parts() -> list[Part]:
     same_as_redis = "tests/broker/test_same_as_redis.py"
     quarters = "tests/sim/test_quarters.py"
     scaling = "tests/sim/test_scaling.py"
+    long_waits = "tests/sim/test_long_wait_seeds.py"
     full_node = "tests/bench/test_full_node.py"
     durable = "tests/quorate/durable"
     structures = f"{durable}/test_random_structures.py"
@@ -113,7 +114,8 @@ def all_parts() -> list[Part]:
         *in_shards(4, Part("recovery", [recovery])),
         *in_shards(3, Part("quarters", [quarters])),
         *in_shards(2, Part("scaling", [scaling])),
-        Part("sim", ["tests/sim", *_ignoring([recovery, quarters, scaling])]),
+        Part("long-waits", [long_waits, "tests/chaos/test_live_long_waits.py"]),
+        Part("sim", ["tests/sim", *_ignoring([recovery, quarters, scaling, long_waits])]),
         *in_shards(8, Part("inputs", [inputs])),
         Part("conformance", ["tests/conformance", "tests/contract", *_ignoring([inputs])]),
         Part("machine", ["tests/machine"]),
