@@ -205,7 +205,7 @@ def _json_error(job: bytes) -> QuorateError | None:
         is_deep = is_too_deep(job, BODY_NESTED_MAX)
     except RecursionError:
         is_deep = True
-    except msgspec.DecodeError as error:
+    except (UnicodeDecodeError, msgspec.DecodeError) as error:
         has_lone_surrogate = (
             isinstance(error, msgspec.DecodeError) and find_lone_surrogate(job) is not None
         )
