@@ -13,12 +13,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from . import sandbox
 from .sandbox import is_within
 lazy from .base import Sandbox
-lazy from .sandbox import Policy
+
+if TYPE_CHECKING:
+    from .sandbox import Policy
 
 logger = logging.getLogger("quorate.worker")
 

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from typing import Any, Self
 
 from ...clients.texts.log_masking import record_message
+from ...clients.texts.logging_setup import is_default_log_handler
 
 Verdict = logging.LogRecord | None  # None means that a filter has dropped the record.
 
@@ -46,6 +47,7 @@ class HandlerVerdicts:
         """Returns the record as the handlers show it, or None if all of them have dropped it. If
         they disagree, a changed copy wins."""
         handlers = [*_handlers_of(logger)]
+        handlers = [each for each in handlers if self._has_a_say(each, record)]
         if not handlers:
             return record
         verdicts = [self._verdicts.get(each, record) for each in handlers if _is_on(each, record)]
@@ -56,6 +58,12 @@ class HandlerVerdicts:
                 return each
         copies = [each for each in passed if each is not record]
         return next(iter(copies or passed), None)
+
+    def _has_a_say(self, handler: logging.Handler, record: logging.LogRecord) -> bool:
+        """The worker's own handler passes every record, unless the application gave it a filter."""
+        if not is_default_log_handler(handler):
+            return True
+        return self._verdicts.get(handler, record) is not record or record.levelno < handler.level
 
 
 def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:

@@ -174,14 +174,17 @@ class CredentialMask(SecretMask):
 
 class UncommonCredentialMask(CredentialMask):
     """Like `CredentialMask`, but a credential that is one word or number, such as `password`, may
-    be a coincidence. It is hidden only if it is a whole secret, and is all of a value."""
+    be a coincidence. It is hidden only if it is a whole secret, and is all of a value. The ids in
+    a secret, such as `access_key_id`, are not hidden, because URLs and resource names have them."""
 
     def __init__(self, secrets: Sequence[str]) -> None:
         self._whole = {each for each in map(str.strip, secrets) if len(each) >= FRAGMENT_CHARACTERS}
+        self._ids = {each for secret in secrets for each in _ids_in(secret)}
         super().__init__(secrets)
+        self._credentials -= self._ids
 
     def _forms_of(self, secret: str) -> Iterator[str]:
-        if not _COMMON_VALUE.fullmatch(secret):
+        if not (_COMMON_VALUE.fullmatch(secret) or secret in self._ids):
             yield from super()._forms_of(secret)
 
     def _masked_value(self, value: Any) -> Any:
@@ -209,6 +212,8 @@ _SEPARATOR = re.compile(r"""://[^\s/?;,]*/?|\\n|[\s;&=?,:"']""")
 _HOST = re.compile(r"[a-z0-9.@-]+\.[a-z]{2,}")
 _WORD_OR_NUMBER = re.compile(r"([A-Z]{,15}|[a-z]{,15}([A-Z][a-z]{2,15})*)\d{,2}|\d{,12}")
 _COMMON_VALUE = re.compile(r"[A-Za-z][a-z]{,11}|[A-Z]{,12}|\d{,12}")
+_ID_SETTING = re.compile(r"""(\w+(?:_id|_ID|Id))"? *[=:] *"?([^\s;&,"]+)""")
+_CREDENTIAL_ID = re.compile("(?i)secret|session|token")
 _MARKUP = re.compile("[<>&]")
 _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 
@@ -245,6 +250,13 @@ def _credentials_in(secret: str) -> Iterator[str]:
     for part in parts:
         if not _reads_like_a_name(part):
             yield from (part, unquote(part))
+
+
+def _ids_in(secret: str) -> Iterator[str]:
+    """Yields the values of a secret's fields and settings that are named as ids."""
+    for name, value in _ID_SETTING.findall(secret):
+        if not _CREDENTIAL_ID.search(name):
+            yield value
 
 
 def _reads_like_a_name(text: str) -> bool:

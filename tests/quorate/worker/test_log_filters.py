@@ -179,3 +179,33 @@ async def test_loguru_finds_the_caller_and_the_processors_of_structlog_apply(
     console = await ended(worker)
     assert "pay: searched card ****" in console
     assert "pay: counted card ****" in console
+
+
+PROPAGATING = """
+import logging
+from quorate import Scheduler
+
+app = Scheduler(name="shop")
+
+def hide(record):
+    record.msg = record.msg.replace("4111-1111", "****")
+    return "password" not in record.msg
+
+handler = logging.StreamHandler()
+handler.setLevel(logging.ERROR)
+handler.addFilter(hide)
+logging.getLogger("shop").addHandler(handler)
+
+@app.task()
+def pay() -> None:
+    logging.getLogger("shop").error("password x")
+    logging.getLogger("shop").warning("card 4111-1111")
+"""
+
+
+async def test_the_handler_of_the_worker_does_not_overrule_that_of_a_named_logger(
+    observed: ObservedNode, start_process: StartProcess
+) -> None:
+    await start_process(PROPAGATING)
+    job = await observed.finished(await observed.add("pay"))
+    assert job["log"].splitlines() == ["WARNING card ****"]

@@ -168,6 +168,8 @@ async def test_references_and_the_jobs_of_other_submitters_pass(app: Scheduler) 
         ("test", '"test"'),
         (f"postgresql://app:{TOKEN}@db.internal/analytics", '["db.internal", "analytics"]'),
         (TOKEN, "not JSON"),
+        (f'{{"access_key_id": "{TOKEN}", "key": "x"}}', f'"https://s3/a?Credential={TOKEN}"'),
+        (f"ClientId={TOKEN};Password=x", f'"/clients/{TOKEN}/vm"'),
     ],
 )
 def test_a_common_value_is_not_taken_for_the_secret(secret: str, text: str) -> None:
@@ -178,6 +180,9 @@ def test_a_common_value_is_not_taken_for_the_secret(secret: str, text: str) -> N
     ("secret", "text"),
     [
         ("sunshine", '{"key": "sunshine"}'),
+        (f'{{"session_id": "{TOKEN}"}}', f'"{TOKEN}"'),
+        (f'{{"role_id": "x", "secret_id": "{TOKEN}"}}', f'"{TOKEN}"'),
+        (f'{{"client_id": "shop", "key": "{TOKEN}"}}', f'"{TOKEN}"'),
         ("postgresql://app:sunshine@db/shop", '"dsn=postgresql://app:sunshine@db/shop"'),
         ("postgresql://app:correct-horse@db/shop", '"password=correct-horse"'),
     ],

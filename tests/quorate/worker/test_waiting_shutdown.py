@@ -285,7 +285,7 @@ async def test_a_job_with_step_blocks_leaves_at_its_next_boundary(
             closed.append(ctx.attempt)
 
     closed: list[int] = []
-    leaves = case != "fails on a shutdown"
+    leaves = case in ("may leave", "has no retry")
     job = await cluster.app.submit(kind)
     assert await deploy(cluster, job, sent) == ((2, 2) if leaves else (40, 1))
     assert sent == MAILS
