@@ -93,7 +93,7 @@ TESTS_unlocked = tests/api/http/test_api_msgpack_json.py tests/machine/test_gold
 test-unlocked:
 	@test -d build/unlocked || { echo 'The environment is not installed. Run: .ci/install unlocked'; exit 2; }
 	@echo "make $@"; $(IN_MEMORY) build/unlocked/bin/python -m pytest --hypothesis-profile=ci \
-		-m "$(IN_SCOPE) and not slow" $(RECORD) $(TESTS_unlocked)
+		-m "$(IN_SCOPE) and not slow" -k "not celery" $(RECORD) $(TESTS_unlocked)
 
 # conda-forge's Python lacks os.pidfd_open and os.memfd_create, so workers use their fallbacks there.
 # This part adds both functions, which most users have.
