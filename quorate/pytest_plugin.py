@@ -6,11 +6,13 @@ one.
 """
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import pytest
 
-lazy from .clients.sync import LoopThread
-lazy from .testing.eager_cluster import SubmittedJobs
+if TYPE_CHECKING:  # pytest reads every name of a plugin, which would run a lazy import.
+    from .clients.sync import LoopThread
+    from .testing.eager_cluster import SubmittedJobs
 
 
 @pytest.fixture

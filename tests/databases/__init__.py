@@ -8,10 +8,12 @@ All tests of a process share a server. A test that kills or restarts one starts 
 """
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import pytest
 
-lazy from chaos.live.databases import Database, DatabaseServer
+if TYPE_CHECKING:
+    from chaos.live.databases import Database, DatabaseServer
 
 
 def skip_without(kind: type[DatabaseServer]) -> None:

@@ -2,12 +2,15 @@
 
 from collections.abc import AsyncIterator
 from itertools import count
+from typing import TYPE_CHECKING
 
 import pytest_asyncio
-lazy from dashboard_desk import Desk
 
 from quorate import Client
 from quorate.testing import local_node
+
+if TYPE_CHECKING:
+    from dashboard_desk import Desk
 
 DESK_NUMBERS = count(100)  # All have three digits, so that no name is a part of another.
 

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 from consensus_helpers import until
@@ -15,7 +15,9 @@ from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.table import create_table
 from quorate.outbox import Relay
 from quorate.testing import local_node
-lazy from chaos.live.databases import Database
+
+if TYPE_CHECKING:
+    from chaos.live.databases import Database
 
 pytestmark = pytest.mark.real
 ODD = "é😀' \\ %s ? :x \0"

@@ -5,7 +5,7 @@ from contextlib import closing
 from datetime import datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 from tables_rig import Shop
@@ -13,7 +13,9 @@ from tables_rig import Shop
 from quorate.contrib.tables import target_writer as writing
 from quorate.contrib.tables.table_urls import open_store
 from quorate.tables import CSV, LoadRefused, copy
-lazy from chaos.live.databases import Database
+
+if TYPE_CHECKING:
+    from chaos.live.databases import Database
 
 duckdb = pytest.importorskip("duckdb")
 
