@@ -87,7 +87,7 @@ UNLISTED = (
     "function_declarations", "schedule_links", "schedule_omissions", "schedule_workflows",
     "schedule_runs", "schedule_ledgers", "incidents", "incident_responses", "alert_escalations",
     "outdated_runs", "application_versions", "chosen_graphs", "lowered_limits", "own_calls",
-    "failed_steps", "streamed_calls", "lock_holders", "loose_ends",
+    "failed_steps", "streamed_calls", "lock_holders", "loose_ends", "shared_locks",
     # These describe workers or past activity.
     "worker_versions",
     "workers", "past_pools", "past_events", "handled_events", "starts", "asked_topics",

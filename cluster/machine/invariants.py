@@ -117,6 +117,10 @@ def _check_lock_queues(state: State) -> None:
         unclaimed_holds -= job_holds
         if job is not None and job.state == lifecycle.READY:
             assert not holders.missing_locks(job.id), f"{owner}: is ready and cannot start"
+    for shared in tables.shared_locks.rows():
+        assert (shared.name, shared.owner) in held, f"lock {shared.name}: is shared and not held"
+        if shared.ended_ms:
+            unclaimed_holds.remove((shared.name, shared.owner))
     assert not unclaimed_holds, f"locks {unclaimed_holds} belong to nobody"
 
 

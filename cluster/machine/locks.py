@@ -63,8 +63,10 @@ class Holder(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def job_id(self) -> int:
-        """The job that got the lock with its assignment, or 0 if the holder has a lease."""
-        return 0 if self.ttl_ms else int(self.owner.removeprefix("job "))
+        """The job that got the lock with its assignment. It is 0 if the holder has a lease, or if
+        the lock lingers after that job's end."""
+        is_job = not self.ttl_ms and self.owner.startswith("job ")
+        return int(self.owner.removeprefix("job ")) if is_job else 0
 
 
 class Lock(Struct, array_like=True, frozen=True, gc=False):
@@ -280,6 +282,21 @@ def release_job_hold(state: State, name: str, job_id: int, effects: Effects) -> 
         _remove_holders(state, row, (holder,), effects)
 
 
+def rename_owner(state: State, name: str, old: str, new: str) -> None:
+    """Pass a hold to another owner, with its fencing token."""
+    row = state.tables.locks.by_name[name]
+    holders = tuple(replace(each, owner=new) if each.owner == old else each for each in row.holders)
+    queue = tuple(each for each in row.queue if each.owner != new)
+    state.tables.locks.put(replace(row, holders=holders, queue=queue))
+
+
+def release_owner(state: State, name: str, owner: str, effects: Effects) -> None:
+    """Release a lock that lingers: see `lingering_locks`."""
+    state.tables.shared_locks.drop(name)
+    row = state.tables.locks.by_name[name]
+    _remove_holders(state, row, [each for each in row.holders if each.owner == owner], effects)
+
+
 def _extend(state: State, row: Lock, holder: Holder, ttl_ms: int) -> Holder:
     """Renew a holder's time to live. Renewals that expire in the same second share a timer."""
     expires_ms = state.now_ms + ttl_ms
@@ -390,9 +407,12 @@ def release(state: State, command: ReleaseLock, effects: Effects) -> Result:
         return Rejected.STALE_ATTEMPT
     holder = row.find(command.owner)
     if holder is not None:
-        if not holder.ttl_ms:
+        if holder.job_id:
             return Rejected.IN_USE
-        _remove_holders(state, row, (holder,), effects)
+        if holder.ttl_ms:
+            _remove_holders(state, row, (holder,), effects)
+        else:
+            release_owner(state, row.name, holder.owner, effects)
         return DONE
     queue = tuple(each for each in row.queue if each.owner != command.owner)
     if len(queue) == len(row.queue):

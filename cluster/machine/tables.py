@@ -40,6 +40,7 @@ from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.lock_holders import LockHolders
 from cluster.machine.durable.loose_ends import LooseEnds
 from cluster.machine.durable.questions import Questions
+from cluster.machine.durable.shared_locks import SharedLocks
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.jobs import lifecycle
@@ -363,6 +364,7 @@ class Tables:
         self.functions.failed_steps = self[FailedSteps]
         self.lock_holders = self.functions.lock_holders = self[LockHolders]
         self.lock_holders.tables = self
+        self.shared_locks = self[SharedLocks]
         self.lowered_limits.limits = self.limits
         self.budget_periods = self[BudgetPeriods]
         self.budget_spending = self[BudgetSpending]
@@ -395,6 +397,7 @@ class Tables:
             self.lowered_limits,
             self.budget_periods,
             self.loose_ends,
+            self.shared_locks,
         )
         return chain.from_iterable(table.expiries() for table in tables)
 

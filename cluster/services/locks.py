@@ -130,10 +130,12 @@ def _locked_error(row: Lock | None) -> ProblemError:
             "locked",
             f"the lock is taken: {len(row.holders)} owners have it, and all must release it",
         )
-    if not holder.ttl_ms:
+    if holder.job_id:
         return ProblemError(
             "locked", f"the lock is taken: {holder.owner} has it for as long as that job runs"
         )
+    if not holder.ttl_ms:
+        return ProblemError("locked", f"the lock is taken: {holder.owner} have it while they run")
     until = time_text(holder.expires_ms)
     return ProblemError(
         "locked", f"the lock is taken: {holder.owner!r} has it until {until}, unless it is renewed"

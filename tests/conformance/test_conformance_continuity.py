@@ -413,6 +413,7 @@ UNUSED: dict[str, str] = {
     ),
     "failed_steps": "It holds no work, but only the workers that a step's next try avoids.",
     "lock_holders": "It holds no work. test_retained_locks follows it through a snapshot.",
+    "shared_locks": "It holds no work. test_locks_after_the_caller follows it through a snapshot.",
     "loose_ends": "It holds no work. test_workflow_timeout_and_undo follows it through a snapshot.",
     "streamed_calls": "It holds no work. test_streamed_calls follows it to a new leader.",
     "erasures": "It holds no work. test_erased_jobs follows it through a snapshot.",

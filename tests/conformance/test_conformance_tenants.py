@@ -148,6 +148,7 @@ NOT_FILLED: dict[str, str] = {
     "failed_steps": OF_JOBS,
     "lock_holders": OF_JOBS,
     "loose_ends": OF_JOBS,
+    "shared_locks": OF_JOBS,
     **dict.fromkeys(
         ("dependents", "callbacks", "job_keys", "turns", "stopping", "job_notes", "spending"),
         OF_JOBS,

@@ -30,6 +30,7 @@ from cluster.machine.commands import encode_batch
 from cluster.machine.durable.failed_steps import FailedStep, FailedSteps
 from cluster.machine.durable.lock_holders import LockHolder
 from cluster.machine.durable.loose_ends import UNCOVERED, LooseEnd
+from cluster.machine.durable.shared_locks import SharedLock
 from cluster.machine.durable.step_journal import FailedTries
 from cluster.machine.durable.streamed_calls import StreamedCall, StreamedCalls, StreamingCaller
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
@@ -40,6 +41,7 @@ from cluster.machine.jobs.storage.snapshot_columns import JobColumns
 from cluster.machine.limits.budget_tables import Account, BudgetPeriod
 from cluster.machine.limits.lowered_limits import ONE_JOB, LoweredLimit
 from cluster.machine.limits.table import Limit
+from cluster.machine.locks import Holder, Lock
 from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.shards import ShardChange, ShardChanges, ShardMap, ShardMaps
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -93,6 +95,12 @@ def fill_side_tables_of_functions(tables: Tables) -> None:
         tables.lock_holders.put(LockHolder(max(live_without_locks), ()))
 
 
+def add_lingering_lock(state: State) -> None:
+    row = SharedLock("lingering", 1, {2: True}, 1, 1, 10**13)
+    state.tables.shared_locks.put(row)
+    state.tables.locks.put(Lock(row.name, (Holder(row.owner, 1, 0, 0, 1),)))
+
+
 @functools.cache
 def busy() -> bytes:
     """Returns a snapshot with data in every section, built on first use. A greedy search keeps each
@@ -124,6 +132,7 @@ def busy() -> bytes:
     streamed = StreamedCall(function_id + 1, b'"answer"', "", (1, 0), 0)
     state.tables[StreamedCalls].put(StreamingCaller(function_id, "default", (streamed,)))
     state.tables.loose_ends.put(LooseEnd(function_id, UNCOVERED, 1, "default", "a", 1, 10**13))
+    add_lingering_lock(state)
     state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     state.tables.limits.put(Limit("task", "lowered", concurrency=5, is_adaptive=True))
     state.tables.lowered_limits.put(LoweredLimit("task", "lowered", "", ONE_JOB, 2, 1, 1))

@@ -152,6 +152,8 @@ class DeadlockSearch:
         row, holders = self._tables.locks.by_name.get(lock), list[WaitTarget]()
         if row is None or row.has_room(permits):
             return NOT_BLOCKED
+        if (shared := self._tables.shared_locks.lingering(lock)) is not None:
+            return [[job_id] for job_id in shared.jobs if job_id in self._awaited]
         for holder in row.holders:
             job_id, is_acquired_in_code = _job_of(holder.owner)
             waits = self._awaited.get(job_id, {})

@@ -128,7 +128,9 @@ def call_child(
     if state.level >= LEVEL_15 and (extra := tables.jobs[child_id].extra) is not None:
         called = replace(called, unique_key=extra.unique_key)
     tables.callers.add(job.id, child_id, inherit_keys(state, row, called))
-    if not is_own:
+    if is_own:
+        tables.shared_locks.share(state, job.id, child_id)
+    else:
         _adopt(state, job.id, child_id, effects)
         raise_priority(state, [child_id], job.spec_row.spec.priority, effects)
     return 0
@@ -360,6 +362,8 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     if job is not None and function is not None and state.level >= LEVEL_14:
         _note_interruption(state, function, called, job)
     _note_loose_end(state, row, job_id, should_cancel)
+    if should_cancel:  # The caller may have taken its locks anew since it made the call.
+        state.tables.shared_locks.share(state, row.job_id, job_id)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
             ask_to_stop(state, job, effects)
@@ -497,6 +501,7 @@ def _create_undos(
         else:
             previous_id = create_callbacks(state, called.undo, [called.outcome], effects)[0]
         exempt_undos(state, (previous_id,))
+        state.tables.shared_locks.share(state, row.job_id, previous_id, is_undo=True)
         if count % JOBS_PER_YIELD == 0:
             yield
     if completed:

@@ -20,6 +20,7 @@ from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.failed_steps import FailedSteps
 from cluster.machine.durable.lock_holders import LockHolders
 from cluster.machine.durable.loose_ends import LooseEnds
+from cluster.machine.durable.shared_locks import SharedLocks
 from cluster.machine.durable.step_journal import AcceptChanges, AdvanceFunctions
 from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import Functions, PastEvents
@@ -107,6 +108,7 @@ RESOURCE_TYPE = ResourceType(
         ),
         LEVEL_19: (
             LooseEnds,
+            SharedLocks,
             "Call.stops_for_locks",
             "LockHolder.first_attempt",
             "LockHolder.only_locks",
@@ -125,6 +127,7 @@ RESOURCE_TYPE = ResourceType(
         LockHolders,
         StreamedCalls,
         LooseEnds,
+        SharedLocks,
     ),
     commands=(AdvanceFunctions, AcceptChanges),
     reducers=("durable.step_and_wait_reducers",),

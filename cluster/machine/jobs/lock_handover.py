@@ -11,12 +11,13 @@ from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
+from cluster.machine.jobs.lingering_locks import note_ended_attempts, release_or_linger
 from cluster.machine.jobs.links.priority_inheritance import raise_lock_holders
 from cluster.machine.jobs.lock_cycles import is_called_under_lock
 from cluster.machine.jobs.lock_queues import AWAITED_SUFFIX, BUDGET_SUFFIX, SUFFIX_SEPARATOR, Turn
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.limits.budgets import holding_budgets
-from cluster.machine.locks import release_job_hold, take_for_job
+from cluster.machine.locks import take_for_job
 from cluster.machine.state import State
 from cluster.machine.tables import Job, single_jobs
 from cluster.machine.time.replicated_timers import DUE
@@ -56,6 +57,9 @@ def hand_over_locks(
     if stopping:
         finished_ids = [job_id for job_id in finished_ids if job_id not in stopping]
     ended = attempts + finished_ids
+    if state.tables.shared_locks.names_by_job:
+        note_ended_attempts(state, ended, effects)
+        changed_locks |= state.locks_changed
     if not lock_queues.by_job.keys().isdisjoint(ended):  # skips the loop for jobs without locks
         yield from _release_all(state, ended, changed_locks, effects)
         for job_id in ended:
@@ -114,7 +118,7 @@ def _release_all(
         lock_queues.leave(job_id)
         for name in row.wants:
             if not holders.retains(job_id, name):
-                release_job_hold(state, name, job_id, effects)
+                release_or_linger(state, name, job_id, effects)
 
 
 def _pass_priorities_on(state: State, names: dict[str, None], effects: Effects) -> dict[str, None]:

@@ -13,6 +13,7 @@ or call under its locks *retains* them while it is pending:
   same goes for `RetryLater`, `BeginAgain`, the backoff of an undo, and a dead letter.
 
 `lock_cycles` keeps retained locks from causing a deadlock between functions.
+`lingering_locks` keeps a lock for the calls and undos of a function that has ended.
 """
 
 from enum import Enum, auto

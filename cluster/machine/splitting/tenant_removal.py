@@ -207,12 +207,13 @@ class TenantRemoval:
 
     def named_rows(self) -> Iterator[None]:
         tables = self._tables
+        shared_locks = tables.shared_locks
         work_tables = (tables.locks, tables.events, tables.alerts, tables.channels)
         for table in (*work_tables, tables[Checkins], tables[Hooks], tables[Rules]):
             for name in [name for name in table.by_name if self._is_removed(name)]:
                 table.drop(name)
                 yield
-        for rows in (tables[PastEvents], tables[Backlogs], tables[BrokerRecords]):
+        for rows in (tables[PastEvents], tables[Backlogs], tables[BrokerRecords], shared_locks):
             for name in [name for name in rows.by_name if self._is_removed(name)]:
                 rows.drop(name)
                 yield
@@ -332,6 +333,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
         *("backlogs", "secrets", "secret_bindings", "declarations", "templates", "questions"),
         "handled_events",
         "broker_records",
+        "shared_locks",
     ),
     TenantRemoval.incidents: ("incidents", "incident_responses", "alert_escalations"),
     TenantRemoval.limits: (

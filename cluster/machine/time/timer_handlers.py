@@ -13,6 +13,7 @@ from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up, wake_for_clean_up
 from cluster.machine.durable.loose_ends import TIMER_PREFIX as LOOSE_END
 from cluster.machine.durable.outlasting_jobs import check_loose_end
+from cluster.machine.durable.shared_locks import TIMER_PREFIX as SHARED_LOCK
 from cluster.machine.durable.table import PAST_EVENT_PREFIX as PAST_EVENT
 from cluster.machine.durable.unconsumed_event_backlogs import BACKLOG_PREFIX as BACKLOG
 from cluster.machine.durable.wakeups import drop_expired_events
@@ -25,6 +26,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     clean_up_before,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_keys
+from cluster.machine.jobs.lingering_locks import check_lingering_lock
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.create_delay_discard import DUE_HANDLERS
 from cluster.machine.limits import adaptive_concurrency, budget_tables, lowered_limits
@@ -87,6 +89,7 @@ EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Yielding[None] |
     MAILBOX: mailboxes.expire,
     UNDO: _undo_expired,
     LOOSE_END: check_loose_end,
+    SHARED_LOCK: check_lingering_lock,
     lowered_limits.TIMER_PREFIX: adaptive_concurrency.recover,
     budget_tables.TIMER_PREFIX: budget_tables.end_period,
 }

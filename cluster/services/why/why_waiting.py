@@ -14,6 +14,7 @@ from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.durable.step_tokens import step_rates
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck
+from cluster.machine.jobs.lingering_locks import Activity, activity_of
 from cluster.machine.limits.budgets import BudgetCheck, holding_budgets
 from cluster.machine.limits.circuit_breakers import breaker_of
 from cluster.machine.limits.table import LimitSubject, is_scoped, rate_text
@@ -210,9 +211,23 @@ def _held_locks(node: NodeParts, view: JobView) -> Obstacle:
         if stalls and all(stalls):
             return Obstacle("locks", f"{text}; {stalls[0]}", "operator")
     for lock in locks:
+        if work := _work_under_lock(node, lock.name):
+            return Obstacle("locks", f"{text}; {work}", "passes")
         if lock.size == 1 and (wait := _wait_of_holder(node, lock.holders[0].job_id)):
             return Obstacle("locks", f"{text}; {wait}", "passes")
     return Obstacle("locks", text or "other jobs are ahead of it in line for its locks", "passes")
+
+
+def _work_under_lock(node: NodeParts, name: str) -> str:
+    """Names a call or an undo that keeps a lock after its holder's end, or returns ""."""
+    state = node.raft.state
+    if (row := state.tables.shared_locks.lingering(name)) is None:
+        return ""
+    active = (i for i in row.jobs if activity_of(state, row, i) is not Activity.WAITING)
+    job = views.job(state, next(active, 0))
+    if job is None or not PRINCIPAL.get().sees(job.spec.queue):
+        return ""
+    return f"job {job.id} ({job.spec.name}) is {lifecycle.STATUS[job.state]} under that lock"
 
 
 def _wait_of_holder(node: NodeParts, holder_id: int) -> str:

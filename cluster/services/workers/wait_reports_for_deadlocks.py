@@ -12,6 +12,7 @@ from cluster.actors.workers.deadlock_detector import (
 )
 from cluster.actors.workers.live_progress_and_logs import AwaitedJobOrLock
 from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.locks import ReleaseLock
 from cluster.machine.state import State
 from cluster.policy.dispatch import ExhaustedResource
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -44,16 +45,16 @@ async def report_wait(node: NodeParts, waiter: int, body: WaitsRequest) -> None:
     is_running = node.registry.runs(worker_id, waiter, attempt)
     require_current_attempt(node, waiter, [] if is_running else [waiter])
     if body.lock is not None:
-        _record_wait(node, waiter, with_tenant(body.lock), body)
+        await _record_wait(node, waiter, with_tenant(body.lock), body)
     if body.job_id is not None:
         job_id = parse_job_id(body.job_id)
         await require_visible(node, job_id)
-        _record_wait(node, waiter, job_id, body)
+        await _record_wait(node, waiter, job_id, body)
     if body.workflow_id is not None:
-        _record_wait(node, waiter, find_workflow(node, body.workflow_id).id, body)
+        await _record_wait(node, waiter, find_workflow(node, body.workflow_id).id, body)
 
 
-def _record_wait(
+async def _record_wait(
     node: NodeParts, waiter: int, awaited: AwaitedJobOrLock, body: WaitsRequest
 ) -> None:
     live, state = node.live, node.raft.state
@@ -62,7 +63,7 @@ def _record_wait(
     if body.is_over:
         return
     cycle = DeadlockSearch(state, node.registry, live).find_cycle(waiter, awaited)
-    if not cycle:
+    if not cycle or await _resolve_by_release(node, cycle):
         return
     waiting_count = len(live.awaited)
     live.set_awaited(waiter, awaited, is_over=True)
@@ -80,6 +81,18 @@ def _record_wait(
     if any(isinstance(target, ExhaustedResource) for target in cycle):
         text += f". {FIX_ADVICE}"
     raise ProblemError("lock_circle", f"job {waiter} would wait for ever: {text}")
+
+
+async def _resolve_by_release(node: NodeParts, cycle: Sequence[WaitTarget]) -> bool:
+    """Releases a lock in the cycle whose holder has ended. Returns whether there was one."""
+    table = node.raft.state.tables.shared_locks
+    names = (each.lock if isinstance(each, PermitRequest) else each for each in cycle)
+    row = next(filter(None, (table.lingering(n) for n in names if isinstance(n, str))), None)
+    if row is None:
+        return False
+    if cycle[:-1] != [row.name]:  # The state machine sees a wait for that lock itself.
+        await node.proposer.propose(ReleaseLock(row.name, row.owner))
+    return True
 
 
 def _describe_cycle(state: State, cycle: Sequence[WaitTarget]) -> Iterator[str]:

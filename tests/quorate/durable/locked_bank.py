@@ -49,4 +49,5 @@ def check_state(world: World) -> None:
     check_invariants(state)
     loaded = snapshot.load([b"".join(snapshot.dump(state))])
     check_invariants(loaded)
+    assert loaded.tables.shared_locks.by_name == state.tables.shared_locks.by_name
     assert loaded.tables.lock_holders.by_job == state.tables.lock_holders.by_job
