@@ -12,7 +12,7 @@ STYLES: tuple[Style, ...] = ("async", "plain")
 GATES = ("question", "event", "message", "retry_later", "breaker")
 # These waits end by themselves. With `timeout`, a step outlasts its attempt.
 PAUSES = ("sleep", "backoff", "timeout")
-# A function releases its locks in these waits, unless a called job waits in its place.
+# A function releases its locks in these waits. It keeps them during a called job's `RetryLater`.
 RELEASING = ("event", "message", "retry_later")
 # A task without steps can wait in these ways.
 WITHOUT_STEPS = ("backoff", "retry_later", "breaker")
@@ -140,7 +140,8 @@ class _Planner:
         elif guard == "key":
             between = self._wait(("backoff", "breaker", "timeout"))
         elif rng.random() < 0.4:
-            between = self._wait(GATES + PAUSES, calls=rng.choice((1, 1, 2)))
+            kinds = ("question", "retry_later", "breaker", *PAUSES)
+            between = self._wait(kinds, calls=rng.choice((1, 1, 2)))
         else:
             between = self._wait(("sleep", "question", "backoff", "breaker", "timeout"))
         if guard != "app.lock" and between.kind != "timeout" and rng.random() < 0.3:

@@ -34,6 +34,8 @@ CAUSES = {
 }
 # Every effect has an undo, and all code is correct, so an idle cluster has none of these problems.
 NEVER_LEFT = ("work_not_undone", "undos_overdue", "lock_retained", "functions_stopped")
+# The exception is the step that ends a wait. It has no undo, and can complete as its job is ended.
+ONLY_A_WAIT = re.compile(r"completed steps \(\S+-wait-\d+\)")
 
 
 class Workload:
@@ -223,7 +225,7 @@ class Workload:
         if not await self._within_patience(has_no_locks):
             self.violations.append(Violation("lock left", str(await self._client.locks.list())))
         for problem in await self._client.problems.list():
-            if problem.kind in NEVER_LEFT:
+            if problem.kind in NEVER_LEFT and not ONLY_A_WAIT.search(problem.text):
                 self.violations.append(Violation("false alarm", problem.text))
 
     async def _report_unfinished(self) -> None:

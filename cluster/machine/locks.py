@@ -370,6 +370,8 @@ def acquire(state: State, command: AcquireLock, effects: Effects) -> Result:
 
 def _enqueue_waiter(state: State, row: Lock, command: AcquireLock) -> Result:
     first_holder = row.holders[0]
+    if first_holder.job_id in state.tables.lock_holders.by_job:
+        state.locks_refused[row.name] = None
     if command.until_ms <= state.now_ms or row.find(command.owner) is not None:
         return LockResult(first_holder.owner, 0, first_holder.expires_ms)
     ttl_ms = max(command.ttl_ms, 1)

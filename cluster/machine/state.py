@@ -109,6 +109,7 @@ class State:
         # locks:
         self.attempts_ended: list[int] = []
         self.locks_changed: dict[str, None] = {}  # locks that were taken or released
+        self.locks_refused: dict[str, None] = {}  # locks that a client has asked for in vain
         self.lanes_changed: Iterable[int] = ()  # jobs that may belong in another lock wait queue
 
     @property

@@ -453,6 +453,15 @@ def close_cancelled_wait(state: State, row: Function, wait: Wait, effects: Effec
         _cancel(state, caller, job_id, "needs it no more", effects)
 
 
+def fail_call(
+    state: State, row: Function, job_id: int, outcome: bytes, reason: str, effects: Effects
+) -> None:
+    """End a function's waits for a job with this outcome, and give up the call."""
+    for wait in [each for each in row.waits if each.awaited_job == job_id]:
+        end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome, effects)
+    _cancel(state, state.tables.callers.get(row.job_id), job_id, reason, effects)
+
+
 @on_end(UNDOS)
 def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> Yielding[None]:
     """Undo the completed calls of a caller that failed or was cancelled. The undos run one at a

@@ -7,13 +7,21 @@ from collections.abc import Container
 from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15, LEVEL_18
+from cluster.machine.base.feature_levels import (
+    LEVEL_12,
+    LEVEL_13,
+    LEVEL_14,
+    LEVEL_15,
+    LEVEL_18,
+    LEVEL_19,
+)
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.child_calls import call_child, cancel_calls, close_cancelled_wait
 from cluster.machine.durable.cleanup_on_cancel import end_if_cancellation_ignored
+from cluster.machine.durable.deadlocked_calls import break_cycles
 from cluster.machine.durable.key_seeds import set_key_seeds
 from cluster.machine.durable.questions import (
     ANSWERED,
@@ -59,8 +67,12 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, suspend_attempt
-from cluster.machine.jobs.lock_cycles import awaited_calls, break_cycles, cycle_of_call
-from cluster.machine.jobs.lock_retention import Retention, retention_of
+from cluster.machine.jobs.lock_cycles import (
+    ancestor_lock_of_call,
+    awaited_calls,
+    offer_locks_to_sender,
+)
+from cluster.machine.jobs.lock_retention import Retention, awaits_sender, retention_of
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
@@ -389,7 +401,7 @@ def _apply_control_move(
             table.drop(job.id)  # It waits for room for its first step, and has not begun.
         if state.tables.limits.lowered:
             adaptive_concurrency.record_suspension(state, job, row)
-        _suspend(state, job, move.run_at_ms, retention_of(state, row, move), effects)
+        _suspend(state, job, row, move, effects)
         return 0
     if isinstance(move, Await):
         return _open_wait(state, job, row, move, effects)
@@ -409,23 +421,25 @@ def _apply_control_move(
     return _call(state, job, row, move, effects)
 
 
-def _suspend(state: State, job: Job, until_ms: int, retained: Retention, effects: Effects) -> None:
-    suspend_attempt(state, job, until_ms, effects, retention=retained)
+def _suspend(state: State, job: Job, row: Function, move: Leave, effects: Effects) -> None:
+    retained = retention_of(state, row, move)
+    suspend_attempt(state, job, move.run_at_ms, effects, retention=retained)
     if retained is Retention.LOCKS:
-        break_cycles(state, job.id, awaited_calls(state.tables, job.id))
+        break_cycles(state, job.id, awaited_calls(state.tables, job.id), effects)
+    if state.tables.lock_holders.by_job and state.level >= LEVEL_19 and awaits_sender(row):
+        offer_locks_to_sender(state, job.id)
 
 
 def _call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:
-    if move.stops_for_locks and move.end is None and cycle_of_call(state, job.id, move):
+    if move.stops_for_locks and move.end is None and ancestor_lock_of_call(state, job.id, move):
         return Rejected.LOCK_CYCLE
     rejection = call_child(state, job, row, move, effects)
     if rejection or (wait := row.wait(move.wait.number)) is None:
         return rejection
-    if state.tables.lock_holders.by_job:
-        break_cycles(state, job.id, [wait.awaited_job])
     if move.streams_after is not None:
         after = job.attempt, move.streams_after
         state.tables[StreamedCalls].add(state, job.id, job.spec_row.spec.queue, wait, after)
+    break_cycles(state, job.id, [wait.awaited_job], effects)
     return rejection
 
 

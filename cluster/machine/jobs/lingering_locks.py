@@ -16,6 +16,7 @@ from cluster.machine.durable.shared_locks import TIMER_PREFIX, SharedLock
 from cluster.machine.durable.step_journal import TRIED
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.lock_cycles import waits_behind_lock
 from cluster.machine.locks import release_job_hold, release_owner, rename_owner
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Tables
@@ -111,7 +112,7 @@ def activity_of(state: State, row: SharedLock, job_id: int) -> Activity:
     if job_id in tables.functions.declarations.diverged or idle_tree(state, job_id, row.ended_ms):
         return Activity.WAITING
     if job.state != lifecycle.RETRYING or job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
-        return Activity.QUEUED
+        return Activity.WAITING if waits_behind_lock(tables, job_id, row.name) else Activity.QUEUED
     return Activity.WAITING if _is_backoff_of_undo(state, row, job) else Activity.WORKING
 
 

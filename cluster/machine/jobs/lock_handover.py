@@ -13,7 +13,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
 from cluster.machine.jobs.lingering_locks import note_ended_attempts, release_or_linger
 from cluster.machine.jobs.links.priority_inheritance import raise_lock_holders
-from cluster.machine.jobs.lock_cycles import is_called_under_lock
+from cluster.machine.jobs.lock_cycles import holders_in_senders_way, is_called_under_lock
 from cluster.machine.jobs.lock_queues import AWAITED_SUFFIX, BUDGET_SUFFIX, SUFFIX_SEPARATOR, Turn
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.limits.budgets import holding_budgets
@@ -67,12 +67,14 @@ def hand_over_locks(
                 lock_queues.forget(job_id)
     awaited_locks = yield from _queue_ready_jobs(state, effects, ready_from)
     if holders.by_job and state.level >= LEVEL_19:
+        yield from _release_for_senders(state, awaited_locks, changed_locks, effects)
         changed_locks |= _pass_priorities_on(state, changed_locks | awaited_locks, effects)
     if state.lanes_changed:
         yield from _split_lanes(state, changed_locks, effects)
     if state.tables.limits.budget_calendars:
         yield from _move_to_budget_queues(state, changed_locks, effects)
     state.locks_changed = {}
+    state.locks_refused = {}
     yield from _update_queue_heads(state, changed_locks, effects)
 
 
@@ -119,6 +121,16 @@ def _release_all(
         for name in row.wants:
             if not holders.retains(job_id, name):
                 release_or_linger(state, name, job_id, effects)
+
+
+def _release_for_senders(
+    state: State, awaited_locks: dict[str, None], changed_locks: dict[str, None], effects: Effects
+) -> Yielding[None]:
+    """Release the requested locks of functions whose calls wait for an event or a message."""
+    job_ids = holders_in_senders_way(state, changed_locks | awaited_locks | state.locks_refused)
+    for job_id in job_ids:
+        state.tables.lock_holders.drop(job_id)
+    yield from _release_all(state, job_ids, changed_locks, effects)
 
 
 def _pass_priorities_on(state: State, names: dict[str, None], effects: Effects) -> dict[str, None]:

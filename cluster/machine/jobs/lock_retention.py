@@ -11,6 +11,8 @@ or call under its locks *retains* them while it is pending:
   first call. It gives up semaphores and places, which its children may need.
 * It retains nothing while it waits for an event or a message, whose sender may need the lock. The
   same goes for `RetryLater`, `BeginAgain`, the backoff of an undo, and a dead letter.
+* While a function that it has called waits for an event or a message, it retains its locks only
+  until somebody else asks for one.
 
 `lock_cycles` keeps retained locks from causing a deadlock between functions.
 `lingering_locks` keeps a lock for the calls and undos of a function that has ended.

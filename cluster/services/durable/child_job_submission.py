@@ -31,7 +31,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     output_as_json,
 )
-from cluster.machine.jobs.lock_cycles import cycle_of_call
+from cluster.machine.jobs.lock_cycles import ancestor_lock_of_call
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, within_tenant
 from cluster.services.access.proposing import propose
@@ -171,12 +171,11 @@ def _require_no_lock_cycle(node: NodeParts, call: Call) -> None:
     row = node.raft.state.tables.functions.find(call.job_id)
     if row is not None and row.attempt == call.attempt and call.number <= row.move_number:
         return  # The call was made, and only the answer was lost.
-    if cycle := cycle_of_call(node.raft.state, call.job_id, call):
-        name, holder_id = cycle[0]
+    if hold := ancestor_lock_of_call(node.raft.state, call.job_id, call):
         raise ProblemError(
             wire.LOCK_CYCLE,
-            f"its job needs lock {without_tenant(name)}, which job {holder_id} keeps until this "
-            "call has ended",
+            f"its job needs lock {without_tenant(hold.name)}, which job {hold.job_id} keeps until "
+            "this call has ended",
         )
 
 

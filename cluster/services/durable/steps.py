@@ -42,6 +42,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
 )
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.create_cancel_expire import logical_time_of
+from cluster.machine.jobs.lock_cycles import is_called_under_lock
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import Attempt, RetrySpec
@@ -564,8 +565,11 @@ def last_interruption(view: JobView, row: Function | None) -> Attempt | None:
 
 
 def holds_lock_or_limit(node: NodeParts, view: JobView) -> bool:
-    """Returns whether the running job holds a lock, key or limit that other jobs may wait for."""
+    """Returns whether the running job holds a lock, key or limit that other jobs may wait for.
+    A caller's lock counts, because the job's suspension may release it."""
     state = node.raft.state
+    if state.level >= LEVEL_19 and is_called_under_lock(state.tables, view.id):
+        return True
     has_no_locks_or_keys = (
         state.tables.lock_queues.get(view.id) is None and view.id not in state.tables.job_keys.jobs
     )

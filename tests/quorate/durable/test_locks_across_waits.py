@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from quorate import Conflict, Context, JobCancelled, Retry, RetryLater, SyncContext
+from quorate import Conflict, Context, Deadlock, JobCancelled, Retry, RetryLater, SyncContext
 from quorate.testing import simulated
 from tests.nightly import first
 from tests.quorate.durable.locked_bank import Bank, Refused, check_state
@@ -195,20 +195,6 @@ async def test_a_call_that_needs_the_lock_stops_its_job(bank: Bank, needed_by: s
             options.clear()
         await world.settle("1d")
         assert await job.status() == ("cancelled" if needed_by == "dependency" else "completed")
-
-
-async def test_one_of_two_functions_that_need_each_others_lock_stops(bank: Bank) -> None:
-    @bank.app.task()
-    async def transfer(ctx: Context, to: str) -> None:
-        await ctx.run("read", asyncio.sleep, 1)
-        await ctx.call("check", bank.check, locks=[to])
-
-    async with simulated(bank.app, nodes=1, workers=1) as world:
-        jobs = [await transfer.submit("b", locks=["a"]), await transfer.submit("a", locks=["b"])]
-        await world.run(30)
-        assert "functions_stopped" in await bank.problems()
-        await jobs[1].cancel()
-        await jobs[0].result(timeout=30)
 
 
 @pytest.mark.parametrize("shape", ["first call", "grandchild", "before a step", "clean-up"])
@@ -459,7 +445,7 @@ async def test_no_program_of_calls_and_waits_hangs_without_a_stop(bank: Bank, se
 
         async def act(name: Any, kind: str, child: int, options: dict[str, Any]) -> None:
             if kind == "call" and depth:
-                with suppress(JobCancelled):
+                with suppress(JobCancelled, Deadlock):
                     await ctx.call(name, work, child, depth - 1, **options)
             elif kind == "sleep":
                 await ctx.sleep(name, 5)

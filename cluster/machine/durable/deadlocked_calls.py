@@ -1,0 +1,79 @@
+"""Breaks the cycles of calls and retained locks that `jobs.lock_cycles` finds, from level 19 on.
+
+If several holders rely on their locks, none can give its lock up without risking a lost update. As
+in a database, one of them loses: a call in the cycle ends with `Deadlock`, and its job never runs.
+That is the call that has closed the cycle, unless it is clean-up or its job has begun. The outcome
+is saved in the caller's journal, so every replay gets it.
+
+In any other cycle, a suspended holder gives up its locks.
+"""
+
+from collections.abc import Iterable
+
+from msgspec import Raw
+
+from cluster.machine.base.feature_levels import LEVEL_19
+from cluster.machine.durable.child_calls import fail_call
+from cluster.machine.effects import Effects
+from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
+from cluster.machine.jobs.lock_cycles import (
+    Hold,
+    Holds,
+    cycle_of_calls,
+    is_suspended_holder,
+    relies_on_locks,
+)
+from cluster.machine.jobs.lock_retention import has_exclusive_step
+from cluster.machine.state import State
+from cluster.machine.tables import Tables
+from quorate.wire.durable_values import DEADLOCK
+
+
+def break_cycles(state: State, caller: int, called: Iterable[int], effects: Effects) -> None:
+    """Break all cycles through these calls of a function."""
+    tables = state.tables
+    if state.level < LEVEL_19 or not tables.lock_queues.by_job:
+        return
+    job_ids = dict.fromkeys(called)
+    while True:
+        if hold := _losing_hold(tables, cycle_of_calls(tables, caller, job_ids, relies_on_locks)):
+            _fail_with_deadlock(state, hold, effects)
+            if hold.call.caller == caller:
+                job_ids.pop(hold.call.job_id, None)
+        elif cycle := cycle_of_calls(tables, caller, job_ids, is_suspended_holder):
+            _give_up_locks(state, cycle)
+        else:
+            return
+
+
+def _losing_hold(tables: Tables, cycle: Holds) -> Hold | None:
+    """Return the first lock in a cycle of several whose waiting call may fail."""
+    for hold in cycle if len(cycle) > 1 else ():
+        row = tables.functions.find(hold.call.caller)
+        if row is None or row.only_cleans_up() or tables.jobs[hold.call.job_id].attempt:
+            continue
+        if any(wait.awaited_job == hold.call.job_id for wait in row.waits):
+            return hold
+    return None
+
+
+def _fail_with_deadlock(state: State, hold: Hold, effects: Effects) -> None:
+    row = state.tables.functions.by_job[hold.call.caller]
+    job = state.tables.jobs[hold.call.job_id]
+    task = job.spec_row.spec.name
+    lock = hold.name.removeprefix(f"{row.tenant}.")
+    message = (
+        f"The call of {task} needs lock {lock}, which job {hold.job_id} keeps while it waits for a "
+        "lock of this job or its callers. Take all these locks in the outermost caller's `locks=`, "
+        "instead of in the called jobs. The called job has not run."
+    )
+    end = JobEnd(str(job.id), task, "cancelled", 0, DEADLOCK, message, Raw(b"null"))
+    fail_call(state, row, job.id, encode_outcome(end), "would have deadlocked", effects)
+
+
+def _give_up_locks(state: State, cycle: Holds) -> None:
+    """A function that has completed no step under its locks goes first."""
+    tables = state.tables
+    hold = min(cycle, key=lambda each: has_exclusive_step(tables, tables.jobs[each.job_id]))
+    tables.lock_holders.drop(hold.job_id)
+    state.attempts_ended.append(hold.job_id)  # `lock_handover` then releases its locks.
