@@ -70,6 +70,7 @@ def built(kind: type[Any], numbers: st.SearchStrategy[int]) -> st.SearchStrategy
     """Generates messages of one type, with values from `numbers` in the numeric fields."""
     values = {
         bool: st.booleans(),
+        float: st.floats(0, 1),
         bytes: st.binary(max_size=20),
         str: st.text(max_size=20),
         str | None: st.none() | st.text(max_size=20),
