@@ -55,7 +55,8 @@ class _WaitReports:
         self.task = asyncio.get_running_loop().create_task(self._report_periodically())
 
     async def _report(self, *, is_over: bool = False) -> None:
-        job, loan = self._job, self._loan
+        job = self._job
+        loan = self._loan
         body = WaitsRequest(
             **self._awaited,
             lock_owners=[*LOCK_OWNERS.get()],
@@ -68,7 +69,8 @@ class _WaitReports:
         await self._transport.request("PUT", path, payloads.encode_payload(body))
 
     async def _report_periodically(self) -> None:
-        loan, pause = self._loan, FIRST_SECONDS
+        loan = self._loan
+        pause = FIRST_SECONDS
         while True:
             try:
                 await self._report()

@@ -49,7 +49,8 @@ Visit = tuple[int, OpenCall, Holds]  # a job, and the last call and the locks on
 
 def ancestor_lock_of_call(state: State, caller: int, move: Call) -> Hold | None:
     """Return the lock for which a new call must be refused. Clean-up is never refused."""
-    tables, group = state.tables, move.groups[0]
+    tables = state.tables
+    group = move.groups[0]
     if state.level < LEVEL_19 or not tables.lock_queues.by_job:
         return None
     call = OpenCall(caller, 0)
@@ -82,7 +83,8 @@ def waits_behind_lock(tables: Tables, job_id: int, name: str) -> bool:
 
 def awaited_calls(tables: Tables, job_id: int) -> list[int]:
     """Return a function's open calls. Its clean-up also waits for its abandoned calls."""
-    open_calls, stopping = tables.callers.open_calls(job_id), tables.callers.stopping_calls(job_id)
+    open_calls = tables.callers.open_calls(job_id)
+    stopping = tables.callers.stopping_calls(job_id)
     row = tables.functions.find(job_id) if stopping else None
     return open_calls + stopping if row is not None and row.only_cleans_up() else open_calls
 
@@ -150,7 +152,8 @@ def _call_awaits_sender(tables: Tables, job_id: int) -> bool:
 
 
 def _ancestors_with_locks(tables: Tables, job_id: int) -> Iterator[int]:
-    ancestors, seen = [job_id], {job_id}
+    ancestors = [job_id]
+    seen = {job_id}
     for each in ancestors:
         for caller in tables.callers.callers_of(each):
             if caller.job_id in seen:
@@ -165,7 +168,8 @@ def _find_path(
     tables: Tables, is_target: Callable[[int], bool], starts: Iterable[Visit], keeps: Keeps
 ) -> Holds:
     """Return the locks on a path from `starts` to a target in the wait-for graph, or nothing."""
-    to_visit, seen = deque(starts), set[int]()
+    to_visit = deque(starts)
+    seen = set[int]()
     while to_visit and len(seen) < SCANNED_MAX:
         job_id, call, path = to_visit.popleft()
         if path and is_target(job_id):

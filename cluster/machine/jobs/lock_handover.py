@@ -81,7 +81,8 @@ def hand_over_locks(
 def _queue_ready_jobs(state: State, effects: Effects, ready_from: int) -> Yielding[dict[str, None]]:
     """Queue the newly ready jobs for their locks. Return the locks that some of them wait for, if
     any function retains locks."""
-    lock_queues, holders = state.tables.lock_queues, state.tables.lock_holders
+    lock_queues = state.tables.lock_queues
+    holders = state.tables.lock_holders
     awaited_locks: dict[str, None] = {}
     for number, entry in enumerate(single_jobs(effects.jobs_ready[ready_from:]), 1):
         if not number % JOBS_PER_YIELD:
@@ -109,7 +110,8 @@ def _release_all(
 ) -> Yielding[None]:
     """Release the locks of these jobs' ended attempts, and add the lock names to
     `changed_locks`."""
-    lock_queues, holders = state.tables.lock_queues, state.tables.lock_holders
+    lock_queues = state.tables.lock_queues
+    holders = state.tables.lock_holders
     for number, job_id in enumerate(job_ids, 1):
         if not number % JOBS_PER_YIELD:
             yield

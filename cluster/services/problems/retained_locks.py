@@ -6,10 +6,12 @@ from cluster.services.problems.waiting_jobs import DELAYED_MS
 
 
 def retained_locks(node: NodeParts) -> Findings:
-    tables, now_ms = node.raft.state.tables, node.clock.now_ms()
+    tables = node.raft.state.tables
+    now_ms = node.clock.now_ms()
     for job_id in [*tables.lock_holders.by_job]:
         yield None
-        job, turn = tables.jobs.get(job_id), tables.lock_queues.get(job_id)
+        job = tables.jobs.get(job_id)
+        turn = tables.lock_queues.get(job_id)
         if job is None or turn is None:
             continue
         for name in turn.wants:

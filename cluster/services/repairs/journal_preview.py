@@ -146,7 +146,8 @@ class JournalComparison:
 
     def _has_released_lock(self, locks: Sequence[str]) -> bool:
         """A semaphore does not count, because it excludes no other job."""
-        tables, job_id = self._state.tables, self._row.job_id
+        tables = self._state.tables
+        job_id = self._row.job_id
         if self._only_cleans_up or job_id in tables.jobs:
             return False
         turn = tables.lock_queues.get(job_id)

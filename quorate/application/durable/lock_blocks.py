@@ -51,7 +51,8 @@ def stop_soon(function: Function, cause: str) -> None:
 
 async def require_accepted(function: Function, key: bytes) -> None:
     """Stops a replay at the wait that has lost its lock, unless an operator has accepted that."""
-    journal, key = function.journal, decision_name(key, LOCK_LOST)
+    journal = function.journal
+    key = decision_name(key, LOCK_LOST)
     if (found := journal.refusals.get(key)) is None or journal.cancellation:
         return
     record, refusal = found

@@ -54,7 +54,8 @@ def raise_lock_holders(state: State, names: Iterable[str], effects: Effects) -> 
     """Raise the functions that retain these locks to the priority of the most urgent waiter."""
     tables = state.tables
     for name in names:
-        lock, priority = tables.locks.by_name.get(name), tables.lock_queues.top_priority(name)
+        lock = tables.locks.by_name.get(name)
+        priority = tables.lock_queues.top_priority(name)
         if lock is not None and priority is not None:
             job_ids = (holder.job_id for holder in lock.holders)
             functions = [job_id for job_id in job_ids if job_id in tables.lock_holders.by_job]
