@@ -1,9 +1,9 @@
 """Breaks the cycles of calls and retained locks that `jobs.lock_cycles` finds, from level 19 on.
 
-If several holders rely on their locks, none can give its lock up without risking a lost update. As
-in a database, one of them loses: a call in the cycle ends with `Deadlock`, and its job never runs.
-That is the call that has closed the cycle, unless it is clean-up or its job has begun. The outcome
-is saved in the caller's journal, so every replay gets it.
+If several holders have work under their locks, none can give its lock up without risking a lost
+update. As in a database, one of them loses: a call in the cycle ends with `Deadlock`, and its job
+never runs. That is the call that has closed the cycle, unless it is clean-up or its job has begun.
+The outcome is saved in the caller's journal, so every replay gets it.
 
 In any other cycle, a suspended holder gives up its locks.
 """
@@ -20,8 +20,8 @@ from cluster.machine.jobs.lock_cycles import (
     Hold,
     Holds,
     cycle_of_calls,
+    has_work_under_locks,
     is_suspended_holder,
-    relies_on_locks,
 )
 from cluster.machine.jobs.lock_retention import has_exclusive_step
 from cluster.machine.state import State
@@ -36,7 +36,8 @@ def break_cycles(state: State, caller: int, called: Iterable[int], effects: Effe
         return
     job_ids = dict.fromkeys(called)
     while True:
-        if hold := _losing_hold(tables, cycle_of_calls(tables, caller, job_ids, relies_on_locks)):
+        in_use = cycle_of_calls(tables, caller, job_ids, has_work_under_locks)
+        if hold := _losing_hold(tables, in_use):
             _fail_with_deadlock(state, hold, effects)
             if hold.call.caller == caller:
                 job_ids.pop(hold.call.job_id, None)
@@ -72,8 +73,13 @@ def _fail_with_deadlock(state: State, hold: Hold, effects: Effects) -> None:
 
 
 def _give_up_locks(state: State, cycle: Holds) -> None:
-    """A function that has completed no step under its locks goes first."""
+    """A function that has no work under its locks goes first."""
     tables = state.tables
-    hold = min(cycle, key=lambda each: has_exclusive_step(tables, tables.jobs[each.job_id]))
+
+    def risk(hold: Hold) -> tuple[bool, bool]:
+        job = tables.jobs[hold.job_id]
+        return has_exclusive_step(tables, job), has_work_under_locks(tables, job)
+
+    hold = min(cycle, key=risk)
     tables.lock_holders.drop(hold.job_id)
     state.attempts_ended.append(hold.job_id)  # `lock_handover` then releases its locks.

@@ -119,6 +119,19 @@ def relies_on_locks(tables: Tables, job: Job) -> bool:
     return not _call_awaits_sender(tables, job.id)
 
 
+def has_work_under_locks(tables: Tables, job: Job) -> bool:
+    """Return whether a function relies on its locks, or has a call that may work under them."""
+    if relies_on_locks(tables, job):
+        return True
+    row = tables.functions.find(job.id)
+    if row is None or awaits_sender(row) or _call_awaits_sender(tables, job.id):
+        return False
+    calls = (tables.jobs.get(each) for each in tables.callers.open_calls(job.id))
+    return any(
+        call.attempt or not tables.lock_holders.missing_locks(call.id) for call in calls if call
+    )
+
+
 def is_suspended_holder(tables: Tables, job: Job) -> bool:
     """Any other holder is about to run, and is examined at its next suspension."""
     holder = tables.lock_holders.by_job.get(job.id)

@@ -55,7 +55,7 @@ def loss(value, annotation):
 
 def refusal(value, annotation):
     producer = Producer(b'"model"', "step", "model")
-    return refusal_of(producer, Codec(annotation), value, StepRefused("refused"))
+    return refusal_of(producer, Codec(annotation), value, StepRefused("refused"), None)
 
 
 @pytest.mark.parametrize(

@@ -85,6 +85,43 @@ async def test_one_transfer_of_a_cycle_is_undone(bank: Accounts, shape: str, acc
     assert bank.balances == Counter()
 
 
+@pytest.mark.parametrize("shape", ["nested", "parallel"])
+async def test_a_cycle_takes_no_lock_from_a_first_call(bank: Accounts, shape: str) -> None:
+    @bank.app.task()
+    async def debit(account: str) -> str:
+        await bank.add(account, -10)
+        return account
+
+    @debit.undo()
+    async def refund(job: EndedJob[str]) -> None:
+        await bank.add(job.output, 10)
+
+    @bank.app.task()
+    async def move(ctx: Context, source: str, to: str) -> None:
+        balance = await ctx.run("read", bank.balances.get, source, 0)
+        await asyncio.sleep(1)
+        await ctx.call("credit", bank.credit, to, 10, locks=[to])
+        await ctx.run("write", bank.balances.__setitem__, source, balance - 10)
+
+    @bank.app.task()
+    async def transfer(ctx: Context, source: str, to: str) -> None:
+        if shape == "nested":
+            await ctx.call("move", move, source, to)
+        else:
+            await asyncio.gather(
+                ctx.call("debit", debit, source),
+                ctx.call("credit", bank.credit, to, 10, locks=[to]),
+            )
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        requests = (transfer.submit(source, to, locks=[source]) for source, to in ("ab", "ba"))
+        jobs = await asyncio.gather(*requests)
+        await world.run(120)
+        check_state(world)
+        assert sorted([await job.status() for job in jobs]) == ["completed", "failed"]
+    assert sorted(bank.balances.values()) == [-10, 10]
+
+
 @pytest.mark.parametrize("undo_locks", [[], ["a"], ["b"]])
 async def test_the_losing_transfer_undoes_its_calls(bank: Accounts, undo_locks: list[str]) -> None:
     @bank.app.task()
