@@ -128,6 +128,8 @@ class Comparison:
         checks_untyped: If False, a part whose annotation is `Any` may arrive as anything.
         allows_conversion: If False, a part may not arrive as another type that its annotation
             asks for.
+        takes_enum_values: A member of a StrEnum or IntEnum may arrive as its value, if its
+            annotation is `Any`.
         has_conversion: A part may have arrived as another type. If False after a comparison that
             found no difference, the values are the same in every part.
     """
@@ -138,7 +140,9 @@ class Comparison:
         checks_unset: bool = True,
         checks_untyped: bool = True,
         allows_conversion: bool = True,
+        takes_enum_values: bool = False,
     ) -> None:
+        self.takes_enum_values = takes_enum_values
         self.checks_unset = checks_unset
         self.checks_untyped = checks_untyped
         self.allows_conversion = allows_conversion
@@ -169,6 +173,8 @@ class Comparison:
         member = member_for(kind, got[0])
         if cls is not type(got[0]):
             self.has_conversion = True
+            if member is Any and self._is_enum_value(sent[0], got[0]):
+                return _first(map(_of_scalars, sent, got))
             if not (self.allows_conversion and _is_conversion(sent[0], got[0], kind, member)):
                 return self._of_other_class(sent, got, kind, member)
         if is_record(cls):
@@ -178,6 +184,9 @@ class Comparison:
         if issubclass(cls, Mapping):
             return self._of_mappings(sent, got, member, checks_plain)
         return _first(map(_of_scalars, sent, got))
+
+    def _is_enum_value(self, sent: Any, got: Any) -> bool:
+        return self.takes_enum_values and isinstance(sent, Enum) and sent == got
 
     def _of_other_class(self, sent: Column, got: Column, kind: Any, member: Any) -> _Found | None:
         """`Page[T]` and `Page[int]` count as one class if no field is converted."""
@@ -332,6 +341,8 @@ class Comparison:
             return Difference("arrives with other keys", "Make the annotation cover all keys")
         for before, after in zip(sent, got, strict=True):
             self.has_conversion |= type(before) is not type(after) or before != after
+            if kind is Any and self._is_enum_value(before, after):
+                continue
             if type(before) not in (Secret, type(after)) and (
                 (kind is Any and self.checks_untyped) or _names(kind, type(before))
             ):

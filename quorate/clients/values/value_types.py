@@ -1,0 +1,287 @@
+"""Describes the types of a value beside its JSON, for the parts that no annotation restores.
+
+The JSON itself never changes, so a reader that knows no descriptions sees ordinary JSON. The
+receiver decodes by its annotation first. `restored` then changes only the parts that are annotated
+`Any`, and the zones of datetimes. A description is None for plain JSON, or else one of:
+
+    ["Decimal"]                         a type of LEAVES
+    ["zone", "Europe/Paris", fold]      a datetime with a ZoneInfo
+    ["tuple", items]                    a type of ARRAYS
+    ["dict", {key: description}]        a dict with str keys, without its plain items
+    ["map", keys, items]                a dict with other keys, or with items of one type
+    ["class", path, {field: description}, unset fields]     a record, named tuple or enum
+
+`items` and `keys` have one description for all, or else an entry for each. An entry that is a
+number stands for the entry at that position.
+
+Descriptions are stored, so their format must stay readable. They can contain the keys of dicts.
+A class is named and looked up only with `with_classes`, which is for values that the application's
+own workers have written. Otherwise `path` is empty, and the class comes from the annotation.
+"""
+
+import typing
+from collections.abc import Collection, Iterable, Mapping
+from copy import copy
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cache, lru_cache
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from types import UnionType
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo, available_timezones
+
+import msgspec
+
+from ...errors import PayloadInvalid
+from ...wire.fork_safety import late_import
+from .. import payloads
+from ..custom_codecs import cached, is_pydantic_model
+from . import type_structure as types
+from .class_paths import find_class, is_value_class, path_of
+from .comparison import is_plain
+
+type Description = list[Any] | None
+
+_TIMES = (date, time, datetime, timedelta)
+_PATHS = (Path, PurePosixPath, PureWindowsPath)
+_NUMBERS = (int, float)  # They need a description only as keys.
+LEAVES: dict[str, type] = {
+    each.__name__: each for each in (Decimal, UUID, bytes, bytearray, *_TIMES, *_PATHS, *_NUMBERS)
+}
+ARRAYS: dict[str, type] = {each.__name__: each for each in (list, tuple, set, frozenset)}
+_NAMES = {cls: name for name, cls in (LEAVES | ARRAYS).items()} | {type(Path()): "Path"}
+
+
+def describe(value: Any, *, with_classes: bool = False, with_tuples: bool = True) -> Description:
+    """Returns the types that the value's JSON does not show. A part of an unsupported type gets no
+    description, so the sender's comparison finds it. Without `with_tuples`, a tuple outside a set
+    arrives as a list."""
+    return _Writer(with_classes, with_tuples).describe(value)
+
+
+def restored(description: Description, got: Any, kind: Any, *, with_classes: bool = False) -> Any:
+    """Completes `got`, which was decoded as the annotation `kind`. Raises PayloadInvalid."""
+    try:
+        return _Reader(with_classes).restored(description, got, kind)
+    except PayloadInvalid:
+        raise
+    except Exception as error:  # A description may be anything, and so may a class's module.
+        raise PayloadInvalid(f"the value does not fit its stored types: {error!r:.200}") from error
+
+
+def parse_types(text: bytes) -> Description:
+    """Decodes a stored description. Raises PayloadInvalid."""
+    description: Description = _decoder(list[Any] | None)(text)
+    return description
+
+
+class _Writer(msgspec.Struct, frozen=True):
+    with_classes: bool
+    with_tuples: bool
+
+    def describe(self, value: Any) -> Description:
+        if is_plain(value):
+            return None
+        cls: Any = type(value)
+        if issubclass(cls, datetime) and isinstance(value.tzinfo, ZoneInfo):
+            return ["zone", value.tzinfo.key, value.fold]
+        if name := _NAMES.get(cls):
+            return self._of_array(name, value) if name in ARRAYS else [name]
+        if is_value_class(cls):
+            return self._of_instance(value)
+        return self._of_mapping(value) if issubclass(cls, Mapping) else None
+
+    def _of_array(self, name: str, items: Collection[Any]) -> Description:
+        if name in ("set", "frozenset"):  # A list could not be an item.
+            return [name, _Writer(self.with_classes, with_tuples=True)._of_items(items)]
+        parts = self._of_items(items)
+        if name == "tuple" and self.with_tuples:
+            return [name, parts]
+        return ["list", parts] if any(parts) else None
+
+    def _of_items(self, items: Collection[Any]) -> list[Any]:
+        parts = [*map(self.describe, items)]
+        present = [part for part, item in zip(parts, items, strict=True) if item is not None]
+        if present and present.count(present[0]) == len(present):  # None fits any description.
+            return present[:1]
+        return _shortened(parts)
+
+    def _of_mapping(self, value: Mapping[Any, Any]) -> Description:
+        keys = _shortened([*map(self._of_key, value)])
+        items = self._of_items([*value.values()])
+        if not any(keys) and not any(items):
+            return None
+        if any(keys) or len(items) < len(value):
+            return ["map", keys, items]
+        parts = _paired(items, value)
+        return ["dict", {_text_of_key(key): part for part, key in parts if part}]
+
+    def _of_key(self, key: Any) -> Description:
+        if isinstance(key, Enum) and not self.with_classes:
+            key = key.value
+        return [type(key).__name__] if type(key) in _NUMBERS else self.describe(key)
+
+    def _of_instance(self, value: Any) -> Description:
+        cls: Any = type(value)
+        names = () if issubclass(cls, Enum) else types.fields_of(cls)
+        fields = {name: self.describe(getattr(value, name, None)) for name in names}
+        if not self.with_classes:
+            described = {name: part for name, part in fields.items() if part}
+            return ["class", "", described, []] if described else None
+        unset = sorted({*names} - value.model_fields_set) if is_pydantic_model(cls) else []
+        return ["class", path_of(types.generic_model_of(cls)), fields, unset]
+
+
+def _text_of_key(key: Any) -> str:
+    return str(key.value if isinstance(key, Enum) else key)
+
+
+def _shortened(parts: list[Description]) -> list[Any]:
+    if parts and parts.count(parts[0]) == len(parts):
+        return parts[:1]
+    positions: dict[bytes, int] = {}
+    entries: list[Any] = []
+    for position, part in enumerate(parts):
+        first = positions.setdefault(msgspec.json.encode(part), position)
+        entries.append(part if first == position else first)
+    return entries
+
+
+def _paired(entries: list[Any], items: Collection[Any]) -> Iterable[tuple[Description, Any]]:
+    """Returns each item with its description."""
+    if len(entries) == 1:
+        return zip(entries * len(items), items, strict=True)
+    parts = [entries[entry] if type(entry) is int else entry for entry in entries]
+    return zip(parts, items, strict=True)
+
+
+class _Reader(msgspec.Struct, frozen=True):
+    with_classes: bool
+
+    def restored(self, description: Description, got: Any, kind: Any) -> Any:
+        if description is None or got is None or _has_validator(kind):
+            return got
+        name, *details = description
+        is_json = Any in types.members_of(kind) and is_plain(got)
+        member = types.member_for(kind, got)
+        if name == "zone":
+            return _in_zone(_decoded(datetime, got) if is_json else got, *details)
+        if name in LEAVES:
+            return _decoded(LEAVES[name], got) if is_json else got
+        if name == "class":
+            return self._instance(got, member, is_json, *details)
+        if name in ARRAYS and type(got) in ARRAYS.values():
+            return self._array(got, member, ARRAYS[name] if is_json else type(got), *details)
+        if name in ("dict", "map") and type(got) in (dict, frozendict):
+            return type(got)(self._entries(name, got, member, *details))
+        if is_json:
+            raise ValueError(f"{type(got).__name__} is no {name}")
+        return got  # The annotation has asked for another type.
+
+    def _array(self, got: Any, member: Any, cls: type, entries: list[Any]) -> Any:
+        if isinstance(got, set | frozenset) and len(entries) > 1:  # The set has lost their order.
+            has_zone = b'"zone"' in msgspec.json.encode(entries)
+            if has_zone or Any in types.contents_of(types.item_type(member, 0)):
+                raise PayloadInvalid("a set has items of several types. Annotate it as Any")
+            return got
+        return cls(
+            self.restored(part, item, types.item_type(member, index))
+            for index, (part, item) in enumerate(_paired(entries, got))
+        )
+
+    def _entries(self, name: str, got: Any, member: Any, *details: Any) -> Iterable[Any]:
+        if name == "dict":
+            keys = [*got]
+            items = [(details[0].get(key), item) for key, item in got.items()]
+        else:
+            kind = types.key_type(member)
+            keys = [self._key(part, key, kind) for part, key in _paired(details[0], got)]
+            items = [*_paired(details[1], got.values())]
+        for key, (part, item) in zip(keys, items, strict=True):
+            yield key, self.restored(part, item, types.item_type(member, key))
+
+    def _key(self, description: Description, key: Any, kind: Any) -> Any:
+        if description is None or Any not in types.members_of(kind) or description[0] == "zone":
+            return self.restored(description, key, kind)
+        name = description[0]
+        cls = self._class(description[1]) if name == "class" else LEAVES[name]
+        (restored_key,) = _decoded(dict[cls, None], {key: None})  # type: ignore[valid-type]
+        return restored_key
+
+    def _class(self, path: str) -> Any:
+        if not (self.with_classes and path):
+            raise PayloadInvalid("only an annotation can name the class of this value")
+        return find_class(path)
+
+    def _instance(
+        self, got: Any, member: Any, is_json: bool, path: str, fields: Any, unset: list[str]
+    ) -> Any:
+        if is_json and path:
+            member = self._class(path)
+            if dropped := [name for name in fields if name not in types.fields_of(member)]:
+                raise PayloadInvalid(f"the class {member.__name__} has no field `{dropped[0]}`")
+            got = _decoded(member, got)
+        cls: Any = type(got)
+        if not is_value_class(cls) or issubclass(cls, Enum):
+            return got
+        declared = types.fields_of(member if types.origin_of(member) is cls else cls)
+        changes = {
+            name: self.restored(part, getattr(got, name), declared[name].kind)
+            for name, part in fields.items()
+            if part and name in declared
+        }
+        return _with_changes(got, changes, unset)
+
+
+def _with_changes(instance: Any, changes: dict[str, Any], unset: list[str]) -> Any:
+    if isinstance(instance, tuple):
+        return instance._replace(**changes)  # type: ignore[attr-defined]
+    instance = copy(instance)  # It may be a shared default.
+    is_struct = isinstance(instance, msgspec.Struct)
+    assign: Any = msgspec.structs.force_setattr if is_struct else object.__setattr__
+    for name, value in changes.items():
+        assign(instance, name, value)
+    if is_pydantic_model(type(instance)):
+        instance.__pydantic_fields_set__.difference_update(unset)
+    return instance
+
+
+@cached
+def _has_validator(kind: Any) -> bool:
+    """A validator in `Annotated` has seen the JSON, so its result must stay as it is."""
+    origin = typing.get_origin(kind)
+    if origin is typing.Annotated:
+        inner, *metadata = typing.get_args(kind)
+        validates = any(hasattr(type(each), "__get_pydantic_core_schema__") for each in metadata)
+        return validates or _has_validator(inner)
+    is_union = origin in (typing.Union, UnionType)
+    return any(
+        map(_has_validator, typing.get_args(kind) if is_union else types.alias_targets(kind))
+    )
+
+
+def _decoded(kind: Any, plain: Any) -> Any:
+    return _decoder(kind)(msgspec.json.encode(plain))
+
+
+@lru_cache(maxsize=1_000)
+def _decoder(kind: Any) -> payloads.Decoder:
+    return payloads.decoder_for(kind, "a value")
+
+
+@cache
+def _zone_names() -> set[str]:
+    with late_import():
+        return available_timezones()
+
+
+def _in_zone(got: Any, name: str, fold: int) -> Any:
+    """Keeps the instant. It keeps the clock time too, even a time that the zone skips."""
+    if not isinstance(got, datetime) or got.tzinfo is None:
+        return got
+    if name not in _zone_names():  # ZoneInfo would try to import a package of that name.
+        raise PayloadInvalid(f"the time zone {name!r:.80} is unknown here. Install tzdata")
+    local = got.replace(tzinfo=ZoneInfo(name), fold=fold)
+    return local if local.utcoffset() == got.utcoffset() else got.astimezone(local.tzinfo)
