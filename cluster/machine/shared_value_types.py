@@ -44,6 +44,8 @@ class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     tags: tuple[str, ...] = ()
     contract: str = ""  # with which the jobs were submitted: see `quorate.wire.contracts`
     has_own_retries: bool = False  # The submission set `max_retries`: see `ending.retry_limit`.
+    payload_types: str = ""  # See `quorate.wire.parsing.value_types`.
+    needs_types: bool = False  # Only a worker that restores `payload_types` may run the jobs.
 
     @property
     def visible_tags(self) -> tuple[str, ...]:

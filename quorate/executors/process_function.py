@@ -162,6 +162,7 @@ class ProcessFunction(Executor):
                 has_locks=context._has_locks,
                 has_past=context._is_replaying,
                 hides_logical_time=context._hides_logical_time,
+                keeps_types=context._keeps_types,
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))

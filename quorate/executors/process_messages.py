@@ -65,6 +65,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     has_locks: bool = False
     has_past: bool = False  # Earlier attempts have saved steps or waits.
     hides_logical_time: bool = False
+    keeps_types: bool = False
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):

@@ -53,8 +53,8 @@ class WorkerRequest(Request, kw_only=True):
             list[Label],
             Meta(
                 max_length=100,
-                description="Required. The worker's capabilities: `secrets`, `stored` and "
-                "`all_reports`.",
+                description="Required. The worker's capabilities: `secrets`, `stored`, "
+                "`types` and `all_reports`.",
             ),
         ]
         | None
@@ -231,6 +231,10 @@ class AssignmentAnswer(Answer):
 
 class PollAnswer(Answer):
     jobs: list[AssignmentAnswer] = []
+    speaks: Annotated[
+        list[str] | UnsetType,
+        Meta(description="Has `types` if the worker may send the types of values."),
+    ] = UNSET
 
 
 class AttemptAnswer(Answer):

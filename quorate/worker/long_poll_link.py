@@ -26,7 +26,7 @@ from ..errors import (
     ValidationError,
     WorkerRefused,
 )
-from ..wire.frames import ALL_REPORTS
+from ..wire.frames import ALL_REPORTS, TYPES
 from ..wire.frames.from_node import Assignment
 from ..wire.frames.from_worker import FailedItem
 from ..wire.parsing.encoded_attributes import mark_explicit_null, with_traceparent
@@ -200,7 +200,8 @@ class PollLink:
                 return  # Another loop has registered already, or no registration is needed.
             body = WorkerRequest(
                 name=identity.name, slots=identity.slots, queues=identity.queues,
-                tasks=identity.tasks, labels=identity.labels, speaks=[*REFERENCES, ALL_REPORTS],
+                tasks=identity.tasks, labels=identity.labels,
+                speaks=[*REFERENCES, ALL_REPORTS, TYPES],
             )  # fmt: skip
             if previous_id is not None and (held := self._held_attempts()):
                 body = replace(body, lost_as=previous_id, running=held)
@@ -288,6 +289,7 @@ class PollLink:
             runner.public_ids = {
                 int(job.job_id): job.public_id for job in polled.jobs if job.public_id
             }
+            runner.keeps_types |= TYPES in (polled.speaks or ())
             runner.start([*map(_assignment, polled.jobs)])
 
     async def _heartbeat(self) -> None:

@@ -60,6 +60,7 @@ class Runner(AttemptTasks):
         super().__init__(outbox, self.release_slots)
         self.slots = slots
         self.public_ids: PublicIds = {}  # The link sets them for the jobs that it starts next.
+        self.keeps_types = False  # The link sets it once the cluster stores the types of values.
         self._restart_tasks = set()
         outbox.stream_chunks.is_running = lambda key: key in self.running
         self._released_slots = 0
@@ -203,6 +204,7 @@ class Runner(AttemptTasks):
             has_locks,
             overtime_ms,
             hides_logical_time,
+            self.keeps_types,
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append

@@ -328,7 +328,9 @@ class WebSocketLink:
             raise LinkLost(f"the node reported the error {frame.code}: {frame.message}")
         raise WorkerRefused(frame.message or frame.code, code=frame.code)
 
-    async def _read(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
+    async def _read(  # noqa: PLR0912  (one branch for each type of frame)
+        self, socket: aiohttp.ClientWebSocketResponse, url: str
+    ) -> None:
         runner, reports = self._parts.runner, self._parts.reports
         while True:
             frame = await self._receive_frame(socket)
@@ -340,6 +342,8 @@ class WebSocketLink:
                 reports.ack(frame.seq, frame.stale)
             elif isinstance(frame, from_node.PublicIds):
                 runner.public_ids = frame.secret or frame.by_job
+            elif isinstance(frame, from_node.Speaks):
+                runner.keeps_types = frames.TYPES in frame.capabilities
             elif isinstance(frame, from_node.Saved | from_node.Begun):
                 reports.steps.take(frame)
             elif isinstance(frame, from_node.Cancel):

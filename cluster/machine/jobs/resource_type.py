@@ -18,6 +18,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_16,
     LEVEL_17,
     LEVEL_18,
+    LEVEL_19,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -154,6 +155,7 @@ RESOURCE_TYPE = ResourceType(
             "FailByOutage.not_before_ms",
             "Dependents.supersedes",
         ),
+        LEVEL_19: ("JobSpec.payload_types", "JobSpec.needs_types"),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

@@ -27,10 +27,18 @@ ASSUMED_PYTHON = UNDECLARED + ".python"
 GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
 VERSION_PREFIX = f"{VERSION_LABEL}."
 CELERY_LABEL = "quorate.celery"  # The worker has the capability `broker`.
+# The worker has the capability `types`. Jobs require this label instead of avoiding its opposite,
+# which the row of a worker that an earlier release has registered would lack.
+TYPES_LABEL = "quorate.types"
+NEEDS_TYPES = (
+    "it has values such as a Decimal or a time zone, which none of its workers can restore. "
+    "Upgrade a Python worker of the task to Quorate 0.9 or later"
+)
 HIDDEN = (
     "quorate.awaited",  # Workers up to 0.8.0 send these two, which nothing reads.
     "quorate.turns",
     CELERY_LABEL,
+    TYPES_LABEL,
     ONCE_LABEL,
     PYTHON_LABEL,
     PREFIX,

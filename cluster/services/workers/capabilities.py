@@ -2,13 +2,27 @@
 
 from collections.abc import Collection
 
-from cluster.machine.workers.capability_labels import CELERY_LABEL, PREFIX, VALUE, version_label
+from cluster.machine.workers.capability_labels import (
+    CELERY_LABEL,
+    PREFIX,
+    TYPES_LABEL,
+    VALUE,
+    version_label,
+)
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.errors import ProblemError
 from cluster.services.workers.reports import BadFrame
 from quorate.wire.applications import VERSION_LABEL
-from quorate.wire.frames import ALL_REPORTS, BROKER, ENCRYPTED, LACKS_SANDBOX, SECRETS, STORED
+from quorate.wire.frames import (
+    ALL_REPORTS,
+    BROKER,
+    ENCRYPTED,
+    LACKS_SANDBOX,
+    SECRETS,
+    STORED,
+    TYPES,
+)
 lazy from quorate.wire.frames.from_worker import Offer
 lazy from quorate.wire.workers import WorkerRequest
 
@@ -17,7 +31,7 @@ def stream_worker_labels(offer: Offer) -> dict[str, str]:
     """Raises BadFrame if the worker lists no capabilities."""
     if not offer.speaks:
         raise BadFrame(_missing_speaks_text(f'["{ALL_REPORTS}"]'))
-    labels = _for_key(offer.labels) | _lacking((SECRETS, STORED), offer.speaks)
+    labels = _for_key(offer.labels) | _labels_of((SECRETS, STORED), offer.speaks)
     if BROKER in offer.speaks:
         labels[CELERY_LABEL] = VALUE
     return labels
@@ -27,7 +41,7 @@ def polling_worker_labels(request: WorkerRequest) -> dict[str, str]:
     """Raises ProblemError if the worker does not state its capabilities."""
     if request.speaks is None:
         raise missing_speaks()
-    return _for_key(request.labels) | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
+    return _for_key(request.labels) | _labels_of((SECRETS, STORED, ALL_REPORTS), request.speaks)
 
 
 def missing_speaks() -> ProblemError:
@@ -60,7 +74,8 @@ def _with_version(labels: dict[str, str]) -> dict[str, str]:
     return labels | {VERSION_LABEL: with_tenant(version), version_label(version): VALUE}
 
 
-def _lacking(capabilities: Collection[str], declared: Collection[str]) -> dict[str, str]:
+def _labels_of(capabilities: Collection[str], declared: Collection[str]) -> dict[str, str]:
     if STORED in declared:  # Other workers get no stored values at all.
         capabilities = [*capabilities, ENCRYPTED]
-    return {PREFIX + name: VALUE for name in capabilities if name not in declared}
+    lacking = {PREFIX + name: VALUE for name in capabilities if name not in declared}
+    return lacking | {TYPES_LABEL: VALUE} if TYPES in declared else lacking

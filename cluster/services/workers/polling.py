@@ -10,6 +10,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import is_stored_without_speaks
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.durable.cleanup_on_cancel import is_uninterruptible
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import WorkerSpec
@@ -25,6 +26,7 @@ from cluster.services.workers.capabilities import missing_speaks, polling_worker
 from cluster.services.workers.management import require_visible_worker, unknown_worker
 from cluster.services.workers.record_cpu_and_memory import propose_final_measurement
 from cluster.services.workers.reports import MESSAGE_CHARACTERS_MAX, truncate_log
+from quorate.wire.frames import TYPES
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, split_traceparent
@@ -103,7 +105,11 @@ async def poll(
         )
     except KeyError:
         raise unknown_worker(worker_id) from None
-    return PollAnswer([_assignment_answer(job, public_id_of(node, job.job_id)) for job in jobs])
+    answers = [_assignment_answer(job, public_id_of(node, job.job_id)) for job in jobs]
+    session = node.registry.sessions.get(worker_id)
+    if session is None or session.lacks_types or node.raft.state.level < LEVEL_19:
+        return PollAnswer(answers)
+    return PollAnswer(answers, [TYPES])
 
 
 def _assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnswer:

@@ -34,6 +34,7 @@ PUBLIC_ID_READS = "public_id_reads"  # `read_public_id` in `measured`, and a ste
 SECRETS = "secrets"  # The worker resolves references to secrets in payloads.
 STORED = "stored"  # The worker resolves references to the external store in payloads.
 ENCRYPTED = "encrypted"  # The worker decrypts and encrypts the files of the external store.
+TYPES = "types"  # The worker restores values with their types. Frame `speaks`.
 ALL_REPORTS = "all_reports"  # A polling worker reports the end of every attempt that it starts.
 # The worker runs Celery's tasks. Outputs in `done` name records: see `cluster.services.broker`.
 BROKER = "broker"

@@ -73,6 +73,13 @@ class PublicIds(Struct, array_like=True, tag="public_ids", gc=False):
     secret: str = ""
 
 
+class Speaks(Struct, array_like=True, tag="speaks"):
+    """Lists the capabilities that depend on the cluster's feature level, before the first job that
+    may use them."""
+
+    capabilities: list[str]
+
+
 class Cancel(Struct, array_like=True, tag="cancel"):
     """Tells the worker to stop attempts and return their credit, without reporting results."""
 
@@ -159,6 +166,7 @@ Incoming = (
     | Jobs
     | HomogeneousJobs
     | PublicIds
+    | Speaks
     | Cancel
     | Stop
     | Woken

@@ -52,6 +52,25 @@ async def test_a_job_with_a_secret_waits_for_a_worker_that_resolves_it(api, spea
     assert assignment[1:3] == [2, "t"], "the first attempt was taken back"
 
 
+@pytest.mark.parametrize("count", [1, 200])
+async def test_a_job_that_needs_types_waits_for_a_worker_that_restores_them(api, count):
+    spec = JobSpec("t", payload_types='["Decimal"]', needs_types=True)
+    await api.node.proposer.propose(SubmitJobs([JobGroup(spec, [b'"1.5"'] * count)]))
+    async with linked(api) as old, linked(api) as new:
+        await old.register(speaks=["columns"])
+        await old.send("credit", count)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(old.next(), 1)
+        assert "Upgrade a Python worker" in json.dumps(await api.get("/v1/jobs/1/why"))
+        await new.register(speaks=["types"])
+        await new.send("credit", 1)
+        api.node.wall.advance(1_000)
+        await api("POST", "/v1/events/tick", {})
+        assert await new.next() == ["speaks", ["types"]]
+        (assignment,) = (await new.next())[1]
+    assert assignment[4] == b'"1.5"'
+
+
 @pytest.mark.parametrize("labels", STORED_LABELS)
 async def test_a_worker_that_was_stored_without_speaks_only_finishes_its_jobs(api, labels):
     spec = WorkerSpec(
