@@ -7,14 +7,17 @@ receiver decodes by its annotation first. `restored` then changes only the parts
     ["Decimal"]                         a type of LEAVES
     ["zone", "Europe/Paris", fold]      a datetime with a ZoneInfo
     ["tuple", items]                    a type of ARRAYS
-    ["dict", {key: description}]        a dict with str keys, without its plain items
-    ["map", keys, items]                a dict with other keys, or with items of one type
+    ["object", items]                   a dict with str keys, in the order of the sorted keys
+    ["map", keys, items]                a dict with other keys
+    ["dict", {name: description}]       arguments by name, which `describe` never writes
     ["class", path, {field: description}, unset fields]     a record, named tuple or enum
 
 `items` and `keys` have one description for all, or else an entry for each. An entry that is a
 number stands for the entry at that position.
 
-Descriptions are stored, so their format must stay readable. They can contain the keys of dicts.
+Descriptions are stored, so their format must stay readable. They are not encrypted, so they hold
+no data, not even the keys of dicts.
+
 A class is named and looked up only with `with_classes`, which is for values that the application's
 own workers have written. Otherwise `path` is empty, and the class comes from the annotation.
 """
@@ -110,13 +113,10 @@ class _Writer(msgspec.Struct, frozen=True):
 
     def _of_mapping(self, value: Mapping[Any, Any]) -> Description:
         keys = _shortened([*map(self._of_key, value)])
-        items = self._of_items([*value.values()])
-        if not any(keys) and not any(items):
-            return None
-        if any(keys) or len(items) < len(value):
-            return ["map", keys, items]
-        parts = _paired(items, value)
-        return ["dict", {_text_of_key(key): part for part, key in parts if part}]
+        if any(keys):
+            return ["map", keys, self._of_items([*value.values()])]
+        items = self._of_items([value[key] for key in sorted(value, key=_text_of_key)])
+        return ["object", items] if any(items) else None
 
     def _of_key(self, key: Any) -> Description:
         if isinstance(key, Enum) and not self.with_classes:
@@ -157,6 +157,19 @@ def _paired(entries: list[Any], items: Collection[Any]) -> Iterable[tuple[Descri
     return zip(parts, items, strict=True)
 
 
+def _by_key(entries: list[Any], keys: Iterable[Any]) -> dict[Any, Description]:
+    return {key: part for part, key in _paired(entries, sorted(keys, key=_text_of_key))}
+
+
+def _without_positions(got: Any, member: Any, entries: list[Any]) -> Any:
+    """Returns a container whose items cannot be matched with their descriptions, if it is whole."""
+    has_zone = b'"zone"' in msgspec.json.encode(entries)
+    is_typed = types.parts_of(member) and Any not in types.contents_of(member)
+    if has_zone or not is_typed:
+        raise PayloadInvalid(f"the types of the items do not fit {member}. Annotate it as Any")
+    return got
+
+
 class _Reader(msgspec.Struct, frozen=True):
     with_classes: bool
 
@@ -174,7 +187,9 @@ class _Reader(msgspec.Struct, frozen=True):
             return self._instance(got, member, is_json, *details)
         if name in ARRAYS and type(got) in ARRAYS.values():
             return self._array(got, member, ARRAYS[name] if is_json else type(got), *details)
-        if name in ("dict", "map") and type(got) in (dict, frozendict):
+        if name in ("object", "map", "dict") and type(got) in (dict, frozendict):
+            if name == "object" and len(details[0]) not in (1, len(got)):  # A TypedDict drops keys.
+                return _without_positions(got, member, details[0])
             return type(got)(self._entries(name, got, member, *details))
         if is_json:
             raise ValueError(f"{type(got).__name__} is no {name}")
@@ -182,23 +197,21 @@ class _Reader(msgspec.Struct, frozen=True):
 
     def _array(self, got: Any, member: Any, cls: type, entries: list[Any]) -> Any:
         if isinstance(got, set | frozenset) and len(entries) > 1:  # The set has lost their order.
-            has_zone = b'"zone"' in msgspec.json.encode(entries)
-            if has_zone or Any in types.contents_of(types.item_type(member, 0)):
-                raise PayloadInvalid("a set has items of several types. Annotate it as Any")
-            return got
+            return _without_positions(got, member, entries)
         return cls(
             self.restored(part, item, types.item_type(member, index))
             for index, (part, item) in enumerate(_paired(entries, got))
         )
 
     def _entries(self, name: str, got: Any, member: Any, *details: Any) -> Iterable[Any]:
-        if name == "dict":
-            keys = [*got]
-            items = [(details[0].get(key), item) for key, item in got.items()]
-        else:
+        if name == "map":
             kind = types.key_type(member)
             keys = [self._key(part, key, kind) for part, key in _paired(details[0], got)]
             items = [*_paired(details[1], got.values())]
+        else:
+            keys = [*got]
+            parts = details[0] if name == "dict" else _by_key(details[0], got)
+            items = [(parts.get(key), item) for key, item in got.items()]
         for key, (part, item) in zip(keys, items, strict=True):
             yield key, self.restored(part, item, types.item_type(member, key))
 

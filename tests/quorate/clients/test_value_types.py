@@ -114,3 +114,10 @@ def test_invalid_types_are_refused_and_import_nothing(text: bytes, types: bytes)
     with pytest.raises(PayloadInvalid):
         Codec(Any).decode_with_types(text, types)
     assert "this" not in sys.modules
+
+
+def test_types_hold_no_keys_and_survive_another_order_of_keys() -> None:
+    types = types_of({"b@example.com": Decimal(1), "a@example.com": "1"})
+    assert types == b'["object",[null,["Decimal"]]]'
+    got = Codec(Any).decode_with_types(b'{"a@example.com":"1","b@example.com":"1"}', types)
+    assert got == {"a@example.com": "1", "b@example.com": Decimal(1)}
