@@ -105,7 +105,7 @@ def _broken_rule(why: Why) -> str:
     if why.status != "pending":
         return ""
     gates = {each.gate for each in why.obstacles}
-    if "it has stopped" in why.explanation:
+    if "stopped" in gates:
         return "stopped"
     if "no_slot" in gates:
         return "no free slot"  # Jobs that only wait must not fill the workers.

@@ -101,6 +101,7 @@ class JobView(Struct, gc=False):
     is_room: bool = True  # False: all workers that could take it are full
     needs_lock: bool = False  # it waits for locks
     is_away: bool = False  # its durable function is suspended
+    is_stopped: bool = False  # it is pending, because its last attempt has stopped
     notes: bytes = b""
     spent: Spent | None = None  # None: the workers have no price
     uses: tuple[Use, ...] = ()

@@ -305,7 +305,7 @@ GAUGE_HELP = {
     "clock_releases_differ": "1 if members compute schedules with different time zone data",
     "quorate_step_results_bytes": "Bytes that durable functions and their dead letters have saved",
     "quorate_step_results_disk_bytes": "Bytes of the scratch files with step results and payloads",
-    "quorate_functions_diverged": "Durable functions whose code does not match their saved steps",
+    "quorate_functions_diverged": "Durable functions that have stopped, and wait for a fix",
     "quorate_step_results_fill_ratio": "Share of step storage in use; at 1, new functions wait",
     "quorate_events_usage_ratio": "Share of event storage in use; at 1, senders are refused",
     "quorate_members_differing": "Members whose state differs from this node's",

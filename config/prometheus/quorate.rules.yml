@@ -192,8 +192,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Durable functions have stopped, because their code does not match their saved steps
-          description: Search the workers' logs for ReplayDiverged, and fix or roll back the code.
+          summary: Durable functions have stopped, and wait for a fix
+          description: Run `quorate problems` to find the jobs and their cause, and fix or roll back the code.
 
       - alert: QuorateWorkersLost
         expr: max by (job, namespace, service, cell) (increase(workers_lost_total[15m])) > 0

@@ -274,6 +274,8 @@ def _line(step: StepView) -> str:
     ]
     if len(dependencies) > 1 or any(edge.on != "success" or edge.when for edge in step.after):
         parts.append(f"after {', '.join(dependencies)}")
-    if step.reason:
+    if step.reason == "stopped" and step.counts is None:
+        parts.append(f"stopped: see `quorate why {step.job_id}`")
+    elif step.reason:
         parts.append(step.reason)
     return "  ".join(parts)

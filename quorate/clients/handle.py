@@ -38,6 +38,7 @@ lazy from .resources.job_progress_stream import JobEvent
 WAIT_SECONDS = 20.0  # The length of one long poll.
 # The first poll is short, to notice early that no worker can take the job.
 FIRST_POLL_SECONDS = 1.0
+EXPLAINED = ("no_worker", "stopped", "waiting")  # A function may be waiting for a stopped job.
 
 logger = logging.getLogger("quorate")
 
@@ -187,7 +188,7 @@ class Handle[R](_InBatch):
     async def wait(self, timeout: Duration | None = None) -> JobView:
         """Waits until the job has finished, successfully or not, and returns the job.
 
-        Logs a warning if no worker can take the job.
+        Logs a warning if no worker can take the job, or if it or a job that it calls has stopped.
 
         Args:
             timeout: The longest time to wait. None means no limit.
@@ -228,7 +229,8 @@ class Handle[R](_InBatch):
     async def _wait(self, timeout: Duration | None) -> JobView:
         waiter = self.client.waiter
         deadline = None if timeout is None else now() + to_seconds(timeout)
-        poll_seconds, explanation = FIRST_POLL_SECONDS, ""
+        poll_seconds = FIRST_POLL_SECONDS
+        explanations = dict[str | None, str]()  # by the job's reason
         while True:
             remaining_seconds = WAIT_SECONDS if deadline is None else deadline - now()
             is_crowded = waiter.is_crowded
@@ -236,25 +238,30 @@ class Handle[R](_InBatch):
             view = await waiter.wait(self.id, seconds, self._batch)
             if view.finished:
                 return view
-            if view.reason == "no_worker" and seconds > 0 and not (explanation or is_crowded):
-                explanation = await self._explain_no_worker(view)
+            if view.reason in EXPLAINED and seconds > 0 and not explanations.get(view.reason):
+                explanations[view.reason] = await self._explain(view, is_crowded=is_crowded)
             if deadline is not None and now() >= deadline:
-                why = explanation or view.reason or ""
+                why = explanations.get(view.reason) or view.reason or ""
                 raise ResultTimeout(
                     f"the wait timed out, and job {self.id} is still "
                     f"{view.status}{why and f': {why}'}"
                 )
             poll_seconds = WAIT_SECONDS
 
-    async def _explain_no_worker(self, view: JobView) -> str:
-        """Returns why no worker can take the job, and logs the reason once per queue and task.
-        Returns "" if the cluster could not be asked, so that the caller asks again later."""
-        try:
-            explanation = (await self.why()).explanation
-        except QuorateError as error:
-            logger.debug("cannot find out why job %s waits: %s", self.id, error)
-            return ""
-        if self.client.waiter.is_first_warning(view.queue, view.name):
+    async def _explain(self, view: JobView, *, is_crowded: bool) -> str:
+        """Returns why the job cannot go on, and logs that once per queue, task and reason. Returns
+        "" if it can, or if the cluster was not asked, so that the caller asks again later."""
+        explanation = ""
+        if not is_crowded:
+            try:
+                why = await self.why()
+            except QuorateError as error:
+                logger.debug("cannot find out why job %s waits: %s", self.id, error)
+                return ""
+            explanation = why.explanation if view.reason == "no_worker" else stop_in(why)
+        elif view.reason == "stopped":
+            explanation = f"it has stopped, and `quorate why {self.id}` names the cause"
+        if explanation and self.client.waiter.is_first_warning(view.queue, view.name, view.reason):
             logger.warning("job %s (%s) waits: %s", self.id, view.name, explanation)
         return explanation
 
@@ -288,6 +295,11 @@ class Handle[R](_InBatch):
         is_typed = self.convert is not None
         output = await self.client.large_outputs.load(output, is_needed=is_typed)
         return output if self.convert is None else self.convert(output)
+
+
+def stop_in(why: Why) -> str:
+    """Returns the explanation of the stop that blocks a job or a workflow, or ""."""
+    return next((each.detail for each in why.obstacles if each.gate == "stopped"), "")
 
 
 def set_converter[T](convert: Callable[[Any], T], handles: list[Handle[Any]]) -> list[Handle[T]]:

@@ -78,8 +78,8 @@ async def awaiting(lacks_worker: Check, transport: Transport, target: str) -> As
 
 async def job_lacks_worker(transport: Transport, job_id: str) -> bool:
     job = await _get(transport, JobView, path_of("jobs", job_id))
-    if job.status != "pending" or job.reason in ("ready", "no_worker"):
-        return job.reason == "no_worker"
+    if job.status != "pending" or job.reason in ("ready", "no_worker", "stopped"):
+        return job.reason in ("no_worker", "stopped")
     why = await _get(transport, Why, path_of("jobs", job_id, "why"))  # It lists every reason.
     return any(obstacle.gate == "no_worker" for obstacle in why.obstacles)
 

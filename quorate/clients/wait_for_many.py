@@ -25,21 +25,21 @@ ROUND_MAX_SECONDS = 1.0
 STALE_MAX = 1_000  # The heap is rebuilt when it has about this many obsolete entries.
 
 
-class _NoWorkerWarnings:
-    """Remembers the tasks that were reported as having no worker."""
+class _WaitWarnings:
+    """Remembers the tasks whose jobs were reported as stopped, or as having no worker."""
 
     def __init__(self) -> None:
-        self._warned: set[tuple[str, str]] = set()
+        self._warned: set[tuple[str, str, str | None]] = set()
 
-    def is_first_warning(self, queue: str, name: str) -> bool:
-        """Returns True the first time that it is called for this queue and task."""
-        if (queue, name) in self._warned or len(self._warned) >= WARNINGS_MAX:
+    def is_first_warning(self, queue: str, name: str, reason: str | None) -> bool:
+        """Returns True the first time that it is called with these arguments."""
+        if (queue, name, reason) in self._warned or len(self._warned) >= WARNINGS_MAX:
             return False
-        self._warned.add((queue, name))
+        self._warned.add((queue, name, reason))
         return True
 
 
-class BlockingJobWaiter(_NoWorkerWarnings):
+class BlockingJobWaiter(_WaitWarnings):
     """Each waiting thread holds a request of its own. Beyond LONG_POLLS_MAX threads or greenlets,
     calls move to the background event loop, where they share requests."""
 
@@ -63,7 +63,7 @@ class BlockingJobWaiter(_NoWorkerWarnings):
             self._waiting.discard(call)
 
 
-class JobWaiter(_NoWorkerWarnings):
+class JobWaiter(_WaitWarnings):
     """Waits for the jobs of one client on one event loop."""
 
     def __init__(self, jobs: Jobs) -> None:

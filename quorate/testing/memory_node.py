@@ -30,6 +30,7 @@ from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.app import build_app
 from cluster.machine.base.schedule_timing_types import KEY_BUCKET_MS
 from cluster.machine.cells import HOME
+from cluster.machine.durable.step_journal import AdvanceFunctions, Declare
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
@@ -58,7 +59,7 @@ from cluster.settings import Settings
 
 from ..clients.connection.http1 import Response
 from ..wire.contracts import FitCheck
-from ..wire.durable import Move
+from ..wire.durable import REPLAY_DIVERGED, Move
 from ..wire.frames.from_node import Assignment
 from ..wire.shards import BUCKETS
 from .hidden_mocks import mocks_hidden, wall_time
@@ -368,7 +369,11 @@ class MemoryNode(SingleNode):
 
     async def fail(self, job: Assignment, *error: Any) -> None:
         """Fails the attempt. `error` holds the fields of `AttemptError` from `error_type` on."""
-        await self.registry.fail(self._holder(job), [AttemptError(job.job_id, job.attempt, *error)])
+        failure = AttemptError(job.job_id, job.attempt, *error)
+        if failure.error_type == REPLAY_DIVERGED:  # Only a declared function can stop.
+            declaration = Declare(job.job_id, job.attempt, 0, cleans_up=False, release="")
+            await self.proposer.propose(AdvanceFunctions(0, [declaration]))
+        await self.registry.fail(self._holder(job), [failure])
 
     async def release(self, job: Assignment) -> None:
         """Reports that an attempt has stopped without a result."""

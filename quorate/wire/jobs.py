@@ -347,8 +347,8 @@ class JobView(Answer):
 
     `reason` says why a pending job has not started, such as a pause or a limit. `no_worker` means
     that no worker offers both its queue and its task, `breaker_open` that a circuit breaker is
-    open, `dependencies` and `locks` that it waits for other jobs or for a lock, and `waiting` that
-    its durable function is suspended.
+    open, `dependencies` and `locks` that it waits for other jobs or for a lock, `waiting` that
+    its durable function is suspended, and `stopped` that the function waits for a fix.
     """
 
     job_id: str
@@ -363,7 +363,7 @@ class JobView(Answer):
             choice(
                 "scheduled", "ready", "retrying", "dependencies", "locks", "no_worker",
                 "queue_paused", "task_paused", "queue_limit", "task_limit", "key_limit",
-                "breaker_open", "resources", "tenant_limit", "waiting", "budget_spent",
+                "breaker_open", "resources", "tenant_limit", "waiting", "budget_spent", "stopped",
             ),
         ]
         | None

@@ -224,8 +224,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: quorate}
             exp_annotations:
-              summary: Durable functions have stopped, because their code does not match their saved steps
-              description: Search the workers' logs for ReplayDiverged, and fix or roll back the code.
+              summary: Durable functions have stopped, and wait for a fix
+              description: Run `quorate problems` to find the jobs and their cause, and fix or roll back the code.
 
   - interval: 1m
     input_series:

@@ -82,6 +82,7 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
     requirement_results: dict[tuple[str, str, Wants], tuple[str, bool]] = {}
     job_keys, job_notes = state.tables.job_keys, state.tables.job_notes
     spending = state.tables.spending
+    declarations = state.tables.functions.declarations
     for view in views:
         if view.id in job_keys.jobs:  # a finished job has its keys from the history
             view.keys, view.wants = job_keys.of(view.id), job_keys.wants(view.id)
@@ -89,6 +90,11 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
             view.notes = job_notes.of(view.id)
         if (row := spending.get(view.id)) is not None:
             view.spent, view.uses = row.spent, row.uses
+        view.is_stopped = (
+            view.id in declarations.diverged
+            and lifecycle.STATUS[view.state] == "pending"
+            and declarations.is_declared(view.id, view.attempt)
+        )
         if view.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             lock_row = state.tables.lock_queues.get(view.id)
             view.needs_lock = lock_row is not None and lock_row.place > 0

@@ -1,13 +1,17 @@
 """Counts the jobs that match a filter, and shows why ready jobs are blocked."""
 
+from collections import Counter
 from heapq import nlargest
 
 import msgspec
 from msgspec.structs import replace
 
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, KeyLine
+from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter
 from cluster.machine.workers.job_requirements import RequirementChecker, Wants
 from cluster.policy.dispatch import GateInputs, blocking_gates
@@ -70,10 +74,22 @@ async def largest_held_groups(node: NodeParts, limit: int) -> HeldAnswer:
 
 
 async def find_held_jobs(node: NodeParts) -> list[HeldJobs]:
-    """Returns the caller's ready jobs that are paused or have no worker, in groups."""
+    """Returns the caller's ready jobs that are paused, stopped or have no worker, in groups."""
     blocked = list[HeldJobs]()
     principal = PRINCIPAL.get()
     state, slicer = node.raft.state, TimeSlicer(node.clock)
+    stopped = await _count_stopped(node, slicer)
+
+    def add(lane: Lane | KeyLine | KeyedLane, reason: str, ready: int) -> None:
+        counts = {reason: ready}
+        if reason == "no_worker":
+            key = lane.queue, lane.name, lane.wants
+            counts["stopped"] = min(ready, stopped[key])
+            counts[reason] -= counts["stopped"]
+            stopped[key] -= counts["stopped"]
+        queue = without_tenant(lane.queue)
+        blocked.extend(HeldJobs(queue, lane.name, *each) for each in counts.items() if each[1])
+
     for lane in list(node.ready.lanes()):  # Copy, because the lanes change during awaits.
         await slicer.step()
         if lane.head() is None or not principal.sees(lane.queue):
@@ -85,7 +101,7 @@ async def find_held_jobs(node: NodeParts) -> list[HeldJobs]:
         lane_facts = GateInputs(facts.is_queue_paused, facts.is_name_paused, is_offered)
         reason = next(blocking_gates(lane_facts), None)
         if reason is not None:
-            blocked.append(HeldJobs(without_tenant(lane.queue), lane.name, reason, len(lane)))
+            add(lane, reason, len(lane))
     checkers: dict[tuple[str, str], RequirementChecker] = {}
     for placed in list(node.ready.all_placed()):
         await slicer.step()
@@ -97,5 +113,20 @@ async def find_held_jobs(node: NodeParts) -> list[HeldJobs]:
             checkers[placed.key] = RequirementChecker(state, *placed.key)
         if checkers[placed.key].find(placed.wants)[0]:
             ready = sum(map(len, placed.lines()))
-            blocked.append(HeldJobs(without_tenant(placed.queue), placed.name, "no_worker", ready))
+            add(placed, "no_worker", ready)
     return blocked
+
+
+async def _count_stopped(
+    node: NodeParts, slicer: TimeSlicer
+) -> Counter[tuple[str, str, Wants | None]]:
+    """Counts the ready jobs that have stopped, by queue, task and requirements."""
+    counts = Counter[tuple[str, str, Wants | None]]()
+    tables = node.raft.state.tables
+    for job_id in [*tables.functions.declarations.diverged]:
+        await slicer.step()
+        job = tables.jobs.get(job_id)
+        if job is not None and job.state == lifecycle.READY:
+            spec = job.spec_row.spec
+            counts[spec.queue, spec.name, tables.job_keys.wants(job_id)] += 1
+    return counts

@@ -30,7 +30,7 @@ from cluster.services.jobs.lookup_and_listing import describe_job, find_job
 from cluster.services.jobs.request_to_job_groups import due_ms
 from cluster.services.jobs.shards_of_stored_jobs import require_same_shard
 from cluster.services.jobs.single_jobs import retry_command
-from cluster.services.jobs.step_journal_queries import advise_payload_repair, has_diverged
+from cluster.services.jobs.stopped_jobs import advise_payload_repair
 from cluster.services.jobs.submission_warnings import change_warnings
 from cluster.services.jobs.submitting_job import with_parent_of
 from quorate.wire import jobs as wire
@@ -146,7 +146,7 @@ async def patch_job(
         result = await node.proposer.propose(command)
     has_new_payload = changes.payload is not None
     if result is Rejected.NOT_READY and has_new_payload and has_begun(node.raft.state, job_id):
-        if has_diverged(node, old):
+        if old.is_stopped:
             advice = advise_payload_repair(node, job_id)
             raise ProblemError("conflict", STOPPED_MESSAGE.format(advice=advice))
         raise ProblemError("conflict", ALREADY_STARTED_MESSAGE)

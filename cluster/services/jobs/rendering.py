@@ -61,6 +61,8 @@ def total_timeout_seconds(view: JobView) -> float | None:
 
 def pending_reason(view: JobView) -> str | None:
     """Returns the `reason` why a job is pending, or None if it is not pending."""
+    if view.is_stopped:
+        return "stopped"
     if view.state == lifecycle.READY:
         return first_blocking_gate(gate_inputs_of(view)) or lifecycle.REASON[view.state]
     if view.run_at_ms == lifecycle.BLOCKED_DUE_MS:

@@ -27,7 +27,6 @@ from cluster.services.jobs.json_patch import failed_tests, patched_payload
 from cluster.services.jobs.keys_of_changed_payloads import with_key_changes
 from cluster.services.jobs.rendering import output_json
 from cluster.services.jobs.request_to_job_groups import check_payload
-from cluster.services.jobs.step_journal_queries import has_diverged
 from cluster.services.jobs.submission import PART_JOBS, for_jobs, partly_refused
 from quorate.wire.dead_letters import EditedPayload, PatchOperation
 from quorate.wire.parsing.encoded_attributes import (
@@ -138,7 +137,7 @@ def changes_of(
 ) -> tuple[JobChanges, int]:
     """Returns a dead letter's changes, and by how many bytes the patch grows its payload."""
     view = views.job(node.raft.state, job_id)
-    if view is None or not (view.state == lifecycle.FAILED or has_diverged(node, view)):
+    if view is None or not (view.state == lifecycle.FAILED or view.is_stopped):
         return replace(common, payload=None), 0  # The state machine rejects this job.
     if not patch:
         return with_key_changes(node, common, view, view.keys), 0

@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from cluster.actors.applications.stopped_functions import next_try_ms, stopped_attempts
 from cluster.actors.durable_step_backpressure import ADVICE
 from cluster.actors.history.cluster_reads import (
     HistoryRead,
@@ -20,9 +19,7 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, tenant_of
 from cluster.history import HistoryError
 from cluster.history.step_journals import OmittedValue
-from cluster.machine import views
 from cluster.machine.command_results import Rejected
-from cluster.machine.durable.retry_obstacles import obstacle_to_new_payload
 from cluster.machine.durable.step_journal import (
     COMPLETED,
     ENDED,
@@ -37,7 +34,6 @@ from cluster.machine.durable.step_journal import (
     UnusedUndo,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
-    REFUSE,
     UNDONE_MARK,
     has_unfinished_undo,
     is_completed_undo,
@@ -50,17 +46,15 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
-from cluster.services.access.decryption import decrypt_payload, decrypted_text
-from cluster.services.access.payload_redaction import visible_error
+from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.times import time_field, time_text
-from cluster.services.manifests.job_versions import version_of_attempt
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
-from quorate.wire.durable import FUNCTION_RAISES, STEP_BYTES_MAX, UNDO, name_text
+from quorate.wire.durable import STEP_BYTES_MAX, UNDO, name_text
 from quorate.wire.durable_values import (
     ADDED,
     ARGUMENTS,
@@ -284,47 +278,6 @@ def describe_cancellation(node: NodeParts, view: JobView) -> str:
     )
 
 
-def has_diverged(node: NodeParts, view: JobView) -> bool:
-    """Returns whether a job waits for its next attempt because its replay has diverged."""
-    declarations = node.raft.state.tables.functions.declarations
-    is_latest = declarations.is_declared(view.id, view.attempt)
-    is_pending = lifecycle.STATUS[view.state] == "pending"
-    return is_pending and is_latest and view.id in declarations.diverged
-
-
-def describe_stop(node: NodeParts, view: JobView) -> tuple[str, int]:
-    """Explains why a function's replay has stopped, and returns the time of its next try."""
-    state = node.raft.state
-    job = state.tables.jobs[view.id]
-    stops = stopped_attempts(job)
-    message = visible_error(decrypted_text(node, stops[0].error_message)) if stops else ""
-    next_ms = next_try_ms(state, job) if view.state == lifecycle.READY else view.run_at_ms
-    versions = (version_of_attempt(node, each.worker_id) for each in stops)
-    refusing = ", ".join(dict.fromkeys(filter(None, versions)))
-    text = f"it has stopped, because its code cannot continue its saved steps ({message}). "
-    if refusing:
-        text += f"It cannot run on {refusing}, and waits for a worker of another version. "
-    text += (
-        f"Deploy a fix. It is tried again at {time_text(next_ms)}, or when you run `quorate jobs "
-        f"retry {view.id}`. Add `--accept-changes` to let it go on with the code as it is"
-    )
-    if message.startswith(FUNCTION_RAISES):
-        text += f". If its payload is the cause, {advise_payload_repair(node, view.id)}"
-    return text, next_ms
-
-
-def advise_payload_repair(node: NodeParts, job_id: int) -> str:
-    """Says how to correct the payload of a stopped function and keep its completed steps."""
-    command = f"quorate dlq replay {job_id} --merge JSON --keep-steps"
-    if obstacle_to_new_payload(node.raft.state, job_id, REFUSE, reruns=False) is None:
-        return f"correct it with `{command}`"
-    # An `except` or `finally` block may have refunded before the function stopped.
-    return (
-        f"look at `quorate jobs steps {job_id}`. If nothing was refunded or otherwise compensated, "
-        f"correct the payload with `{command} --failed-steps force`"
-    )
-
-
 def describe_waits(node: NodeParts, view: JobView) -> Iterator[tuple[str, int]]:
     """Yields a description and a deadline (0 if none) for each thing that a function waits for."""
     functions, now_ms = node.raft.state.tables.functions, node.raft.now_ms
@@ -342,9 +295,7 @@ def describe_waits(node: NodeParts, view: JobView) -> Iterator[tuple[str, int]]:
         yield cancellation, 0
     for wait in row.waits[:WAITS_REPORTED_MAX]:
         awaited = (
-            _describe_called_job(node, wait.awaited_job)
-            if wait.awaited_job
-            else _step_display_name(node, wait.name)
+            f"job {wait.awaited_job}" if wait.awaited_job else _step_display_name(node, wait.name)
         )
         if is_receive(wait):
             topics = " or ".join(name.removeprefix(TOPIC_PREFIX) for name in wait.events)
@@ -363,13 +314,6 @@ def describe_waits(node: NodeParts, view: JobView) -> Iterator[tuple[str, int]]:
             yield f"it sleeps ({name}) until {at}", record.at_ms
         elif record.kind == TRIED:
             yield f"{name} has failed and is tried again at {at}", record.at_ms
-
-
-def _describe_called_job(node: NodeParts, job_id: int) -> str:
-    view = views.job(node.raft.state, job_id)
-    if view is None or not (PRINCIPAL.get().sees(view.spec.queue) and has_diverged(node, view)):
-        return f"job {job_id}"
-    return f"job {job_id}, which has stopped (`quorate why {job_id}`)"
 
 
 def names_not_undone(node: NodeParts, row: Function) -> list[str]:

@@ -131,7 +131,8 @@ KINDS = {
     ),
     "functions_stopped": Kind(
         "critical", READ_QUEUE, "jobs", "stopped-functions",
-        "{jobs} of {subject} in {queue}: the durable function has stopped, and waits for a fix",
+        "{jobs} of {subject} in {queue}: the durable function has stopped, and waits for a fix"
+        "{schedules}",
         "`quorate why {job}` names the cause. Deploy a fix, or cancel the jobs.",
     ),
     "work_stranded": Kind(

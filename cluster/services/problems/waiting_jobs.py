@@ -9,7 +9,9 @@ from cluster.actors.applications.stored_work import Lane
 from cluster.actors.applications.stranded_work import STOPPED, Stranded, stranded_jobs
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.workers.remembered_pools import is_or_was_served
+from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.keeper import ALERT_AFTER_MS
+from cluster.services.jobs.stopped_jobs import blocked_schedules
 from cluster.services.problems.finding import Finding, Findings, counted, pending_jobs, stored
 from cluster.services.problems.pauses import resume_text
 from quorate.wire.bulk_operations import HeldJobs
@@ -17,10 +19,20 @@ from quorate.wire.workers import OPT_IN_TASKS
 
 ROLLOUT_MS = ALERT_AFTER_MS  # how long jobs may lack their workers in a deploy or a restart
 DELAYED_MS = 60_000
+SCHEDULES_NAMED_MAX = 3
 OPT_IN_FIX = (
     "Start a worker of this queue with `--{task}`, which turns on the built-in task {task}."
 )
 REQUIREMENTS_FIX = "`quorate why ID` says what a job requires. Start a worker that has it."
+
+
+def _schedules_text(schedule_ids: list[str]) -> str:
+    if not schedule_ids:
+        return ""
+    names = ", ".join(map(without_tenant, schedule_ids[:SCHEDULES_NAMED_MAX]))
+    if len(schedule_ids) == 1:
+        return f". Until then, the schedule {names} starts no run"
+    return f". Until then, {len(schedule_ids):,} schedules start no run, including {names}"
 
 
 class WaitingJobs:
@@ -43,14 +55,21 @@ class WaitingJobs:
     def _stopped(self) -> Findings:
         tables = self._state.tables
         stopped = dict[Lane, list[int]]()
+        schedules = dict[Lane, set[str]]()
         for job_id in [*tables.functions.declarations.diverged]:
             yield None
             if (job := tables.jobs.get(job_id)) is not None:
-                spec = job.spec_row.spec
-                stopped.setdefault((spec.queue, spec.name), []).append(job_id)
+                lane = job.spec_row.spec.queue, job.spec_row.spec.name
+                stopped.setdefault(lane, []).append(job_id)
+                schedules.setdefault(lane, set()).update(blocked_schedules(self._state, job_id))
         for (queue, task), ids in stopped.items():
             self._listed.add((queue, task))
-            facts = {"jobs": counted(len(ids), "job"), "queue": stored(queue), "job": str(min(ids))}
+            facts = {
+                "jobs": counted(len(ids), "job"),
+                "queue": stored(queue),
+                "job": str(min(ids)),
+                "schedules": partial(_schedules_text, sorted(schedules[queue, task])),
+            }
             link = pending_jobs(queue, task)
             yield Finding("functions_stopped", (queue, task), task, facts, link, queues=(queue,))
 
@@ -88,6 +107,8 @@ class WaitingJobs:
         for (queue, task, reason), jobs in counts.items():
             yield None
             is_listed = (queue, task) in self._listed
+            if reason == "stopped":
+                continue  # Those jobs have their own entry.
             if reason == "no_worker" and (is_listed or self._expects_worker(queue, task)):
                 continue
             fix = None

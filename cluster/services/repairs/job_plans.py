@@ -22,7 +22,7 @@ from cluster.machine.jobs.dead_letters import (
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.name_validation import validation_error
 from cluster.services.durable.steps import last_interruption
-from cluster.services.jobs.step_journal_queries import has_diverged, records_before_step
+from cluster.services.jobs.step_journal_queries import records_before_step
 from cluster.services.repairs.attempt_facts import last_error
 from cluster.services.repairs.failed_handlers import is_only_obstacle, with_marked_failures
 from cluster.services.repairs.journal_preview import describe_trim
@@ -142,7 +142,7 @@ def _require_stopped(node: NodeParts, job_id: int, options: Options) -> None:
     view = views.job(state, job_id)
     if not 0 < job_id < state.next_job_id:
         raise problem_from_rejection(Rejected.UNKNOWN_JOB)
-    if view is None or not has_diverged(node, view) or not options.rewinds:
+    if view is None or not view.is_stopped or not options.rewinds:
         if options.from_step is not None:
             raise ProblemError("not_retryable", ONLY_DEAD_FROM_STEP)
         raise problem_from_rejection(Rejected.NOT_DEAD)

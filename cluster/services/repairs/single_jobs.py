@@ -29,7 +29,6 @@ from cluster.services.jobs.single_jobs import group_for_clone, retry_command
 from cluster.services.jobs.step_journal_queries import (
     copy_steps_command,
     find_step_journal,
-    has_diverged,
     records_before_step,
 )
 from cluster.services.jobs.submission import KeyReader, submit
@@ -57,7 +56,7 @@ async def retry_job(
     await require_visible(node, job_id)
     live = views.job(node.raft.state, job_id)
     rewinds = body.payload is not UNSET or body.from_step is not None
-    if live and has_diverged(node, live) and (body.accept_changes or not rewinds):
+    if live and live.is_stopped and (body.accept_changes or not rewinds):
         return await _resume_diverged(node, job_id, body), NO_UNDO
     if body.accept_changes:
         detail = "Only a durable function whose replay has stopped has changes to accept."

@@ -10,6 +10,7 @@ from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.table import RUNNING, Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.jobs.lookup_and_listing import list_jobs_page
+from cluster.services.jobs.stopped_jobs import stopped_item
 from quorate.wire.jobs import Obstacle, Why
 
 STEPS_EXPLAINED_MAX = 10
@@ -27,13 +28,15 @@ async def explain_run(
 ) -> Why:
     pairs = zip(flow.plans, flow.steps, strict=True)
     begun = [(plan, step) for plan, step in pairs if step.state == RUNNING]
+    stopped = node.raft.state.tables.functions.declarations.diverged
+    begun.sort(key=lambda pair: pair[1].job_id not in stopped)
     texts, obstacles = list[str](), list[Obstacle]()
     for plan, step in begun[:STEPS_EXPLAINED_MAX]:
         job = views.job(node.raft.state, step.job_id)
         if plan.is_group:  # One waiting item stands for all.
             waiting = JobFilter("pending", tag=results_tag(flow, plan))
             items, _ = await list_jobs_page(node, waiting, 0, 1)
-            job = next(iter(items), None)
+            job = stopped_item(node.raft.state, waiting.tag) or next(iter(items), None)
         if job is not None:
             why = explain_job(job)
             texts.append(f"step {plan.id} (job {job.id}) is {why.status}: {why.explanation}")

@@ -43,11 +43,10 @@ from cluster.services.jobs.rendering import format_worker_id
 from cluster.services.jobs.step_journal_queries import (
     NO_ROOM_MESSAGE,
     describe_cancellation,
-    describe_stop,
     describe_waits,
-    has_diverged,
     is_suspended_for_capacity,
 )
+from cluster.services.jobs.stopped_jobs import other_remedies, stop_obstacle, stop_of_call
 from cluster.services.jobs.submission_warnings import closest_name
 from cluster.services.limits.budgets import resets_ms
 from cluster.services.limits.declared_limits import application_of, binding_release
@@ -118,7 +117,7 @@ def _explain_job(node: NodeParts, view: JobView) -> Why:
         obstacles.insert(0, Obstacle("waiting", cancellation, "passes"))
     position, estimate = None, None
     row = wait_reasons.live_row(node.raft.state, view.id)
-    is_queued = view.state == lifecycle.READY and not has_diverged(node, view)
+    is_queued = view.state == lifecycle.READY and not view.is_stopped
     if node.raft.is_leader and is_queued and row is not None:
         position = node.ready.jobs_ahead(row)
         obstacles += _queueing_obstacles(node, view, position)
@@ -135,6 +134,8 @@ def _explain_job(node: NodeParts, view: JobView) -> Why:
         "; ".join(each.detail for each in obstacles)
         or "nothing blocks the job: it is about to start"
     )
+    if view.is_stopped:
+        text += f". {other_remedies(node, view)}"
     return Why(str(view.id), status, text, obstacles, position, estimate)
 
 
@@ -155,9 +156,11 @@ def _not_due_obstacles(node: NodeParts, view: JobView) -> Iterator[Obstacle]:
         yield Obstacle(
             "dependencies", f"it waits for the end of jobs {ids_text}".rstrip(), "passes"
         )
-    elif view.state == lifecycle.SCHEDULED and not has_diverged(node, view):
+    elif view.state == lifecycle.SCHEDULED and not view.is_stopped:
         yield Obstacle("scheduled", f"it is due at {until}", "passes", time_field(view.run_at_ms))
     elif view.is_away:
+        if stop := stop_of_call(node, view):
+            yield stop
         waits = [
             Obstacle("waiting", text, "passes", time_field(due_ms))
             for text, due_ms in describe_waits(node, view)
@@ -170,9 +173,8 @@ def _not_due_obstacles(node: NodeParts, view: JobView) -> Iterator[Obstacle]:
             text = f"it is suspended, and resumes at {until}"
             waits.append(Obstacle("waiting", text, "passes", time_field(view.run_at_ms)))
         yield from waits
-    elif has_diverged(node, view):
-        text, next_ms = describe_stop(node, view)
-        yield Obstacle("retrying", text, "yours", time_field(next_ms))
+    elif view.is_stopped:
+        yield stop_obstacle(node, view)
     elif is_suspended_for_capacity(view):
         text = f"its first step has not started: {NO_ROOM_MESSAGE}. It asks again at {until}"
         yield Obstacle("waiting", text, "passes", time_field(view.run_at_ms))
@@ -248,7 +250,7 @@ def _stall_text(node: NodeParts, view: JobView, holder_id: int) -> str:
         return ""
     lane = holder.spec.queue, holder.spec.name
     has_paused_key = any(each.limit.paused_ms for each in wait_reasons.limits_of(state, holder))
-    if has_diverged(node, holder):
+    if holder.is_stopped:
         advice = "has stopped, so an operator must deploy a fix"
     elif has_paused_key or any(state.tables.controls.pauses(*lane)):
         advice = "is paused, so an operator must end that pause"
@@ -272,6 +274,8 @@ def _closed_gates(node: NodeParts, view: JobView) -> Iterator[Obstacle]:
     )
     is_held = _is_held_for_memory(node, view)
     for gate in blocking_gates(gate_inputs_of(view, is_held_for_memory=is_held)):
+        if gate == "no_worker" and view.is_stopped and view.unmet:
+            continue  # The job only avoids the versions on which it has stopped.
         if gate in _OBSTACLE_OF_GATE:
             yield _OBSTACLE_OF_GATE[gate](node, view)
         if gate == "budget_spent":
@@ -564,6 +568,8 @@ def _explain_start(node: NodeParts, view: JobView) -> str:
     if view.state == lifecycle.RUNNING:
         text += "".join(f"; {waits}" for waits, _ in describe_waits(node, view))
         text += "".join(f"; {each.detail}" for each in _token_waits(node, view))
+        if stop := stop_of_call(node, view):
+            text += f"; {stop.detail}"
     first = node.raft.state.first_attempt(view.id)
     if first > 1 and view.attempt >= ATTEMPTS_SKIPPED_MIN:
         text += "; the job was restored from a backup, and a restore skips attempt numbers"

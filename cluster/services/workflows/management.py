@@ -54,7 +54,7 @@ from cluster.services.jobs.rendering import output_json, pending_reason
 from cluster.services.jobs.replayed_submissions import replayed_workflow
 from cluster.services.jobs.request_to_job_groups import logical_time_of
 from cluster.services.jobs.shard_placement import require_unsharded
-from cluster.services.jobs.step_journal_queries import describe_stop, has_diverged
+from cluster.services.jobs.stopped_jobs import stopped_item
 from cluster.services.jobs.submission import KeyReader, earlier_result_if_full
 from cluster.services.jobs.submission_warnings import definition_warnings
 from cluster.services.jobs.submitting_job import steps_with_parent
@@ -66,7 +66,7 @@ from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
-from quorate.wire.parsing.encoded_attributes import split_traceparent
+from quorate.wire.parsing.encoded_attributes import split_traceparent, workflow_tag
 from quorate.wire.parsing.job_fields import Instant
 
 LOOKUPS_MAX = 100  # The most outputs that one response reads from the history.
@@ -457,7 +457,7 @@ async def render_workflow(node: NodeParts, view: WorkflowView) -> wire.WorkflowV
         if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
             lookups += 1
             output = await _output(node, step.job_id)
-        reason = with_explanation(visible_cause(step.reason)) or _pending_reason(node, step)
+        reason = with_explanation(visible_cause(step.reason)) or _pending_reason(node, view, step)
         if waits_for_memory(node.raft.state, view.id, index):
             reason = f"memory_full; {reason}" if reason else "memory_full"
         steps.append(render_step(step, reason, output_json(output)))
@@ -503,12 +503,16 @@ def with_explanation(reason: str) -> str:
     return reason
 
 
-def _pending_reason(node: NodeParts, step: StepView) -> str | None:
-    """Returns the reason why a step's job is not running yet, if any."""
-    job = job_views.job(node.raft.state, step.job_id) if step.status == "running" else None
-    if job is None:
+def _pending_reason(node: NodeParts, view: WorkflowView, step: StepView) -> str | None:
+    """Returns the reason why a step's job is not running yet, or that an item has stopped."""
+    if step.status != "running":
         return None
-    return describe_stop(node, job)[0] if has_diverged(node, job) else pending_reason(job)
+    state = node.raft.state
+    if step.counts is None:
+        job = job_views.job(state, step.job_id)
+    else:
+        job = stopped_item(state, workflow_tag(view.id, step.id))
+    return None if job is None else pending_reason(job)
 
 
 async def _output(node: NodeParts, job_id: int) -> bytes | None:

@@ -46,15 +46,9 @@ const WORDS = {
 };
 const BY_ITSELF = ["ready", "scheduled", "retrying", "queue_limit", "task_limit", "tenant_limit", "dependencies", "waiting"];
 
-/** Whether the job is a durable function whose replay has stopped. A job keeps its last error, so
- * one that waits again has been repaired. */
-export const isStopped = (job) =>
-  job.status === "pending" && job.error_type === "ReplayDiverged" && job.reason !== "waiting";
+export const isStopped = (job) => job.reason === "stopped";
 
 export function Status({ job }) {
-  if (isStopped(job) && job.reason === "no_worker") {
-    return html`<span class="status held">stopped</span>`; // It avoids its workers' version.
-  }
   const isHeld = job.reason && !BY_ITSELF.includes(job.reason);
   const kind = isHeld ? "held" : job.reason === "retrying" ? "retrying" : job.status;
   const word = job.status === "pending" ? WORDS[job.reason] || job.reason?.replaceAll("_", " ") : "";
