@@ -16,12 +16,18 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict, YieldingSearch, names_after
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_19
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count, Ms, key_bucket
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import DONE, LockResult, Rejected, Result
+from cluster.machine.durable.interrupted_blocks import (
+    CHECK_MS,
+    RESERVED_MS_MAX,
+    Block,
+    reserved_block,
+)
 from quorate.wire.locks import PLACES_MAX
 
 if TYPE_CHECKING:
@@ -352,7 +358,7 @@ def acquire(state: State, command: AcquireLock, effects: Effects) -> Result:
     row = table.by_name.get(name)
     if row is None and not table.may_add(state, name):
         return Rejected.FULL
-    row = row or Lock(name)
+    row = _without_reservation(state, row or Lock(name), owner)
     holder = row.find(owner)
     if holder is not None and holder.ttl_ms and holder.fence < state.tokens_from:
         # The owner held the lock in the backup. The old cluster may have issued larger tokens
@@ -366,6 +372,25 @@ def acquire(state: State, command: AcquireLock, effects: Effects) -> Result:
     else:
         return _enqueue_waiter(state, row, command)
     return LockResult(owner, holder.fence, holder.expires_ms)
+
+
+def _without_reservation(state: State, row: Lock, owner: str) -> Lock:
+    """Return the lock as a free one, if it is reserved for this owner's block. If it is reserved
+    for a later block of the same job, the reservation also becomes the first waiter."""
+    if state.level < LEVEL_19 or row.size > 1 or len(row.holders) != 1:
+        return row
+    reserved = reserved_block(row.holders[0].owner)
+    block = Block.of(owner)
+    if reserved is None or block is None or owner == reserved.reservation:
+        return row
+    queue = tuple(each for each in row.queue if each.owner != owner)
+    if block.precedes(reserved):
+        until_ms = state.now_ms + RESERVED_MS_MAX
+        queue = (Waiting(reserved.reservation, CHECK_MS, until_ms, state.next_job_id), *queue)
+        state.next_job_id += 1
+    elif block != reserved:
+        return row
+    return replace(row, holders=(), queue=queue)
 
 
 def _enqueue_waiter(state: State, row: Lock, command: AcquireLock) -> Result:
@@ -432,10 +457,28 @@ def expire(state: State, name: str, due_ms: int, effects: Effects) -> None:
             continue
         if state.now_ms - holder.expires_ms > LATE_MS:
             _extend(state, state.tables.locks.by_name[name], holder, holder.ttl_ms)
-        else:
+        elif not _reserve(state, state.tables.locks.by_name[name], holder, effects):
             leaving.append(holder)
     if leaving:
         _remove_holders(state, state.tables.locks.by_name[name], leaving, effects)
+
+
+def _reserve(state: State, row: Lock, holder: Holder, effects: Effects) -> bool:
+    """Keep an expired lease for the next attempt of its function. Return False if none needs it."""
+    block = Block.of(holder.owner)
+    if block is None or len(row.holders) > 1 or row.size > 1 or not block.may_resume(state):
+        return False
+    if holder.owner != block.reservation:
+        holder = replace(holder, owner=block.reservation, since_ms=state.now_ms)
+        queue = tuple(each for each in row.queue if each.owner != holder.owner)
+        row = replace(row, holders=(holder,), queue=queue)
+    elif state.now_ms - holder.since_ms >= RESERVED_MS_MAX:
+        return False
+    _extend(state, row, holder, CHECK_MS)
+    for waiter in row.queue:  # The next attempt may be waiting already, and must ask again.
+        if (other := Block.of(waiter.owner)) == block or (other and other.precedes(block)):
+            effects.others_ended.append(waiter.ticket)
+    return True
 
 
 def extend_all_leases(state: State) -> Yielding[None]:

@@ -154,7 +154,9 @@ class Tail:
         job_id = successor.job_id
         if ended_id in self.lost and job_id >= first_id and job_id not in self.lost:
             self._note_lost(job_id, Creation(on_conflict=ON_CONFLICT_REPLACE, is_recipient=True))
-        for item in self.messages if job_id in self.lost else ():
+        if job_id not in self.lost:
+            return
+        for item in self.messages:
             if item.job_id == ended_id and successor.find(item.message.id) is not None:
                 item.job_id = job_id
                 item.is_job_lost = True

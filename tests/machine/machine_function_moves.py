@@ -52,7 +52,9 @@ def function(state: State, m: Move) -> c.Command:
         if m.c % 4 == 0:
             told = sum(record.kind not in SELF_SAVED_KINDS for record in row.records)
             retains_locks = m.b % 2 == 0 and state.level >= LEVEL_18
-            moves.append(Leave(*who, told + (m.d == 7), later(state, m.d), None, retains_locks))
+            only_listens = m.b == 5 and state.level >= LEVEL_19
+            known = told + (m.d == 7)
+            moves.append(Leave(*who, known, later(state, m.d), None, retains_locks, only_listens))
         elif m.c == 5 and row.waits:
             moves.append(Close(*who, row.waits[0].number))
         elif m.c == 6 and m.d == 6:

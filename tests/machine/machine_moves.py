@@ -48,7 +48,14 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
 )
 from cluster.machine.audit import trail
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14, LEVEL_15, LEVEL_16
+from cluster.machine.base.feature_levels import (
+    LEVEL_12,
+    LEVEL_13,
+    LEVEL_14,
+    LEVEL_15,
+    LEVEL_16,
+    LEVEL_19,
+)
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
@@ -179,6 +186,10 @@ def _submit_linked(state: State, m: Move) -> c.Command:
 
 def _lock(state: State, m: Move) -> c.Command:
     name, owner = "abc"[m.a % 3], "wxyz"[m.b % 4]
+    if m.b >= 4 and state.level >= LEVEL_19:
+        job_id = min(state.tables.functions.by_job, default=1)
+        place = "its next attempt" if m.a == 7 else owner
+        owner = f"job {job_id} at {place} (block {m.b % 2})"
     ttl_ms = (0, 900, 5_000, 70_000)[m.c % 4]
     if m.d < 6:
         return AcquireLock(name, owner, ttl_ms, later(state, m.d + 3))

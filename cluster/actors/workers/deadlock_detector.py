@@ -16,6 +16,7 @@ from cluster.actors.workers.deadlock_resource_holders import WaitingResourceHold
 from cluster.actors.workers.live_progress_and_logs import AwaitedJobOrLock, LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine import views
+from cluster.machine.durable.interrupted_blocks import reserved_block
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assignment_limit_checks import exemptions_of
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
@@ -297,6 +298,8 @@ class DeadlockSearch:
 def _job_of(owner: str) -> tuple[int, bool]:
     """Parse a lock's owner name. Return the job id (0 if the owner is no job), and whether the
     job's own code acquired the lock."""
+    if (block := reserved_block(owner)) is not None:
+        return block.job_id, False
     kind, _, rest = owner.partition(" ")
     number, _, suffix = rest.partition(" ")
     return int(number) if kind == "job" and number.isdecimal() else 0, bool(suffix)

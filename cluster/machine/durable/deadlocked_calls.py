@@ -49,7 +49,9 @@ def break_cycles(state: State, caller: int, called: Iterable[int], effects: Effe
 
 def _losing_hold(tables: Tables, cycle: Holds) -> Hold | None:
     """Return the first lock in a cycle of several whose waiting call may fail."""
-    for hold in cycle if len(cycle) > 1 else ():
+    if len(cycle) < 2:
+        return None
+    for hold in cycle:
         row = tables.functions.find(hold.call.caller)
         if row is None or row.only_cleans_up() or tables.jobs[hold.call.job_id].attempt:
             continue

@@ -71,9 +71,11 @@ class LockHolders(KeyedTable[int, LockHolder]):
     def missing_locks(self, job_id: int) -> dict[str, int]:
         """Return the locks that keep a pending job from starting, with the places that it needs."""
         turn = self.tables.lock_queues.get(job_id)
+        if turn is None:
+            return {}
         return {
             name: places
-            for name, places in (turn.wants.items() if turn is not None else ())
+            for name, places in turn.wants.items()
             if not (self.tables.locks.has_room(name, places) or self.retains(job_id, name))
         }
 

@@ -110,6 +110,8 @@ RESOURCE_TYPE = ResourceType(
             LooseEnds,
             SharedLocks,
             "Call.stops_for_locks",
+            "Function.only_listens",
+            "Leave.only_listens",
             "LockHolder.first_attempt",
             "LockHolder.only_locks",
         ),

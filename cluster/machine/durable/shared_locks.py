@@ -88,7 +88,9 @@ class SharedLocks(KeyedTable[str, SharedLock]):
     def _held_by(self, state: State, job_id: int) -> Iterator[SharedLock]:
         """Yield a row for each lock that the job holds. Semaphores are not shared."""
         turn = state.tables.lock_queues.get(job_id)
-        for name in turn.wants if turn is not None and state.level >= LEVEL_19 else ():
+        if turn is None or state.level < LEVEL_19:
+            return
+        for name in turn.wants:
             lock = state.tables.locks.by_name.get(name)
             if lock is None or lock.size > 1 or lock.holders[0].job_id != job_id:
                 continue

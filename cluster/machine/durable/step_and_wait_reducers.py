@@ -393,6 +393,7 @@ def _apply_control_move(
             row.away, row.left_ms = job.attempt, state.now_ms
             row.times_away += 1
             row.awaited = None
+            row.only_listens = move.only_listens
             table.failed_steps.note_suspension(move)
             if row.repair is not None and row.repair.payload_release is None:
                 # The worker has recorded what its replay has left out.

@@ -334,6 +334,7 @@ class Function(Struct, array_like=True, gc=False):
     * `unused_undos`: set only in the history, from level 15 on. Until then, `Callers` has them.
     * `cancelled_waits`: from level 15 on, the waits that were open when the job was cancelled or
       ended, with that time as `due_ms`. They are only shown, and no replay reads them.
+    * `only_listens`: as in its last `Leave`.
     """
 
     job_id: int
@@ -354,6 +355,7 @@ class Function(Struct, array_like=True, gc=False):
     call_seeds: dict[bytes, CallSeed] | None = None
     unused_undos: tuple[UnusedUndo, ...] = ()
     cancelled_waits: tuple[Wait, ...] = ()
+    only_listens: bool = False
 
     def note_repair(self, **changes: Any) -> None:
         self.repair = replace(self.repair or Repair(), **changes)
@@ -464,13 +466,15 @@ class Leave(_Move, array_like=True, frozen=True, gc=False, tag=2):
     `known` is the number of records that the worker has seen and did not save itself. If there are
     more, the move is rejected, because the function has to process them first. From level 18 on,
     `failed_tries` has those of the steps that wait for a retry, and `retains_locks` says that a
-    step waits although the function's code has not asked for that.
+    step waits although the function's code has not asked for that. From level 19 on,
+    `only_listens` says that its waits for events and messages are in the background of other work.
     """
 
     known: Count
     run_at_ms: Ms
     failed_tries: FailedTries | None = None
     retains_locks: bool = False
+    only_listens: bool = False
 
 
 class Close(_Move, array_like=True, frozen=True, gc=False, tag=3):

@@ -204,7 +204,9 @@ def _holds(tables: Tables, names: Iterable[str], call: OpenCall, keeps: Keeps) -
 
 def _holders(tables: Tables, name: str, keeps: Keeps) -> Iterator[Job]:
     lock = tables.locks.by_name.get(name)
-    for holder in lock.holders if lock is not None and lock.size == 1 else ():
+    if lock is None or lock.size > 1:
+        return
+    for holder in lock.holders:
         job = tables.jobs.get(holder.job_id)
         if job is not None and keeps(tables, job):
             yield job

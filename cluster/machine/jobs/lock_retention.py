@@ -10,7 +10,8 @@ or call under its locks *retains* them while it is pending:
 * From level 19 on, it retains its locks through calls, sleeps and questions, and also through a
   first call. It gives up semaphores and places, which its children may need.
 * It retains nothing while it waits for an event or a message, whose sender may need the lock. The
-  same goes for `RetryLater`, `BeginAgain`, the backoff of an undo, and a dead letter.
+  same goes for `RetryLater`, `BeginAgain`, the backoff of an undo, and a dead letter. A listener in
+  the background of a call, sleep or question does not count.
 * While a function that it has called waits for an event or a message, it retains its locks only
   until somebody else asks for one.
 
@@ -53,8 +54,8 @@ def retention_of(state: State, row: Function, move: Leave) -> Retention:
 
 
 def awaits_sender(row: Function) -> bool:
-    """Return whether a function waits for an event or a message."""
-    return any(wait.events for wait in row.waits)
+    """Return whether a function waits for an event or a message, and not only in the background."""
+    return not row.only_listens and any(wait.events for wait in row.waits)
 
 
 def _has_postponed_step(state: State, row: Function, move: Leave) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cluster.actors.dispatch.past_failures import avoided_workers
 from cluster.actors.node_parts import NodeParts
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.durable.step_journal import FailedTries, Leave
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.storage.rows import Job
@@ -70,11 +71,16 @@ def _avoids_its_worker(node: NodeParts, job: Job, report: _Report) -> bool:
     return bool(avoided & session.bit)
 
 
-def with_waiting_steps(leave: Leave, move: wire.Move) -> Leave:
+def with_waiting_steps(leave: Leave, move: wire.Move, level: int) -> Leave:
     """Adds what a suspending function says about its waiting steps."""
     suspension = _decode(move, Suspension) or Suspension()
     failed_tries = None if suspension.failed_on is None else _failed_tries(suspension.failed_on)
-    return replace(leave, failed_tries=failed_tries, retains_locks=suspension.retains_locks)
+    return replace(
+        leave,
+        failed_tries=failed_tries,
+        retains_locks=suspension.retains_locks,
+        only_listens=suspension.only_listens and level >= LEVEL_19,
+    )
 
 
 def _failed_tries(failed_on: FailedOn) -> FailedTries:

@@ -348,7 +348,7 @@ def _operation_of(
             )  # Rounding lets thousands of jobs share one timer.
         leave = Leave(*move_identity, move.known, now_ms + took_ms)
         if move.value is not UNSET:
-            leave = with_waiting_steps(leave, move)
+            leave = with_waiting_steps(leave, move, node.raft.state.level)
         return leave, 0
     if move.kind == "wait":
         events = tuple(map(with_tenant, move.events))

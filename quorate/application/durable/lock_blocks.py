@@ -1,8 +1,9 @@
 """Keeps a durable function on its worker while it is inside an `app.lock` block.
 
-Such a lock ends with the attempt, and a replay would continue with values that it has read under
+Such a lock ends with a suspension, and a replay would continue with values that it has read under
 the earlier lock. If a wait cannot end within the attempt, the job therefore stops until an operator
-accepts that. A function that is still replaying has lost its lock before, and may be suspended.
+accepts that. A function that is still replaying has lost its lock before, and may be suspended,
+unless it was interrupted: the cluster has then reserved the lock for it.
 """
 
 from collections.abc import Iterator
@@ -26,7 +27,8 @@ STRANDED = "its worker has stopped, and no other worker could run the job that i
 
 
 def must_stay(function: Function) -> bool:
-    return function.is_live and bool(function.context._lock_blocks)
+    has_kept_lock = function.is_live or function.journal.was_interrupted
+    return has_kept_lock and bool(function.context._lock_blocks)
 
 
 async def stop_at(function: Function, key: bytes, cause: str) -> NoReturn:

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from quorate import Context, SyncContext
+from quorate import Context, Retry, SyncContext
 from quorate.testing import simulated
-from tests.quorate.durable.locked_bank import Bank
+from tests.quorate.durable.locked_bank import Bank, check_state
 
 pytestmark = pytest.mark.slow
 
@@ -110,3 +110,68 @@ async def test_jobs_that_wait_for_a_block_leave_a_slot_for_its_calls() -> None:
         await deposit.submit_many(range(40))
         await world.settle("10m")
     assert bank.balance == 40
+
+
+@pytest.mark.parametrize("earlier_blocks", [0, 2])
+@pytest.mark.parametrize("wait", ["step", "sleep"])
+@pytest.mark.parametrize("fault", ["kill", "long outage", "timeout"])
+async def test_an_interrupted_block_loses_no_update(
+    fault: str, wait: str, earlier_blocks: int
+) -> None:
+    bank = Bank()
+    backoff = 90 if fault == "long outage" else 1
+    delays = [1_000 if fault == "timeout" else 60]
+
+    async def pause() -> None:
+        await asyncio.sleep(delays.pop() if delays else 0)
+
+    @bank.app.task(timeout=200, retry=Retry(strategy="fixed", base_seconds=backoff, jitter=False))
+    async def deposit(ctx: Context) -> None:
+        for number in range(earlier_blocks + 1):
+            async with bank.app.lock("account"):
+                balance = await ctx.run(("read", number), bank.read)
+                if number == earlier_blocks and wait == "sleep":
+                    await ctx.sleep("pause", 100)
+                if number == earlier_blocks:
+                    await ctx.run("check", pause)
+                await ctx.run(("write", number), bank.write, balance + 10)
+
+    async def rival() -> None:
+        async with bank.app.lock("account"):
+            bank.balance += 1
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        job = await deposit.submit()
+        await world.run(5)
+        waiting = asyncio.create_task(rival())
+        if fault != "timeout":
+            world.kill_worker()
+        for _ in range(8):
+            await world.run(20)
+            check_state(world)
+        await job.result(timeout="10m")
+        await asyncio.wait_for(waiting, 5)
+    assert bank.balance == 10 * earlier_blocks + 11
+
+
+@pytest.mark.parametrize(("end", "seconds"), [("cancelled", 40), ("paused", 340)])
+async def test_an_interrupted_block_does_not_keep_its_lock_for_ever(end: str, seconds: int) -> None:
+    bank = Bank()
+
+    @bank.app.task(queue="deposits")
+    async def deposit(ctx: Context) -> None:
+        async with bank.app.lock("account"):
+            await ctx.run("read", bank.read)
+            await ctx.run("check", asyncio.sleep, 60)
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        job = await deposit.submit()
+        await world.run(5)
+        await bank.app.client.queues.pause("deposits")
+        world.kill_worker()
+        await world.run(60)
+        assert job.id in (await bank.app.client.locks.get("account")).owner
+        if end == "cancelled":
+            await job.cancel(clean_up=False)
+        async with bank.app.lock("account", wait=seconds):
+            check_state(world)

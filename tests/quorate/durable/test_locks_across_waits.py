@@ -45,6 +45,39 @@ async def test_a_wait_loses_no_update(bank: Bank, wait: str, locks: list[str]) -
     assert bank.balance == 50
 
 
+@pytest.mark.parametrize("is_called", [False, True])
+@pytest.mark.parametrize("wait", ["call", "parallel calls", "sleep", "question"])
+async def test_a_background_listener_releases_no_lock(
+    bank: Bank, wait: str, is_called: bool
+) -> None:
+    @bank.app.task(locks=[] if is_called else ["account"])
+    async def deposit(ctx: Context) -> None:
+        listener = asyncio.create_task(ctx.receive("note", timeout="1d"))
+        balance = await ctx.run("read", bank.read)
+        if wait == "call":
+            await ctx.call("check", bank.check, 60)
+        elif wait == "parallel calls":
+            await asyncio.gather(*(ctx.call(name, bank.check, 60) for name in "ab"))
+        elif wait == "sleep":
+            await ctx.sleep("pause", "2h")
+        else:
+            await ctx.ask("May I?", bool, timeout="2h")
+        await ctx.run("write", bank.write, balance + 10)
+        listener.cancel()
+
+    @bank.app.task(locks=["account"])
+    async def caller(ctx: Context) -> None:
+        await ctx.call("deposit", deposit)
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        for _ in range(3):
+            await (caller if is_called else deposit).submit()
+        await world.run(30)
+        check_state(world)
+        await world.settle("1d")
+    assert bank.balance == 30
+
+
 async def test_a_plain_function_keeps_its_lock_through_a_call(bank: Bank) -> None:
     @bank.app.task(locks=["account"])
     def deposit(ctx: SyncContext) -> None:
@@ -78,7 +111,7 @@ async def test_a_first_call_runs_under_the_lock(bank: Bank) -> None:
     assert bank.balance == 30
 
 
-@pytest.mark.parametrize("wait", ["event", "message", "postponed step", "first sleep"])
+@pytest.mark.parametrize("wait", ["event", "message", "race", "postponed step", "first sleep"])
 async def test_other_waits_release_the_lock(bank: Bank, wait: str) -> None:
     async def poll() -> None:
         raise RetryLater(600)
@@ -92,6 +125,9 @@ async def test_other_waits_release_the_lock(bank: Bank, wait: str) -> None:
             await ctx.event("paid", timeout="1h")
         elif wait == "message":
             await ctx.receive("paid", timeout="1h")
+        elif wait == "race":
+            waits = ctx.sleep("limit", "1h"), ctx.event("paid", timeout="1d")
+            await asyncio.wait(map(asyncio.create_task, waits), return_when="FIRST_COMPLETED")
         else:
             await ctx.run("poll", poll)
 
