@@ -79,7 +79,11 @@ async def test_a_request_with_the_secret_is_refused(
 
 @pytest.mark.matrix(2)
 @pytest.mark.parametrize(
-    "way", ["call", "ask", "step", "step of another type", "submit", "submit in step", "again"]
+    "way",
+    [
+        *("call", "ask", "step", "step of another type", "submit", "submit in step", "again"),
+        *("name of a step", "name of a sleep", "name of an event", "topic"),
+    ],
 )
 async def test_a_function_that_has_begun_stops_without_undos(app: Scheduler, way: str) -> None:
     undone: list[int] = []
@@ -102,6 +106,10 @@ async def test_a_function_that_has_begun_stops_without_undos(app: Scheduler, way
             "submit in step": lambda: ctx.run("submit", submit, key),
             "step": lambda: ctx.run("login", lambda: {"token": key}),
             "step of another type": lambda: ctx.run("login", lambda: [key, datetime.now(UTC)]),
+            "name of a step": lambda: ctx.run(("get", f"/orders?token={key}"), int),
+            "name of a sleep": lambda: ctx.sleep(key, 1),
+            "name of an event": lambda: ctx.event(f"paid:{key}", timeout=1),
+            "topic": lambda: ctx.receive(key, timeout=1),
         }[way]()
 
     async with Worker(app):
