@@ -121,6 +121,9 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     AddKey: "key",
     Key: "id digest role name queues sees_payloads expires_ms created_ms made_by old_digest "
     "old_until_ms tenant is_session",
+    step_journal.Function: "job_id records waits attempt move_number away restarts "
+    "event_positions times_away left_ms tenant size repair key_seed awaited call_seeds "
+    "unused_undos cancelled_waits",
     step_journal.Record: "name kind value began at_ms took_ms attempt event event_number",
     Message: "id topic payload expects_reply sent_ms received_ms replied_ms reply is_rejected",
     Mailbox: "job_id queue tenant unread received published is_closed expires_ms size unclaimed "
