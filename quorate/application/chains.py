@@ -1,8 +1,9 @@
 """Celery-style chains and groups, built as workflows: `app.chain(...)` and `app.group(...)`."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from copy import copy
 from types import GenericAlias
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from msgspec import UNSET
@@ -11,9 +12,12 @@ from ..clients.durations import Duration
 from ..clients.job_request_builder import JobRequest, job_request
 from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
+from ..clients.values.markers import split_object
 from ..errors import TaskDefinitionError
+from .arguments.function_signatures import read_signature
 from .computed_limit_keys import options_for_later
-from .lost_result_types import check_payload
+from .incomplete_jobs import IncompleteJob
+from .lost_result_types import check_parameter, check_payload
 from .option_validation import require_no_outbox
 from .tasks import Task
 from .typed_references import result_type, typed_reference
@@ -49,12 +53,13 @@ class GroupRun(Run):
 class Group:
     """Jobs that run in parallel. A group may be empty."""
 
-    def __init__(self, app: Scheduler, links: Sequence[Link]) -> None:
+    def __init__(self, app: Scheduler, given: Iterable[Link | Iterable[Link]]) -> None:
+        links = [*_flattened(given)]
         if any(isinstance(link, Group | Chain) for link in links):
             raise TaskDefinitionError(
                 "a group takes only tasks or jobs, not other groups or chains"
             )
-        self.links = links
+        self.links: list[Link] = links
         self._app = app
 
     async def submit(self, *, key: str | None = None, outbox: None = None) -> GroupRun:
@@ -79,12 +84,13 @@ class Group:
 class Chain:
     """Tasks, jobs or groups that run one after the other."""
 
-    def __init__(self, app: Scheduler, links: Sequence[Link]) -> None:
-        if not links or any(isinstance(link, Chain) for link in links):
-            raise TaskDefinitionError(
-                "a chain takes at least one task, job or group, and no other chains"
-            )
-        self.links = links
+    def __init__(self, app: Scheduler, given: Iterable[Link | Iterable[Link]]) -> None:
+        links: list[Link] = []
+        for link in _flattened(given):
+            links += link.links if isinstance(link, Chain) else [link]
+        if not links:
+            raise TaskDefinitionError("a chain needs at least one task, job or group")
+        self.links: list[Link] = links
         self._app = app
 
     async def submit(self, *, key: str | None = None, outbox: None = None) -> Run:
@@ -114,16 +120,10 @@ class Chain:
             members = list(link.links) if isinstance(link, Group) else [link]
             ids = [f"{n}.{m}" if len(members) > 1 else str(n) for m in range(1, len(members) + 1)]
             for step_id, member in zip(ids, members, strict=True):
-                given = previous
-                if n > 1 and isinstance(member, Task) and (names := member.signature().names):
-                    _check_results(self._app, self.links[n - 2], member)
-                    sent = _result_type(self._app, self.links[n - 2])
-                    given = typed_reference(member, names[0], previous, sent)
-                elif n > 1 and isinstance(member, JobRequest) and member.payload is UNSET:
-                    task = self._app.tasks.get(member.name)
-                    if task is not None and task.signature().names:
-                        _check_results(self._app, self.links[n - 2], task)
-                yield _workflow_step(self._app, member, step_id, dependencies, given)
+                job = member
+                if n > 1:
+                    job = _with_result(self._app, member, self.links[n - 2], previous)
+                yield _workflow_step(self._app, job, step_id, dependencies)
             outputs = [{"$output": step_id} for step_id in ids]
             dependencies, previous = (
                 ids or dependencies,
@@ -131,14 +131,68 @@ class Chain:
             )
 
 
-def _check_results(app: Scheduler, link: Link, consumer: Task[Any]) -> None:
-    members = link.links if isinstance(link, Group) else [link]
-    producers = {each.name: each for each in members if isinstance(each, Task | JobRequest)}
-    for name, producer in producers.items():
+def _flattened(given: Iterable[Link | Iterable[Link]]) -> Iterator[Link]:
+    for each in given:
+        if isinstance(each, Iterable) and not isinstance(each, str):
+            yield from each
+        else:
+            yield cast("Link", each)
+
+
+def _with_result(app: Scheduler, link: Link, producer: Link, reference: Any) -> Link:
+    """Returns the link as a job whose payload has the `reference` to the producer's result, unless
+    the link needs no further argument."""
+    if isinstance(link, IncompleteJob) and link.task.signature().is_named:
+        return _completed(app, link, producer, reference)
+    if isinstance(link, IncompleteJob):
+        link = link.task
+    elif isinstance(link, JobRequest) and link.payload is UNSET and link.name in app.tasks:
+        _check_results(app, producer, app.tasks[link.name])
+    if not isinstance(link, Task):
+        return link
+    signature = link.signature()
+    _check_results(app, producer, link)
+    if signature.names:
         sent = _result_type(app, producer)
-        if isinstance(link, Group):
-            sent = GenericAlias(list, (sent,))
-        check_payload(consumer, sent, f"task {name}")
+        reference = typed_reference(link, signature.names[0], reference, sent)
+    request = job_request(link.name, UNSET, options_for_later(link))
+    if signature.names or signature.extra:
+        arguments = signature.handed(reference)
+        text = msgspec.json.encode(reference if arguments is UNSET else arguments)
+        request.payload = msgspec.Raw(text)
+    return request
+
+
+def _completed(app: Scheduler, link: IncompleteJob, producer: Link, reference: Any) -> JobRequest:
+    task = copy(link.task)
+    task.options = {**options_for_later(task)}
+    for name, sent in _results_of(app, producer):
+        check_parameter(task, link.parameter, sent, name)
+    check = read_signature(task.function, task.name, comes_later=link.parameter).check_early
+    request = task._validated_request(link.arguments, {}, check)
+    result = typed_reference(task, link.parameter, reference, _result_type(app, producer))
+    arguments = {link.parameter: result, **split_object(msgspec.json.encode(request.payload))}
+    request.payload = msgspec.Raw(task.signature().marked(msgspec.json.encode(arguments)))
+    request.contract = None  # The previous result was not written for this task's parameters.
+    return request
+
+
+def _check_results(app: Scheduler, producer: Link, consumer: Task[Any]) -> None:
+    signature = consumer.signature()
+    if not signature.names:
+        return
+    for name, sent in _results_of(app, producer):
+        is_in_rest = signature.rest and not signature.positional
+        check_payload(consumer, GenericAlias(list, (sent,)) if is_in_rest else sent, name)
+
+
+def _results_of(app: Scheduler, link: Link) -> Iterator[tuple[str, Any]]:
+    """Yields each task of the link, with the type in which the next link gets its result."""
+    members = link.links if isinstance(link, Group) else [link]
+    jobs = (each for each in members if isinstance(each, Task | JobRequest | IncompleteJob))
+    for name, producer in {each.name: each for each in jobs}.items():
+        sent = _result_type(app, producer)
+        yield f"task {name}", GenericAlias(list, (sent,)) if isinstance(link, Group) else sent
 
 
 def _result_type(app: Scheduler, link: Link) -> Any:
@@ -150,19 +204,12 @@ def _result_type(app: Scheduler, link: Link) -> Any:
     return result_type(link if isinstance(link, Task) else app.tasks.get(link.name))
 
 
-def _workflow_step(
-    app: Scheduler, link: Link, step_id: str, dependencies: list[str], previous: Any = UNSET
-) -> Wire:
+def _workflow_step(app: Scheduler, link: Link, step_id: str, dependencies: list[str]) -> Wire:
     """Returns a link as a workflow step of the HTTP API, including its task's undo."""
+    if isinstance(link, IncompleteJob):
+        link.job()  # No link comes before it.
     if isinstance(link, Task):
-        if previous is UNSET:
-            request = link.request(UNSET, {})
-        else:
-            request = job_request(link.name, UNSET, options_for_later(link))
-            arguments = link.signature().handed(previous)
-            request.payload = msgspec.Raw(
-                msgspec.json.encode(previous if arguments is UNSET else arguments)
-            )
+        request = link.request(UNSET, {})
     elif isinstance(link, JobRequest):
         request = link
     else:
@@ -173,7 +220,7 @@ def _workflow_step(
     if request.contract is not None and request.payload is not UNSET:
         step["contract"] = request.contract
     task = app.tasks.get(request.name)
-    gets_result = dependencies and (link is task or request.payload is UNSET)
+    gets_result = dependencies and request.payload is UNSET
     if gets_result and task is not None and not (task.signature().names or task.signature().extra):
         step["payload"] = None
     if task is not None and (undo := task.undo_request()) is not None:
@@ -181,4 +228,4 @@ def _workflow_step(
     return step
 
 
-Link = Task[Any] | JobRequest | Group | Chain
+Link = Task[Any] | JobRequest | IncompleteJob | Group | Chain

@@ -19,17 +19,18 @@ from ..clients.app_release import require_release
 from ..clients.custom_codecs import has_pydantic_model
 from ..clients.job_request_builder import JobRequest, encode_requests, option_fields
 from ..clients.schedule_options import schedule_fields
-from ..clients.values.type_hints import hints_of
+from ..clients.values.type_hints import hints_of, signature_of
 from ..errors import PayloadInvalid, TaskDefinitionError, ValidationError
 from ..wire import decoders
 from ..wire.parsing.app_release_label import ANY
-from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
+from ..wire.parsing.job_fields import RETRIES_MAX, CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
-from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
+from ..wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from ..wire.schedule_logical_time import SAMPLE_TIME
 from .arguments.argument_keys import Argument
 from .arguments.extra_keywords import mapping_type
-from .arguments.function_signatures import BATCH_RULE, is_context, parameters_of
+from .arguments.function_signatures import BATCH_RULE, is_context
+from .arguments.positional_parameters import tuple_type
 from .computed_limit_keys import COMPUTED, require_mapping
 lazy from ..clients.resources.schedules import ScheduleSpec
 
@@ -39,6 +40,19 @@ SUCCESSORS = ("on_success", "on_failure")
 SCHEDULE_LINES = ("any_of", "except")
 _ERROR_PATH = re.compile(r" - at `(?:key` in `)?\$\.?([^`]*)`$")
 _decode_job = decoders.decoder(CallbackRequest).decode
+
+
+def declared_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options of a declaration. There, None means "no limit" for the two options whose
+    default is a limit. Raises TaskDefinitionError."""
+    if options.get("max_retries", 0) is None:
+        raise TaskDefinitionError(
+            f"max_retries=None is not possible, because a job has at most {RETRIES_MAX} retries. "
+            "Give a number, and raise RetryLater to try again without using a retry"
+        )
+    if options.get("timeout", 0) is None:
+        return {**options, "timeout": NO_TIMEOUT_SECONDS}
+    return {**options}
 
 
 def check_task(name: str, options: Mapping[str, Any]) -> None:
@@ -77,7 +91,7 @@ def check_function(
     """Validates a task's function as far as forward references allow. Raises
     TaskDefinitionError."""
     check_error_classes(name, "non_retryable", non_retryable)
-    parameters = parameters_of(function, name)
+    parameters = [*signature_of(function).parameters.values()]
     if is_batch and len(parameters) != 1:
         raise TaskDefinitionError(f"the batch task {name} has the wrong parameters: {BATCH_RULE}")
     if parameters and parameters[0].name == "self":
@@ -98,7 +112,7 @@ def _undecodable_types(
     with suppress(Exception):  # an unfinished type may raise anything
         hints = hints_of(function)
         kinds = [
-            mapping_type(hints[each.name]) if each.kind is each.VAR_KEYWORD else hints[each.name]
+            _received_type(each, hints[each.name])
             for each in parameters
             if each.name in hints and not is_context(each.name, hints)
         ]
@@ -108,6 +122,12 @@ def _undecodable_types(
             if not (payloads.is_natively_decodable(kind) or has_pydantic_model(kind))
         ]
     return []
+
+
+def _received_type(parameter: inspect.Parameter, hint: Any) -> Any:
+    if parameter.kind is parameter.VAR_POSITIONAL:
+        return tuple_type(hint)
+    return mapping_type(hint) if parameter.kind is parameter.VAR_KEYWORD else hint
 
 
 def _api_fields(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -236,21 +256,6 @@ def with_sample_time(payload: Any) -> Any:
     text = payloads.encode_payload(payload)
     filled = SAMPLE_TIME.filled(text)
     return payload if filled == text else msgspec.json.decode(filled)
-
-
-def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
-    """Raises PayloadInvalid if the task's function does not accept the schedule's payload."""
-    try:
-        task.request(with_sample_time(payload), {})
-    except PayloadInvalid as error:
-        if payload is not msgspec.UNSET and SECRET_MARK in payloads.encode_payload(payload):
-            return  # Only the worker knows the value of a secret.
-        message = f"schedule {schedule_id}: {error}"
-        if not task.signature().unwrapping_advice(payload):
-            message += "; pass the task's arguments as payload="
-        raise PayloadInvalid(message) from None
-    except TaskDefinitionError:
-        return  # The annotations have forward references. Workers check them later.
 
 
 # -- unsupported workflow options ------------------------------------------------------------------

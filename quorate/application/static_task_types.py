@@ -19,6 +19,7 @@ from .durable.sync_context import SyncContext
 from .submit_type_overloads import SubmitCall
 from .task_kind_validation import Kind
 from .tasks import Task
+lazy from .workflow_functions import Flow
 
 A = TypeVar("A")
 B = TypeVar("B")
@@ -29,6 +30,8 @@ X = TypeVar("X")
 F_co = TypeVar("F_co", covariant=True)  # the function
 A_contra = TypeVar("A_contra", contravariant=True)
 X_co = TypeVar("X_co", covariant=True)
+# Without this alias, mypy sees `Any` in a task, and cannot choose an overload of `app.cron`.
+Async = Coroutine[Any, Any, R]
 
 
 class TypedTask(Task[R], Generic[R, F_co]):
@@ -178,33 +181,36 @@ class TaskOptions(JobOptions, total=False):
 
 
 class TaskDecorator(Protocol):
-    """The decorator that `app.task(...)` returns."""
+    """The decorator that `app.task(...)` returns. `app.cron(...)` and its like return one too,
+    which also takes a task or a workflow."""
 
     @overload
+    def __call__[Work: Task[Any] | Flow](self, function: Work, /) -> Work: ...
+    @overload
     def __call__(
-        self, function: Callable[Concatenate[SyncContext, P], Coroutine[Any, Any, R]], /
-    ) -> AwareTask[R, Callable[P, Coroutine[Any, Any, R]]]: ...
+        self, function: Callable[Concatenate[SyncContext, P], Async[R]], /
+    ) -> AwareTask[R, Callable[P, Async[R]]]: ...
     @overload
     def __call__(
         self, function: Callable[Concatenate[SyncContext, P], R], /
     ) -> AwareTask[R, Callable[P, R]]: ...
     @overload
     def __call__(
-        self, function: OptionalContext[P, Coroutine[Any, Any, R]], /
-    ) -> TypedTask[R, Callable[P, Coroutine[Any, Any, R]]]: ...
+        self, function: OptionalContext[P, Async[R]], /
+    ) -> TypedTask[R, Callable[P, Async[R]]]: ...
     @overload
     def __call__(self, function: OptionalContext[P, R], /) -> TypedTask[R, Callable[P, R]]: ...
     @overload
     def __call__(
-        self, function: ContextSecond[A, P, Coroutine[Any, Any, R]], /
-    ) -> ContextSecondTask[R, Callable[Concatenate[A, P], Coroutine[Any, Any, R]]]: ...
+        self, function: ContextSecond[A, P, Async[R]], /
+    ) -> ContextSecondTask[R, Callable[Concatenate[A, P], Async[R]]]: ...
     @overload
     def __call__(
         self, function: ContextSecond[A, P, R], /
     ) -> ContextSecondTask[R, Callable[Concatenate[A, P], R]]: ...
     @overload
     def __call__(
-        self, function: Callable[P, Coroutine[Any, Any, R]], /
-    ) -> TypedTask[R, Callable[P, Coroutine[Any, Any, R]]]: ...
+        self, function: Callable[P, Async[R]], /
+    ) -> TypedTask[R, Callable[P, Async[R]]]: ...
     @overload
     def __call__(self, function: Callable[P, R], /) -> TypedTask[R, Callable[P, R]]: ...

@@ -13,7 +13,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, Unpa
 
 from ..clients.durations import Duration as Time
 from ..clients.job_request_builder import Dependencies as Jobs
-from ..clients.job_request_builder import Priority, Retry, SubmitOptions
+from ..clients.job_request_builder import JobRequest, Priority, Retry, SubmitOptions
 from ..clients.job_request_builder import Successor as Next
 from ..clients.response_types import EndedJob
 from .durable.sync_context import (
@@ -120,8 +120,16 @@ class SubmitCall(Generic[F_co, G_co]):
     ) -> X: ...
     @overload
     def __call__(self: SubmitCall[Named[A], X], first: A, /, *rest: Any, **named: Any) -> X: ...
+    @overload  # A link of a chain gets its first argument from the previous link.
+    def __call__(
+        self: SubmitCall[Callable[Concatenate[Any, P], Any], JobRequest],
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> JobRequest: ...
     @overload
-    def __call__(self, payload: Mapping[str, Any], **options: Unpack[SubmitOptions]) -> G_co: ...
+    def __call__(
+        self, payload: Mapping[str, Any] | tuple[Any, ...], **options: Unpack[SubmitOptions]
+    ) -> G_co: ...
     @overload
     def __call__(self: One[A, X], a: A = ..., /, *, queue: str | None, **c: Any) -> X: ...
     @overload

@@ -399,7 +399,9 @@ def _follow_up_request(name: str, value: Any) -> JobRequest:
     if isinstance(value, str):
         return JobRequest(name=value)
     try:
-        request = value if isinstance(value, JobRequest) else getattr(value, "job", lambda: None)()
+        request = value.job() if hasattr(value, "job") else value
+        if hasattr(request, "job"):
+            request.job()  # A call that lacks an argument raises its error now.
     except PayloadInvalid as error:
         raise PayloadInvalid(
             f"the follow-up job in {name} has invalid arguments: {error}; declare a parameter "

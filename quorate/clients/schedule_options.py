@@ -194,6 +194,12 @@ def _zone_name(zone: str | tzinfo) -> str:
     return name
 
 
+def _task_name(name: str) -> str:
+    if callable(name):
+        raise TypeError("name takes the name of a task here: write task.name")
+    return name
+
+
 def _calendar_names(values: Sequence[str]) -> list[str]:
     if isinstance(values, str):
         raise TypeError(f"calendars takes a list of names, not one string: write [{values!r}]")
@@ -207,6 +213,7 @@ _FIELD_NAMES = {
     "catchup_window": "catchup_window_seconds",
 }
 _CONVERTERS: dict[str, Callable[[Any], Any]] = {
+    "name": _task_name,
     "every": to_seconds,
     "timezone": _zone_name,
     "anchor": to_rfc3339,
@@ -223,7 +230,7 @@ _CONVERTERS: dict[str, Callable[[Any], Any]] = {
 }
 _SCHEDULE_OPTIONS = {
     *_CONVERTERS,
-    *("name", "id", "schedule", "every_seconds", "dst", "on_holiday", "outside_window"),
+    *("id", "schedule", "every_seconds", "dst", "on_holiday", "outside_window"),
     *("max_executions", "overlap", "catchup", "catchup_max_runs", "paused", "note", "payload"),
     *("workflow", "template", "template_version", "parameters", "keep_runs", "depends_on_past"),
     "max_active_runs",

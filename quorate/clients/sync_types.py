@@ -13,7 +13,7 @@ from quorate.clients.resources.job_progress_stream import JobEvent
 from quorate.clients.resources.jobs import BulkFilters, JobListFilters
 from quorate.clients.resources.mailbox_messages import Address, Recipient
 from quorate.clients.resources.repair_requests import RetryResults
-from quorate.clients.resources.schedules import ScheduleSpec
+from quorate.clients.resources.schedules import ScheduleSpec, ScheduledTask
 from quorate.clients.resources.workflows import Graph, WorkflowFilters
 from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger, WorkflowScheduleOptions
 from quorate.clients.sync import SyncHandle
@@ -115,11 +115,11 @@ class SyncAccess:
 
 class SyncSchedules:
     """Creates, changes, triggers and inspects schedules."""
-    def create(self, name: str | None=None, schedule: str | None=None, *, every: Duration | None=None, every_seconds: float | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, id: str | None=None, payload: Any=..., **options: Unpack[WorkflowScheduleOptions]) -> ScheduleView:
+    def create(self, name: str | ScheduledTask | None=None, schedule: str | None=None, *, every: Duration | None=None, every_seconds: float | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, id: str | None=None, payload: Any=..., **options: Unpack[WorkflowScheduleOptions]) -> ScheduleView:
         """Creates a schedule for the task `name`, or for a `workflow` or a `template`. Pass exactly one trigger."""
         ...
-    def put(self, schedule_id: str, name: str | None=None, schedule: str | None=None, *, every: Duration | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, payload: Any=..., if_version: int | None=None, **options: Unpack[WorkflowScheduleOptions]) -> ScheduleChange:
-        """Creates a schedule or replaces its definition, keeping its history and paused state."""
+    def put(self, schedule_id: str, name: str | ScheduledTask | None=None, schedule: str | None=None, *, every: Duration | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, payload: Any=..., if_version: int | None=None, **options: Unpack[WorkflowScheduleOptions]) -> ScheduleChange:
+        """Creates a schedule or replaces its definition, keeping its history and paused state. The arguments are as for `create`."""
         ...
     def change(self, schedule_id: str, *, if_version: int | None=None, **changes: Unpack[ScheduleChanges]) -> ScheduleChange:
         """Changes only the given fields of a schedule. None resets a field to its default."""

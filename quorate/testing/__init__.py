@@ -83,7 +83,7 @@ async def run_task[R](
 
     Args:
         task: The task to run.
-        payload: The job's payload. Pass several arguments as one dict, by their names.
+        payload: The job's payload. Pass several arguments as a tuple, or as a dict by their names.
         context: A `ContextStub` that records the task's logs, progress and steps.
         steps: Mocked results by step name. These steps do not run. If a result is an exception,
             the step raises it.
@@ -158,6 +158,7 @@ def _stub_for(task: Task[Any], context: object) -> ContextStub:
 
 
 def _encode_payload(task: Task[Any], payload: Any) -> bytes:
+    payload = task.signature().written_payload(payload, task.name)
     if payload is UNSET:
         return NO_PAYLOAD
     if payload is None:

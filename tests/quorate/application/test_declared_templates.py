@@ -99,8 +99,8 @@ def test_invalid_templates_are_refused() -> None:
         _ = app.templates["odd"].content
     with pytest.raises(TaskDefinitionError, match="another"):
         app.template("odd")(app.tasks["odd"])
-    with pytest.raises(TaskDefinitionError, match="above"):
-        app.template()(lambda: None)
+    with pytest.raises(TaskDefinitionError, match="is a copy"):
+        app.template()(app.tasks["odd"].with_options(queue="other"))
 
 
 PROGRAM = """

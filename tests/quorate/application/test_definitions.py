@@ -84,7 +84,7 @@ def test_the_options_of_workflow_steps_are_validated() -> None:
         ),
         ("@daily", {"start_at": "2030-01-02T00:00Z", "end_at": "2030-01-01T00:00Z"}, "end_at"),
         ("@daily", {"id": "a b"}, "a schedule's id must have 1 to 128 letters"),
-        ("@daily", {"payload": "seven"}, "payload="),
+        ("@daily", {"payload": "seven"}, "Expected `int`"),
     ],
 )
 def test_a_schedule_that_could_not_be_stored_is_refused(
@@ -202,11 +202,10 @@ def test_generators_and_unnamed_callables_are_refused() -> None:
 
 
 def test_a_function_that_no_payload_could_fill_is_refused() -> None:
-    def several(*orders: int) -> None: ...
-    def unnamed(order: int, /) -> None: ...
+    def several(*orders: Parcel | dict[str, int]) -> None: ...
     def either(order: Parcel | dict[str, int]) -> None: ...
 
-    for function in (several, unnamed, either):
+    for function in (several, either):
         with pytest.raises(
             TaskDefinitionError, match=f"task {function.__name__}: .*(order|Parcel)"
         ):

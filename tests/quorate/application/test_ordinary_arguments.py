@@ -66,29 +66,9 @@ async def test_none_reaches_an_unannotated_parameter(connected: Scheduler) -> No
         assert seen == [None]
 
 
-def test_a_lone_argument_in_a_dict_names_the_right_payload(
-    shop: Scheduler, caplog: pytest.LogCaptureFixture
-) -> None:
-    @shop.task()
-    def annotated(dry_run: bool = True): ...
-
-    @shop.task()
-    def clean(dry_run=True): ...
-
-    payload = {"dry_run": False}
-    with pytest.raises(PayloadInvalid, match=r"write `payload=False`$"):
-        shop.cron("0 3 * * *", payload=payload)(annotated)
-    with pytest.raises(PayloadInvalid, match=r"write `payload=False`$"):
-        annotated.job(payload=payload)
-    shop.cron("0 3 * * *", payload=payload)(clean)
-    clean.job(payload=payload)
-    (message,) = caplog.messages
-    assert message.endswith("write `payload=False`")
-
-
 async def test_correct_code_is_quiet(shop: Scheduler, caplog: pytest.LogCaptureFixture) -> None:
     @shop.task()
-    async def handle(event):
+    async def handle(event: dict):
         return event["event"], date(2001, 3, 1)
 
     @shop.task()

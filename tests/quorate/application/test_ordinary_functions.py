@@ -133,11 +133,6 @@ def test_a_follow_up_gets_no_keyword_that_it_has_not_asked_for() -> None:
     assert seen == [{"colour": "red"}]
 
 
-def test_variable_positional_arguments_are_refused() -> None:
-    with pytest.raises(TaskDefinitionError, match=r"avoid \*args"):
-        task_of(lambda *items: None)
-
-
 # -- validators ------------------------------------------------------------------------------------
 
 

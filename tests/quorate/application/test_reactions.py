@@ -85,11 +85,6 @@ async def test_an_event_begins_a_workflow() -> None:
             assert await ran.get() == "paid:7 5"
 
 
-def test_app_on_must_be_placed_above_the_task_decorator() -> None:
-    with pytest.raises(TaskDefinitionError, match="put @app"):
-        Scheduler(name="shop").on("paid")(print)
-
-
 async def test_follow_up_jobs_of_rules_and_hooks_take_payloads(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

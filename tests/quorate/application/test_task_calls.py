@@ -109,7 +109,7 @@ def test_a_submission_is_written_like_a_call(
             PayloadInvalid,
             "task one are invalid: .*Expected `object`, got `str`",
         ),
-        (one.job, PayloadInvalid, "task one"),
+        (one.submit_sync, PayloadInvalid, "task one"),
         (lambda: one.job(Order(7), kee="a"), TypeError, "kee"),
         (lambda: resize.job("a.jpg", "wide"), PayloadInvalid, "Expected `int`, got `str`"),
         (lambda: resize.job(7), PayloadInvalid, r"Expected `str`, got `int` - at `\$\.photo`"),
@@ -130,7 +130,7 @@ def test_a_submission_is_written_like_a_call(
             r"not pass any others \(by position",
         ),
         (lambda: resize.job({"photo": 7}), PayloadInvalid, r"got `int` - at `\$\.photo`"),
-        (lambda: resize.job(width=3), PayloadInvalid, "missing required field `photo`"),
+        (lambda: resize.submit_sync(width=3), PayloadInvalid, "missing required field `photo`"),
         (lambda: nothing.job(3), PayloadInvalid, "takes no payload"),
     ],
 )

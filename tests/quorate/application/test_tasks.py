@@ -149,18 +149,13 @@ def test_definitions_are_checked_when_they_are_made(scheduler: Scheduler) -> Non
         scheduler.task()(one)
     with pytest.raises(TaskDefinitionError, match="cannot be a thread"):
         scheduler.task(name="two", kind="thread")(one)
-    with pytest.raises(TaskDefinitionError, match=r"above @app\.task"):
-        scheduler.cron("* * * * *")(one)  # type: ignore[arg-type]
+    with pytest.raises(TaskDefinitionError, match="Pass a function, a task or a workflow"):
+        scheduler.cron("* * * * *")("one")
 
     def unreadable(payload: threading_lock) -> None: ...  # type: ignore[name-defined] # noqa: F821
 
     with pytest.raises(TaskDefinitionError, match="cannot resolve"):
         scheduler.task()(unreadable).signature()
-
-    def splat(*payload: int) -> None: ...
-
-    with pytest.raises(TaskDefinitionError, match="cannot be filled"):
-        scheduler.task()(splat).signature()
 
 
 @pytest.mark.parametrize(

@@ -164,6 +164,38 @@ def options_that_may_be_left_out(key: str | None, delay: float | None) -> None:
     two.job("a.jpg", width=200, key=key)
 
 
+@app.task
+async def bare(order: Order, ctx: Context) -> int: ...  # type: ignore[empty-body]
+@app.task
+def add_all(first: int, *rest: int) -> int: ...  # type: ignore[empty-body]
+@app.cron("@daily", payload={"days": 30})
+async def purge(days: int = 7) -> int: ...  # type: ignore[empty-body]
+@app.every("1h", payload=(16, 16))
+@app.task
+async def mul(x: int, y: int) -> int: ...  # type: ignore[empty-body]
+@app.task
+def get(bucket: str, key: str) -> bytes: ...  # type: ignore[empty-body]
+
+
+async def obvious_forms() -> None:
+    handle: Handle[int] = await bare.submit(Order(1), key="a")
+    await bare.submit("1")  # type: ignore[arg-type]
+    await add_all.submit(1, 2, 3)
+    await add_all.submit(1, 2, 3, 4, key="a")
+    await add_all.submit(1, "2")  # type: ignore[arg-type]
+    await purge.submit(days=3)
+    await purge.submit("3")  # type: ignore[arg-type]
+    await mul.submit(8)  # type: ignore[arg-type]
+    await mul.submit(payload=(1, 2))
+    await get.submit(bucket="b", key="k")
+    await app.chain(mul.job(2, 2), mul.job(8), mul.job(y=8), add_all).submit()
+    mul.job("8")  # type: ignore[arg-type]
+    await app.group(mul.job(i, i) for i in range(5)).submit()
+    await app.client.schedules.put("purge", purge, "@daily")
+    await app.cron("@daily")(app.workflow("nightly")).submit()
+    print(handle)
+
+
 def blocking(client: SyncClient) -> None:
     job: JobView = client.jobs.get("1", wait=3)
     handle: SyncHandle[object] = client.submit("one", Order(1), key="order-1")

@@ -1,0 +1,67 @@
+"""A `task.job(...)` that lacks one argument. In a chain, that argument is the previous result."""
+
+from collections.abc import Mapping
+from typing import Any, NoReturn, Self
+
+from ..clients.job_request_builder import JobRequest
+from ..errors import PayloadInvalid
+lazy from .tasks import Task
+
+PREVIOUS_RESULT = sentinel("PREVIOUS_RESULT")
+
+
+class IncompleteJob:
+    """Takes the place of a `JobRequest`. Any use outside a chain raises the call's error.
+
+    Attributes:
+        task: The task, with the options of the call.
+        parameter: The parameter that gets the previous result.
+        arguments: The other arguments, by name.
+    """
+
+    def __init__(
+        self, task: Task[Any], parameter: str, arguments: dict[str, Any], error: PayloadInvalid
+    ) -> None:
+        self.task = task
+        self.name = task.name
+        self.parameter = parameter
+        self.arguments = arguments
+        self._message = str(error)
+
+    @classmethod
+    def of(
+        cls,
+        task: Task[Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        error: PayloadInvalid,
+    ) -> Self | None:
+        """Returns None unless one more argument, in the first position, completes the call."""
+        signature = task.signature()
+        given = {*signature.names[: min(len(args), signature.positional)], *kwargs}
+        missing = [name for name in signature.needed if name not in given]
+        if len(missing) != 1 or ("payload" in kwargs and "payload" not in signature.names):
+            return None
+        if args:
+            parameter = signature.names[0]
+            args = (PREVIOUS_RESULT, *args)
+        else:
+            (parameter,) = missing
+            kwargs = {**kwargs, parameter: PREVIOUS_RESULT}
+        try:
+            payload, options = signature.split(args, kwargs, task.name)
+        except TypeError:
+            return None
+        arguments = payload if signature.is_named else {parameter: payload}
+        if not arguments.keys() >= {*signature.needed}:
+            return None
+        del arguments[parameter]
+        return cls(task.with_options(**options), parameter, arguments, error)
+
+    def job(self) -> NoReturn:
+        raise PayloadInvalid(self._message)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name not in JobRequest.__struct_fields__:
+            raise AttributeError(name)
+        self.job()
