@@ -241,6 +241,9 @@ class BatchRefused(QuorateError):
 class JobFailed(QuorateError):
     """The job failed permanently: it has no retries left, or its error was not retryable.
 
+    Its `__cause__` has the worker's traceback, if the caller may read the job's log. After
+    `ctx.call`, the traceback is added when the exception leaves the function.
+
     Attributes:
         job_id: The id of the job.
         error_type: The type of the job's last error, such as the name of its exception.

@@ -30,6 +30,7 @@ from .response_types import JobView, Why
 from .stranded_waits import awaiting, job_lacks_worker
 from .transport import Consistency
 from .wait_reports_for_deadlocks import detecting_deadlock
+from .worker_tracebacks import worker_traceback
 lazy from ..wire.durable import Name
 lazy from ..wire.mailboxes import SentMessage
 lazy from .client import Client
@@ -288,7 +289,9 @@ class Handle[R](_InBatch):
             raise JobSkipped(self.id, view.error_message)
         if view.status == "failed":
             message = view.error_message or f"job {self.id} failed"
-            raise self._failure(message, view.error_type, view.attempt)
+            transport = self.client.transport
+            cause = await worker_traceback(transport, self.id, view.attempt, view.error_type)
+            raise self._failure(message, view.error_type, view.attempt) from cause
         output: Any = view.output
         if output is None:
             await self.client.transport.require_shown(self.id)

@@ -21,6 +21,7 @@ from ..application.durable.calls_from_sync_functions import finish_from_thread
 from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.task_scope import call_unowned
 from ..clients import payloads
+from ..clients.texts.secret_masking import SecretMask
 from ..errors import BeginAgain, ReplayDiverged
 from ..executors import Tools, executor_in_process
 from ..wire.durable import REPLAY_DIVERGED, MoveAnswer
@@ -174,6 +175,7 @@ class Run:
         self._is_dead_letter = False
         self.shard_fault: ShardFault | None = None  # It is set if the application has shards.
         self.error: BaseException | None = None  # of the latest attempt
+        self.mask = SecretMask()
         self.is_away = False  # The function is suspended until an event or an answer arrives.
 
     @property
@@ -197,6 +199,7 @@ class Run:
         self.is_away = self._is_dead_letter = False
         self._context = self._next_context()
         runner = self._runner = EagerRunner(self._task, self._context, loop)
+        runner.reports.mask = self.mask
         has_steps = self.has_replayed = bool(self._store.ended or self._store.waiting)
         job = msgspec.structs.replace(self.assignment, payload=self._payload, has_steps=has_steps)
         try:

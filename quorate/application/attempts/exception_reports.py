@@ -18,7 +18,7 @@ from typing import NamedTuple
 from ...clients.durations import retry_delay_seconds
 from ...clients.texts import escape_surrogates
 from ...clients.texts.secret_masking import SecretMask, mask_urls
-from ...errors import NonRetryable, PayloadInvalid, RetryLater
+from ...errors import JobFailed, NonRetryable, PayloadInvalid, RetryLater
 from .attempt_log_buffer import LOG_BYTES_MAX
 from .outages import ClassifiedError, header_delay_seconds
 
@@ -69,9 +69,34 @@ def exception_message(error: BaseException) -> str:
     """Returns the exception's message, cut to the cluster's limit. Never raises."""
     try:
         suffix: str = vars(error).get(MESSAGE_SUFFIX, "")
-        return str(error)[: MESSAGE_CHARS_MAX - len(suffix)] + suffix
+        return (str(error) + _members_text(error))[: MESSAGE_CHARS_MAX - len(suffix)] + suffix
     except BaseException as str_error:  # A user's class may have a broken __str__.
         return f"{type(error).__name__} (its text cannot be made: {type(str_error).__name__})"
+
+
+def _members_text(error: BaseException) -> str:
+    """Lists the exceptions of a group, whose own message only counts them."""
+    if not isinstance(error, BaseExceptionGroup):
+        return ""
+    texts = (
+        f"{type_name(each)}: {exception_message(each)}".removesuffix(": ")
+        for each in islice(_members(error), EXCEPTIONS_SHOWN)
+    )
+    return f": {'; '.join(dict.fromkeys(texts))}"
+
+
+def _members(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _members(each)
+    else:
+        yield error
+
+
+def failed_jobs_in(error: BaseException) -> list[JobFailed]:
+    """Returns the failures of other jobs that have led to this exception."""
+    related = islice(_related(error), EXCEPTIONS_MAX)
+    return [each for each in related if isinstance(each, JobFailed)]
 
 
 def is_built_in(error: BaseException) -> bool:

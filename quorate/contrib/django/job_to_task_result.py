@@ -14,6 +14,7 @@ from ...clients.client import Client
 from ...clients.response_types import JobView, TimelineEvent
 from ...errors import AccessDenied
 from ...wire import decoders
+from ...wire.parsing.logged_tracebacks import last_traceback
 from .task_payloads_and_discovery import Call, as_called
 
 STATUSES = {
@@ -22,10 +23,6 @@ STATUSES = {
     "completed": TaskResultStatus.SUCCESSFUL,
 }  # all others have failed
 ENDS = frozenset({"failed", "lost", "cancelled", "skipped", "timeout"})
-TRACEBACK = re.compile(
-    r"^(?:  \+ Exception Group )?Traceback \(most recent call last\):$", re.MULTILINE
-)
-LED_TO = ("direct cause of the following exception:", "another exception occurred:")
 
 
 def result(task: Any, backend: str, result_id: str, call: Call, **known: Any) -> Any:
@@ -113,15 +110,5 @@ def _error(detail: str, log: str) -> Any:
         path = class_paths[-1]
     elif name == "timeout":
         path = "builtins.TimeoutError"
-    return TaskError(exception_class_path=path, traceback=_traceback(log) or f"{name}: {message}\n")
-
-
-def _traceback(log: str) -> str:
-    """Returns the last traceback in a log, including its chained exceptions."""
-    starts = [match.start() for match in TRACEBACK.finditer(log)]
-    if not starts:
-        return ""
-    first = starts.pop()
-    while starts and log[:first].rstrip().endswith(LED_TO):
-        first = starts.pop()
-    return log[first:].rstrip() + "\n"
+    traceback = last_traceback(log) or f"{name}: {message}\n"
+    return TaskError(exception_class_path=path, traceback=traceback)

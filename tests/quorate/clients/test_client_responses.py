@@ -565,10 +565,10 @@ async def test_a_wait_for_a_workflow_ends_at_its_timeout(
         "status": "running",
         "steps": [{"id": "a", "status": "running", "reason": "paused"}],
     }
-    canned.on("GET workflows/7", Reply(view, seconds=20), Reply(view, seconds=5))
+    canned.on("GET workflows/7", *(Reply(view, seconds=each) for each in (1, 20, 4)))
     with pytest.raises(errors.ResultTimeout, match="step a waits: paused"):
         await Run(client.workflows, "7").wait(25)
-    assert [round(float(each.query["wait"])) for each in canned.requests] == [20, 5]
+    assert [round(float(each.query["wait"])) for each in canned.requests] == [1, 20, 4]
 
 
 async def test_a_conditional_change_of_a_schedule_names_the_version(
