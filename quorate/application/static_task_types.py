@@ -16,7 +16,7 @@ from ..clients.job_request_builder import JobOptions, JobRequest, Successor
 from ..clients.sync import SyncHandle
 from .context import Context
 from .durable.sync_context import SyncContext
-from .submit_type_overloads import SubmitCall
+from .submit_type_overloads import SubmitCall, UnnamedFirstCall
 from .task_kind_validation import Kind
 from .tasks import Task
 lazy from .workflow_functions import Flow
@@ -117,6 +117,12 @@ class ContextSecondTask(TypedTask[R, F_co], Generic[R, F_co]):
         self: ContextSecondTask[Any, Callable[..., X]], *, ctx: Context, **named: Any
     ) -> X: ...
     def __call__(self, *args: Any, **kwargs: Any) -> Any: ...  # type: ignore[misc]
+    @property
+    def submit(self) -> UnnamedFirstCall[F_co, Coroutine[Any, Any, Handle[R]]]: ...
+    @property
+    def submit_sync(self) -> UnnamedFirstCall[F_co, SyncHandle[R]]: ...
+    @property
+    def job(self) -> UnnamedFirstCall[F_co, JobRequest]: ...
 
 
 class BatchTask(TypedTask[R, F_co], Generic[R, F_co]):

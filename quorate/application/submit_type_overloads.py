@@ -120,6 +120,14 @@ class SubmitCall(Generic[F_co, G_co]):
     ) -> X: ...
     @overload
     def __call__(self: SubmitCall[Named[A], X], first: A, /, *rest: Any, **named: Any) -> X: ...
+    # No type can remove a context that comes last, so these keywords are checked only at runtime.
+    @overload
+    def __call__(
+        self: UnnamedFirstCall[Callable[[A], Any], X]
+        | SubmitCall[Callable[[A, B, Context], Any], X]
+        | SubmitCall[Callable[[A, B, C, Context], Any], X],
+        **named: Any,
+    ) -> X: ...
     @overload  # A link of a chain gets its first argument from the previous link.
     def __call__(
         self: SubmitCall[Callable[Concatenate[Any, P], Any], JobRequest],
@@ -389,3 +397,7 @@ Names = Sequence[str]
 Texts = Mapping[str, str]
 Counts = Mapping[str, int]
 Sizes = Mapping[str, float]
+
+
+class UnnamedFirstCall(SubmitCall[F_co, G_co]):
+    """The `SubmitCall` of a function whose type has lost the name of its first parameter."""

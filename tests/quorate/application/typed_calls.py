@@ -180,6 +180,10 @@ def get(bucket: str, key: str) -> bytes: ...  # type: ignore[empty-body]
 async def obvious_forms() -> None:
     handle: Handle[int] = await bare.submit(Order(1), key="a")
     await bare.submit("1")  # type: ignore[arg-type]
+    handle = await bare.submit(order=Order(1))
+    handle = await both.submit(photo="a.jpg", width=2)
+    handle = await first.submit(photo="a.jpg", width=2)
+    await one.submit(ordr=Order(1))  # type: ignore[call-overload]
     await add_all.submit(1, 2, 3)
     await add_all.submit(1, 2, 3, 4, key="a")
     await add_all.submit(1, "2")  # type: ignore[arg-type]
