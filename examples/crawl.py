@@ -15,7 +15,7 @@ app = Scheduler(name="crawl")
 busy: Counter[str] = Counter()
 
 
-@app.task()
+@app.task
 async def fetch(site: str, page: int) -> str:
     busy[site] += 1
     assert busy[site] == 1, f"two pages of {site} at a time"

@@ -33,7 +33,7 @@ with site.app_context():
     db.create_all()
 
 
-@app.task()
+@app.task
 def welcome(name: str) -> None:
     db.session.get(User, name).greeting = f"welcome, {name.title()}"
     db.session.commit()

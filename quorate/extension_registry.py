@@ -82,7 +82,7 @@ def add_command(name: str, help: str, target: str) -> None:
 def add_task(target: str) -> None:
     """Adds a built-in task to every worker that starts in this process from now on.
 
-    `target` names a function that is decorated with `@app.task()`. A task of the same name in the
+    `target` names a function that is decorated with `@app.task`. A task of the same name in the
     worker's own application replaces it."""
     if _check_target(target) not in _tasks:
         _tasks.append(target)

@@ -21,7 +21,7 @@ app.limit("paid", budget="100000/d")
 
 
 @app.task(rate="2/s", max_retries=10, timeout="5m")  # The provider allows 25 calls in 10 seconds.
-async def complete(customer: str, plan: str, prompt: str, ctx: Context) -> str:
+async def complete(ctx: Context, customer: str, plan: str, prompt: str) -> str:
     request = {"user": customer, "prompt": prompt, "max_tokens": ANSWER_TOKENS_MAX}
     text = ""
     async with aiohttp.request("POST", f"{PROVIDER}/v1/complete", json=request) as response:
@@ -42,7 +42,7 @@ async def send(mail_id: UUID, text: str, approved_by: str) -> None:
         await session.merge(SentMail(id=mail_id, text=text, approved_by=approved_by))
 
 
-@app.task()
+@app.task
 async def write_mail(mail_id: UUID, customer: str, plan: str, topic: str, ctx: Context) -> str:
     async def ask_model(step: str, prompt: str) -> str:
         estimate = len(prompt.split()) + ANSWER_TOKENS_MAX

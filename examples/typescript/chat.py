@@ -46,6 +46,6 @@ async def answer(question: Question, ctx: Context) -> Usage:
     return Usage(len(words))
 
 
-@app.task()
+@app.task
 async def price(usage: Usage, cents_per_word: int = 2) -> int:
     return usage.words * cents_per_word

@@ -112,7 +112,7 @@ def added_tasks() -> list[Task[Any]]:
     for task in added:
         if not isinstance(task, Task):
             raise extension_registry.ExtensionError(
-                f"An extension adds {task!r}, which is not a task. Decorate it with @app.task()."
+                f"An extension adds {task!r}, which is not a task. Decorate it with @app.task."
             )
     return added
 

@@ -36,7 +36,7 @@ from .read_scheduler_object_fields import (
 from .yaml_documents import json_documents, line_of
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
-TASK_HINT = "runs the task that is named after the function: decorate the function with @app.task()"
+TASK_HINT = "runs the task that is named after the function: decorate the function with @app.task"
 TIMES = ("second", "minute", "hour", "day", "month", "day_of_week", "year")
 PLACES = {"second": SECOND, "minute": MINUTE, "hour": HOUR, "day": DAY, "month": MONTH}
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}")  # a random id that APScheduler has generated

@@ -56,7 +56,7 @@ class QuorateIntegration(Integration):
 def monitor[F: Callable[..., Any]](
     monitor_slug: str, monitor_config: Any = None
 ) -> Callable[[F], F]:
-    """Reports a task's runs to a cron monitor of Sentry. Put it below `@app.task()`.
+    """Reports a task's runs to a cron monitor of Sentry. Put it below `@app.task`.
 
     It takes the arguments of `sentry_sdk.monitor`. Unlike that decorator, it keeps one check-in
     open while the job sleeps, is postponed or moves to another worker.

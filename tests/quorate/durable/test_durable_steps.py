@@ -116,7 +116,7 @@ async def test_errors_for_misused_calls_name_the_fix() -> None:
         (forgets, "ctx.sleep(('cooling', 'off'), ...) did nothing, as it was never awaited"),
         (uses, "ctx.run('plan', ...) did nothing, as it was never awaited: write `await`"),
         (calls, 'write ctx.run("name", function, argument) instead of function(argument)'),
-        (calls_no_task, "decorate it with @app.task()"),
+        (calls_no_task, "decorate it with @app.task,"),
     ):
         said = await Attempts(function).attempt()
         assert said is not None and said[0] == "dead" and cure in said[1]
