@@ -52,7 +52,7 @@ def check_batch(batch: Any, kind: str | None, timeout: Duration) -> None:
         raise TaskDefinitionError(f"write batch=Batch(size=100), not batch={batch!r}")
     if kind not in (None, "async", "thread"):
         raise TaskDefinitionError(
-            f"a batch runs as async or in a thread, so it cannot have kind={kind!r}"
+            f"a batch runs as async or in a thread, so it cannot have kind={kind!r}: remove `kind`"
         )
     try:
         timeout_seconds = to_seconds(timeout)

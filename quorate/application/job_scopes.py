@@ -47,9 +47,9 @@ class JobScope:
     @property
     def refusal_of_checkpoints(self) -> str:
         return (
-            f"a checkpoint cannot be saved in the job scope {self.name}. If that scope holds a "
-            "transaction, the next attempt would skip the rows that a rollback has removed. Commit "
-            "before each checkpoint, and pass steps_commit=True to job_scope"
+            f"a checkpoint cannot be saved in the job scope {self.name}, because the next attempt "
+            "would skip rows that were rolled back. Commit before each checkpoint, and pass "
+            "steps_commit=True to job_scope"
         )
 
     def _require_async(self, scope: object) -> AbstractAsyncContextManager[Any]:
@@ -84,8 +84,7 @@ def external_step(context: Context, name: str) -> Step:
 
 def _refusal_of_steps(name: str) -> str:
     return (
-        f"Steps cannot run in the job scope {name}. If it holds a transaction, a crash would roll "
-        "back the rows of saved steps, which never run again. Open the transaction in "
-        "app.hooks.step_scope instead. If your steps commit their own rows or write none, pass "
-        "steps_commit=True to job_scope."
+        f"Steps cannot run in the job scope {name}, because a crash would roll back the rows of "
+        "saved steps. Open its transaction in app.hooks.step_scope instead. A scope without a "
+        "transaction takes steps_commit=True."
     )

@@ -21,7 +21,7 @@ def resolve_kind(
     if asked == "async" and not is_async:
         raise TaskDefinitionError(
             f"{function.__name__} is not `async def`, so it runs in a thread and cannot have "
-            'kind="async"'
+            'kind="async": remove `kind`'
         )
     if asked in ("thread", "process") and is_async:
         raise TaskDefinitionError(
@@ -46,7 +46,7 @@ def _check_runs_in(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
     if reserved_fields := [each for each in OURS if each in runs_in]:
         raise TaskDefinitionError(
             f"task {name}: runs_in cannot have {reserved_fields[0]}, because Quorate sets it to "
-            "run the function"
+            "run the function. Leave it out"
         )
     try:
         decoders.convert(

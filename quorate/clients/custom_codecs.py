@@ -10,7 +10,15 @@ import re
 import sys
 import typing
 from collections import Counter, OrderedDict
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import (
+    AsyncGenerator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -86,6 +94,10 @@ def to_plain(value: Any, *, round_trip: bool = False) -> Any:
         return value.item()
     if isinstance(value, (Generator, AsyncGenerator)):
         raise TypeError("a generator cannot be written as JSON: pass a list of its items instead")
+    if isinstance(value, Coroutine):
+        raise TypeError("a coroutine cannot be written as JSON: write `await` before its call")
+    if hasattr(kind, "submit_many") and hasattr(kind, "job"):
+        raise TypeError("a task is not data: pass its `.name` instead")
     raise TypeError(f"a value of type {kind.__name__} cannot be written as JSON")
 
 

@@ -155,7 +155,7 @@ class LargeOutputStore:
         if sum(sizes) > STORED_BYTES_MAX:
             raise OutputRefused(
                 f"this value refers to large outputs of {sum(sizes)} bytes in total, but at most "
-                f"{STORED_BYTES_MAX} bytes can be loaded at once"
+                f"{STORED_BYTES_MAX} bytes can be loaded at once: divide them among several jobs"
             )
         outputs: dict[str, bytes] = {}
         for name, size in zip(names, sizes, strict=True):
@@ -258,8 +258,8 @@ class LargeOutputStore:
         try:
             if scheme in ("http", "https"):
                 raise ValueError(
-                    "large outputs cannot be stored at an HTTP address, because HTTP addresses "
-                    "are read-only"
+                    "large outputs cannot be stored at an HTTP address, which is read-only: use "
+                    "an address such as s3://bucket/outputs"
                 )
             file_system_class(scheme)
         except (ImportError, ValueError) as error:

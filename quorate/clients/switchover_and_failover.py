@@ -53,10 +53,8 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
         if time.monotonic() > deadline:
             raise NotCaughtUp(
                 f"the wait timed out, and the switchover to the region {region} is not finished. "
-                "The cluster continues the switchover: check in `quorate cluster members` that "
-                "all members of that region are connected. If that region is lost and the "
-                "cluster has no leader, stop that region's nodes, and run `quorate cluster "
-                "failover --to OLD_REGION --force`"
+                "The cluster continues it: check in `quorate cluster members` that all members "
+                "of that region are connected"
             )
         await asyncio.sleep(POLL_SECONDS)
 
@@ -191,10 +189,9 @@ async def fail_over(
     ]
     if leaders and not force:
         raise Conflict(
-            f"the failover was refused, because the primary still answers and {leaders[0]} "
-            "is its leader. If the primary can reach the standby, use `quorate cluster switchover "
-            f"--to {region}`. If not, stop the primary's nodes first, or accept with --force that "
-            "both regions run jobs until the network is back"
+            f"the failover was refused, because the primary still answers and {leaders[0]} is its "
+            f"leader. Use `quorate cluster switchover --to {region}`, or stop the primary's nodes "
+            "first. With --force, both regions run jobs until the network is back"
         )
     body = {"to": region, "force": force} | ({"dry_run": True} if dry_run else {})
     async with single_node_client(client, url) as node_client:

@@ -115,9 +115,8 @@ class RecordingPort:
             self.store.jump(seconds)
         elif timer.seconds > SHORT_TIMER_SECONDS:
             self.problem = NotDurable(
-                f"{timer.place} waits under an asyncio timer, such as asyncio.timeout. "
-                "That keeps the function on its worker, and the timer is lost if the "
-                "worker dies. Pass the timeout to the wait instead, as in "
+                f"{timer.place} waits under an asyncio timer, such as asyncio.timeout, which is "
+                "lost if the worker dies. Pass the timeout to the wait instead, as in "
                 'ctx.event("paid", timeout="2d")'
             )
             self._end(context, tasks)
@@ -242,7 +241,9 @@ class ContextStub(Context):
         string."""
         store = self.recorder.store
         names = [repr(event.name) for event in (() if store is None else store.unread)]
-        return f"the function has not waited for the events {', '.join(names)}" if names else ""
+        if not names:
+            return ""
+        return f"the function has not waited for the events {', '.join(names)}: correct `events`"
 
     def function(self) -> Function:
         """Returns the object that runs the job's steps and waits."""

@@ -35,8 +35,8 @@ async def stop_at(function: Function, key: bytes, cause: str) -> NoReturn:
     """Stops the job at the wait with this name."""
     problem = (
         f"{names.format_key(key)!r} has lost the lock of its `app.lock` block, because {cause}. "
-        "Replace the block with the task's option `locks=`, which lasts through waits. Cancel this "
-        f"job, or use {refused_results.ACCEPT} to continue it with the values that it has read."
+        "Replace the block with the task's option `locks=`, which lasts through waits. Continue "
+        f"this job with {refused_results.ACCEPT} if its values are still valid."
     )
     refusal = RefusedResult(json.decode(decision_name(key, LOCK_LOST)), problem)
     await refused_results.save(function, refusal, function.known)

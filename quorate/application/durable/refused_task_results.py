@@ -77,10 +77,8 @@ def for_size(context: Context, output: bytes, error: QuorateError, *, is_saved: 
     if len(output) > STEP_BYTES_MAX:
         return ResultRefused(refused_results.lost_result(_producer(context.name), error))
     problem = (
-        f"The task {context.name!r} has run, and its result is saved, but the cluster has not "
-        f"taken it as the output: {error}. Start the worker with --large-outputs or raise the "
-        "limit, and the job continues. If nothing needs the result, "
-        "annotate the task's function with `-> None` instead."
+        f"The task {context.name!r} has run, but the cluster has not taken its saved result as "
+        f"the output: {error}. Start the worker with --large-outputs, and the job continues."
     )
     refusal = RefusedResult(TASK_RESULT, problem, result=output.decode(), is_too_large=True)
     return _halt(context.function(), refusal) if is_saved else ResultRefused(refusal)

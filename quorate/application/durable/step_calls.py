@@ -37,9 +37,8 @@ class StepScope(NamedTuple):
     @property
     def refusal_of_checkpoints(self) -> str:
         return (
-            f"a checkpoint cannot be saved in the step scope {self.name}. If that scope holds a "
-            "transaction, the next try would skip the rows that a rollback has removed. Make each "
-            "part a step of its own. Or commit before each checkpoint, and pass "
+            f"a checkpoint cannot be saved in the step scope {self.name}, because the next try "
+            "would skip rows that were rolled back. Commit before each checkpoint, and pass "
             "steps_commit=True to step_scope"
         )
 

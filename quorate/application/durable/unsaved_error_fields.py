@@ -23,8 +23,7 @@ class Place(NamedTuple):
     def error(self, reason: str) -> FieldNotSaved:
         return FieldNotSaved(
             f"{self.path} is not available in the error of step {self.step!r}, because {reason}. "
-            "A function gets the saved copy of a step's error, so that every attempt sees the "
-            "same. Catch the error inside the step, and return or raise the values that you need."
+            "Catch the error inside the step, and return or raise the values that you need."
         )
 
 

@@ -141,9 +141,9 @@ def require_same_method(method: str, status: int, location: str) -> None:
     if (status == 303 and method != "GET") or (status in (301, 302) and method == "POST"):
         address = location.partition("?")[0].partition("/v1/")[0] or location
         raise QuorateError(
-            f"the request was redirected to {address[:200]} with status {status}. The redirect was "
-            f"not followed, because it would turn {method} into GET: configure that address if it "
-            "is the cluster's, or let the proxy redirect with status 308",
+            f"the request was redirected to {address[:200]} with status {status}, which would "
+            f"turn {method} into GET. The redirect was not followed: configure that address if it "
+            "is the cluster's",
             code="redirected",
             status=status,
         )

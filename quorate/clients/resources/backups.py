@@ -200,10 +200,8 @@ def _download_error(node: str, error: Exception, *, has_history: bool) -> Unavai
         return Unavailable(f"{node}: {str(error) or type(error).__name__}")
     if has_history:
         advice = (
-            "A node does that if so many jobs finish during the backup that its history needs the "
-            "disk space, and its log then says so. Take the backup when fewer jobs run, take it "
-            "with --no-history, or enlarge the node's volume. If the node stopped or the "
-            "connection was lost instead, try again."
+            "Try again. If the node's log says that its history needed the disk space, take the "
+            "backup with --no-history."
         )
     else:
         advice = "The node may have stopped, or the connection was lost. See its log and try again."

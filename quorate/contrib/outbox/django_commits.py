@@ -104,7 +104,7 @@ def _refuse_manual_commits(connection: Any) -> None:
         raise QuorateError(
             f"after_commit() cannot follow the database {connection.alias!r} while its autocommit "
             "is off, because Django reports no manual commit. Use transaction.atomic() with "
-            "autocommit on, submit after the commit, or use the outbox"
+            "autocommit on"
         )
 
 

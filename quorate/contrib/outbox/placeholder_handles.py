@@ -51,7 +51,10 @@ class _NoLoopThread:
     """A stand-in for the event loop thread of a `SyncHandle`, which is never needed here."""
 
     def run(self, work: Any) -> NoReturn:
-        raise AssertionError("a job in the outbox has no id yet, so it cannot be waited for")
+        raise AssertionError(
+            "a job in the outbox has no id yet, so it cannot be waited for. To find it after the "
+            "commit, submit it with a `key`"
+        )
 
     call = run
 

@@ -111,8 +111,7 @@ def _refuse_outer_transaction(session: Session, jobs: list[HeldJobs]) -> None:
         if outer is not None and outer not in committed:
             raise QuorateError(
                 "after_commit() cannot follow a session inside an outer transaction of its "
-                "connection, so the job is not submitted. Let the session begin the transaction, "
-                "submit after the outer commit, or use the outbox"
+                "connection, so the job is not submitted. Let the session begin the transaction"
             )
 
 

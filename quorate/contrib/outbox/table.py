@@ -140,10 +140,8 @@ class OutboxMissing(DatabaseError):
 
     def __init__(self) -> None:
         super().__init__(
-            f"this database has no table {TABLE}: create it with `quorate outbox create "
-            "URL`, or print its SQL for a migration with `quorate outbox sql postgresql` "
-            "(or mysql, sqlite). In a Django project, add 'quorate.django' to "
-            "INSTALLED_APPS, and migrate"
+            f"this database has no table {TABLE}: create it with `quorate outbox create URL`. In "
+            "a Django project, add 'quorate.django' to INSTALLED_APPS, and migrate"
         )
 
 

@@ -594,7 +594,10 @@ def _numbered(lines: Iterable[str], first_line: int) -> Iterator[tuple[int, str]
                 "encoding='utf-16-le')"
             )
         if len(line) > RECORD_MAX // 4 and len(line.encode()) > RECORD_MAX:
-            raise Malformed(f"line {number}: the line is longer than 2 MB, which is the limit")
+            raise Malformed(
+                f"line {number}: the line is longer than 2 MB, which is the limit. Shorten it, or "
+                "load the data as Parquet"
+            )
         yield number, line
 
 

@@ -136,7 +136,10 @@ class TargetFile:
         self._address = address = address.removeprefix("file://")
         self._is_remote = "://" in address
         if has_query(address):
-            raise LoadRefused(f"Cannot write {strip_credentials(address)}: its URL has a query.")
+            raise LoadRefused(
+                f"Cannot write {strip_credentials(address)}: its URL has a query. Leave the query "
+                "out."
+            )
         if self._is_remote:
             with _connected(address):  # Fail before the load, not after it.
                 pass
@@ -145,7 +148,10 @@ class TargetFile:
         else:
             self._path = Path(address)
             if not self._path.parent.is_dir():
-                raise LoadRefused(f"Cannot write {address}, because its folder does not exist.")
+                raise LoadRefused(
+                    f"Cannot write {address}, because its folder does not exist. Create the "
+                    "folder first."
+                )
             self._temp_folder = LockedTempFolder(
                 f".{self._path.name}.", ".loading", self._path.parent
             )

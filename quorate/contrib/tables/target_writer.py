@@ -138,10 +138,8 @@ class TargetWriter:
             how = f"by {old_by}" if old_by else "as a whole"
             raise LoadRefused(
                 f"{self._target_name} has so far been loaded from {old_source} {how}, so its "
-                "cursor does "
-                f"not apply to {source} by {by}. Pass another `name` to add these rows, or call "
-                "start_anew(target) to empty the table. If the source has only moved, update the "
-                f"columns source and ordered_by in {LOADS}."
+                f"cursor does not apply to {source} by {by}. Pass another `name` to add these "
+                "rows, or call start_anew(target) to empty the table."
             )
         store.do(
             f"UPDATE {self._loads_table} SET source = {PARAMETER_MARK}, ordered_by = "
@@ -198,9 +196,8 @@ class TargetWriter:
         if dependents := self.store.dependents(self._target_table):
             raise LoadRefused(
                 f"{action} deletes all rows of {self._target_name}, which could change other "
-                "tables: "
-                f"{'; '.join(dependents)}. No row was changed. Update the rows in place with `by` "
-                "and `key`, or load into another table."
+                f"tables: {'; '.join(dependents)}. Update the rows in place with `by` and `key` "
+                "instead. No row was changed."
             )
 
     def _retrying[T](self, work: Callable[[], T], *, is_first: bool = False) -> T:

@@ -57,7 +57,7 @@ class CursorChecks:
         if cursor and incremental_cursors.is_number(cursor[0]) and self._is_behind(cursor[0]):
             self._warn(
                 f"The greatest {name} in the source is {self.last}, but the cursor is already at "
-                f"{cursor[0]}. New rows up to the cursor will not be loaded. If the source has "
+                f"{cursor[0]}, so new rows up to the cursor will not be loaded. If the source has "
                 "restarted its numbering, call start_anew(target)."
             )
         start = cursor
@@ -91,9 +91,9 @@ class CursorChecks:
     def _refuse_future_without_key(self, value: Any) -> None:
         if not self._order.key:
             raise LoadRefused(
-                f"A source row has {self._column} = {value}, which is in the future. As the load's "
-                "cursor, it would hide all new rows until then. Correct that row, or pass `key` "
-                "so that rows can be read again."
+                f"A source row has {self._column} = {value}, which is in the future, and would "
+                "hide all new rows until then. Correct that row, or pass `key` so that rows can "
+                "be read again."
             )
 
     def _check_declaration(self) -> None:
@@ -149,9 +149,8 @@ class CursorChecks:
                 )
         elif isinstance(last, str | bytes) and not _looks_sequential(first, last):
             self._warn(
-                f"{name} holds text such as {last!r:.60}. A new row is only found if it sorts "
-                "after all loaded rows, and as text '10' sorts before '9'. Load by a number or a "
-                "timestamp if you can."
+                f"{name} holds text such as {last!r:.60}, so a load can miss new rows: as text, "
+                "'10' sorts before '9'. Load by a number or a timestamp if you can."
             )
 
     def _check_late(self, first: Any) -> None:

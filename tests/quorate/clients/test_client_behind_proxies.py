@@ -80,7 +80,7 @@ async def test_a_redirect_never_turns_a_write_into_a_read(nginx: Nginx, is_block
 def test_a_proxy_that_decodes_slashes_is_named(nginx: Nginx) -> None:
     with (
         SyncClient(f"{nginx.plain}/q", retry_seconds=30) as client,
-        pytest.raises(QuorateError, match="decoded its %2F"),
+        pytest.raises(QuorateError, match="decoded the %2F"),
     ):
         client.locks.acquire("files/a", "me")
 

@@ -780,7 +780,7 @@ async def test_a_backup_that_the_node_breaks_off_says_what_to_do(
     canned.on("POST cluster/backup", break_off)
     with pytest.raises(errors.Unavailable, match=f"{canned.url} broke off the download") as raised:
         await client.backups.save(path, history=history)
-    assert ("enlarge the node's volume" in str(raised.value)) == history
+    assert ("take the backup with --no-history" in str(raised.value)) == history
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"earlier"]
 
 

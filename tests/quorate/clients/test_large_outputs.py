@@ -497,7 +497,7 @@ async def test_without_a_store_large_outputs_fail_with_a_hint(
             "nonsense://a:secret@b",
             r"cannot be stored in nonsense://b \(Protocol not known: nonsense",
         ),
-        ("https://example.org/outputs", "HTTP addresses are read-only"),
+        ("https://example.org/outputs", "HTTP address, which is read-only"),
     ],
 )
 def test_an_invalid_store_address_is_refused_at_once(address: str, told: str) -> None:

@@ -425,7 +425,7 @@ async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seco
         await order.wake()
         if releases[1] == 1:
             assert "'patched / fee'" in await order.errors()
-            assert "move it after the ctx.patched() call" in await order.errors()
+            assert "calls ctx.patched() with that name before" in await order.errors()
         elif not seconds:
             assert await order.job.status() == "completed"
         await order.deploy(releases[2])
