@@ -437,6 +437,8 @@ def _with_object_payload(name: str, request: JobRequest) -> JobRequest:
 def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobRequest:
     """Builds a request for the task `name`. A payload of UNSET is omitted. Raises PayloadInvalid if
     the payload cannot be encoded as JSON."""
+    if callable(name):
+        raise TypeError("this call takes the name of a task. For a task, write task.submit(...)")
     if "cache" in options:
         others = {option: value for option, value in options.items() if option != "cache"}
         return _with_cache_key(job_request(name, payload, others), cache_seconds(options["cache"]))

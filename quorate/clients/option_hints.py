@@ -27,7 +27,7 @@ _NAMES_BY_ADVICE = {
     "results are kept as long as the cluster's retention says": (
         "result_ttl failure_ttl keep_result store_results ignore_result"
     ),
-    "pass the function's arguments directly to submit": "args kwargs",
+    "pass the function's arguments directly to submit, or in payload=": "args kwargs",
 }
 _ADVICE = {name: text for text, names in _NAMES_BY_ADVICE.items() for name in names.split()}
 

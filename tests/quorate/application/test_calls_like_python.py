@@ -160,6 +160,29 @@ def arguments_that_look_like_options(app: Scheduler) -> Check:
 
 
 @program
+def rows_of_arguments(app: Scheduler) -> Check:
+    def plus(x, y):
+        return x + y
+
+    add = app.task(plus, name="add")
+
+    @app.task
+    def total(numbers: list[int], start=0):
+        return sum(numbers, start)
+
+    async def check() -> None:
+        assert [await job.result(60) for job in await add.submit_many([(1, 2), [3, 4]])] == [3, 7]
+        assert [await job.result(60) for job in await total.submit_many([[1, 2]])] == [3]
+        assert await result_of(app.submit("add", [1, 2])) == 3
+        assert await result_of(app.submit("total", [1, 2])) == 3
+        for submit in (app.submit, app.client.submit):
+            with pytest.raises(TypeError, match=r"write task\.submit"):
+                await submit(add, (1, 2))
+
+    return check
+
+
+@program
 def chains_and_groups(app: Scheduler) -> Check:
     @app.task
     def add(x, y):

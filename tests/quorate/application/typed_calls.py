@@ -185,6 +185,7 @@ async def obvious_forms() -> None:
     handle = await first.submit(photo="a.jpg", width=2)
     await one.submit(ordr=Order(1))  # type: ignore[call-overload]
     await add_all.submit(1, 2, 3)
+    handle = await app.task(ask, name="other", queue="low").submit(Order(1))
     await add_all.submit(1, 2, 3, 4, key="a")
     await add_all.submit(1, "2")  # type: ignore[arg-type]
     await purge.submit(days=3)
