@@ -54,6 +54,7 @@ class Rejected(IntEnum):
     STEPS_FOLLOWED = 102  # steps followed a failed step of a function, and may be its compensation
     CALLS_STOPPING = 103  # calls of a failed function still run, and may have to be undone
     MUST_FINISH = 104  # a call has begun, and its undo needs its result
+    LACKS_TYPES = 105  # the worker of a job would read its message as plain JSON
     LOCK_CYCLE = 110  # a called job needs a lock whose holder waits for the caller
     SUPERSEDED = 120  # a later run of the schedule has replaced this run
     PAST_UNFINISHED = 121  # the schedule's previous interval has not succeeded

@@ -6,7 +6,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Annotated, Literal, NamedTuple
 
-from msgspec import Meta, Raw
+from msgspec import UNSET, Meta, Raw
 from msgspec.structs import asdict, replace
 
 from cluster.actors.node_parts import NodeParts
@@ -31,7 +31,7 @@ from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant
-from cluster.services.base.errors import ProblemError, problem_from_rejection
+from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
 from cluster.services.base.job_ids import job_id_of
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import make_cursor, parse_cursor
@@ -132,6 +132,8 @@ def _command(
         )
         raise ProblemError("payload_too_large", text, pointer="/payload")
     payload = EXPLICIT_NULL if payload == NO_PAYLOAD else escape_secret_refs(payload)
+    if body.payload_types:
+        require_level(node.raft.state.level, LEVEL_19, "the types of a message need")
     key = read_key(queues)
     return SendMessage(
         0,
@@ -141,6 +143,7 @@ def _command(
         body.expects_reply or query.wait > 0,
         *key,
         sent_by=PRINCIPAL.get().label,
+        payload_types=body.payload_types,
     )
 
 
@@ -340,6 +343,7 @@ def _message_view(node: NodeParts, job_id: int, message: Message) -> wire.Messag
         Raw(bytes(message.reply) or EXPLICIT_NULL), message.expects_reply,
         time_field(message.sent_ms), time_field(message.received_ms),
         time_field(message.replied_ms), sent_by=message.sent_by or None,
+        output_types=message.reply_types or UNSET,
     )  # fmt: skip
 
 
@@ -440,7 +444,11 @@ def _page(
 
 def _state_view(published: Published, *, is_live: bool) -> wire.StateView:
     return wire.StateView(
-        published.name, Raw(bytes(published.payload)), time_field(published.at_ms), not is_live
+        published.name,
+        Raw(bytes(published.payload)),
+        time_field(published.at_ms),
+        not is_live,
+        published.payload_types or UNSET,
     )
 
 

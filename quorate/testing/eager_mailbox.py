@@ -39,12 +39,13 @@ class NodeMailbox:
             message = delivery.take_message(self._node.state, self._job_id, topics)
         if message is None:
             return None
-        return ReceivedMessage(str(message.id), message.topic, Raw(bytes(message.payload)))
+        payload = Raw(bytes(message.payload))
+        return ReceivedMessage(str(message.id), message.topic, payload, message.payload_types)
 
     def apply(self, step_move: DurableRequest) -> MoveAnswer:
         request = Move(
             str(self._job_id), 1, 1, step_move.kind, value=step_move.value,
-            events=[*step_move.events], wait=step_move.wait,
+            events=[*step_move.events], wait=step_move.wait, types=step_move.types,
         )  # fmt: skip
         with self._lock:
             state = self._node.state

@@ -44,6 +44,7 @@ from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import DUE
 from cluster.machine.views import JobView
+from cluster.machine.workers.capability_labels import TYPES_LABEL, VALUE
 from cluster.machine.workers.job_requirements import (
     AMOUNT_SCALE,
     RESOURCE_PREFIX,
@@ -270,7 +271,7 @@ class MemoryNode(SingleNode):
             await self._register({})
 
     async def _register(self, labels: dict[str, str], known_id: int = 0) -> None:
-        spec = WorkerSpec("eager", SLOTS, ("*",), self._tasks, labels)
+        spec = WorkerSpec("eager", SLOTS, ("*",), self._tasks, labels | {TYPES_LABEL: VALUE})
         running = [*self.registry.held_attempts(known_id).items()]
         worker_id, _ = await self.registry.register(spec, known_id, running, self.inbox)
         self._workers[worker_id] = spec

@@ -13,6 +13,7 @@ from ..application.durable import step_names as names
 from ..application.durable.step_names import Name
 from ..application.durable.step_store_interface import DurableRequest, Store, SuspendTimeouts
 from ..clients import payloads
+from ..clients.values.codec import types_of
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
 from ..wire.shard_rules import SPANS_SHARDS
@@ -120,9 +121,9 @@ class MemoryStepStore(Store):
 
     def put(self, name: Name, value: Any) -> None:
         """Records a step as completed with this result."""
-        self._add_record(
-            names.key_of(name), "step", "completed", Raw(payloads.encode_result(value))
-        )
+        text = Raw(payloads.encode_result(value))
+        types = types_of(value, with_classes=True) or b""
+        self._add_record(names.key_of(name), "step", "completed", text, types=types.decode())
 
     @property
     def names(self) -> list[Any]:
@@ -205,7 +206,9 @@ class MemoryStepStore(Store):
             return MoveAnswer(number=number)
         else:
             value = move.value if move.value is not UNSET else NULL
-            number = self._add_record(move.name, "step", ENDS[move.kind], value, move.began)
+            number = self._add_record(
+                move.name, "step", ENDS[move.kind], value, move.began, types=move.types
+            )
             if move.kind == "tried":
                 retry_delay = move.pause if move.pause is not None else self.retry_seconds
                 self._due_times[number] = self.time() + retry_delay
@@ -258,7 +261,9 @@ class MemoryStepStore(Store):
         if wait.kind == "message":
             if (message := self.mailbox.take(event_names)) is not None:
                 self._end_wait(wait, "completed", message.payload, message.topic)
-                self.ended[-1] = replace(self.ended[-1], message_id=message.id)
+                self.ended[-1] = replace(
+                    self.ended[-1], message_id=message.id, result_types=message.types or UNSET
+                )
             return message is not None
         matches = [
             e
@@ -279,13 +284,13 @@ class MemoryStepStore(Store):
 
     def _add_record(
         self, name: bytes, kind: str, status: str,
-        value: Raw = NULL, began: int = 0, event: str = "", by: str = "",
+        value: Raw = NULL, began: int = 0, event: str = "", by: str = "", types: str = "",
     ) -> int:  # fmt: skip
         number = len(self.ended) + 1
         self.ended.append(
             StepView(
                 msgspec.json.decode(name), kind, status, number, began, value, event or None,
-                ended_at=_to_datetime(self.time()), by=by or None,
+                ended_at=_to_datetime(self.time()), by=by or None, result_types=types or UNSET,
             )
         )  # fmt: skip
         return number

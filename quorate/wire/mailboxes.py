@@ -18,6 +18,7 @@ from .cross_field_rules import (
     only_with,
     optional_schema,
 )
+from .durable import ValueTypes
 from .jobs import JobRequest, UniqueKey
 from .parsing.job_fields import Label
 
@@ -39,6 +40,7 @@ class MessageRequest(Request):
     payload: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
     topic: Name = DEFAULT_TOPIC
     expects_reply: bool = False
+    payload_types: ValueTypes = ""
 
 
 def _start_error(request: Any) -> RuleViolation | None:
@@ -101,6 +103,7 @@ class MessageView(Answer):
     received_at: Time | None = None
     replied_at: Time | None = None
     sent_by: Annotated[str | None, Meta(description="The sender's API key, as `name (id)`.")] = None
+    output_types: ValueTypes | UnsetType = UNSET
 
 
 class SentMessage(MessageView):
@@ -117,6 +120,7 @@ class StateView(Answer):
     payload: JsonValue = None
     published_at: Time | None = None
     is_final: bool = False
+    payload_types: ValueTypes | UnsetType = UNSET
 
 
 class MailboxView(Answer):

@@ -31,6 +31,9 @@ MemoryBytes = Annotated[
 
 SMALL_OUTPUT_BYTES = 64 << 10  # The cluster accepts smaller outputs from any job.
 
+# The field of a checkpoint in which Python's SDK stores the types of its values.
+CHECKPOINT_TYPES = "$quorate_types"
+
 
 class WorkerRequest(Request, kw_only=True):
     """Registers a worker that polls over HTTP."""

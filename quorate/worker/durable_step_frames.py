@@ -33,7 +33,7 @@ EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
 
 Opened = tuple[StepsAnswer | None, bool]
 Beginning = tuple[tuple[int, int] | tuple[int, int, str, bool], asyncio.Future[Opened]]
-Item = tuple[int, int, int, bytes, bytes, int, int, int]
+Item = tuple[int, int, int, bytes, bytes, int, int, int, *tuple[str, ...]]
 
 
 class PendingMove(Struct):
@@ -119,9 +119,10 @@ class StepOutbox:
                 pending_moves.append(store.take())
                 took_ms = round(move.seconds * 1000)
                 name = move.name
-                items.append(
-                    (job_id, attempt, store.number, name, result, move.began, took_ms, move.known)
-                )
+                item = job_id, attempt, store.number, name, result, move.began, took_ms, move.known
+                if move.types:
+                    size += len(move.types)
+                items.append((*item, move.types) if move.types else item)
                 size += len(name) + result_size
                 if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
                     yield self._frame(next_number(), pending_moves, items)

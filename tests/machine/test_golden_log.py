@@ -255,7 +255,7 @@ def test_refusals_keep_their_numbers() -> None:
         (98, "MAILBOX_CLOSED"), (99, "MAILBOX_FULL"), (100, "MAILBOXES_FULL"),
         (101, "TOO_MANY_STATES"),
         (102, "STEPS_FOLLOWED"), (103, "CALLS_STOPPING"), (104, "MUST_FINISH"),
-        (110, "LOCK_CYCLE"),
+        (105, "LACKS_TYPES"), (110, "LOCK_CYCLE"),
         (120, "SUPERSEDED"), (121, "PAST_UNFINISHED"),
         (122, "OLD_INPUTS"),
     ]  # fmt: skip

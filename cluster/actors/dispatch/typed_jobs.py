@@ -4,10 +4,39 @@ Another worker would silently read such a job's values as plain JSON. The leader
 is about to send a job to such a worker, and then makes the job require `TYPES_LABEL`.
 """
 
+from msgspec import DecodeError, Raw, json
+
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from quorate.wire.workers import CHECKPOINT_TYPES
 
 
-def needs_types(state: State, job: Job) -> bool:
+def needs_types(state: State, job: Job, data_keys: DataKeys) -> bool:
     """Return whether the job has a value that is wrong without its types."""
-    return job.spec_row.spec.needs_types
+    return (
+        job.spec_row.spec.needs_types
+        or _has_typed_step(state, job.id)
+        or _has_typed_message(state, job.id)
+        or _has_typed_checkpoint(state, job.id, data_keys)
+    )
+
+
+def _has_typed_step(state: State, job_id: int) -> bool:
+    function = state.tables.functions.by_job.get(job_id)
+    return function is not None and any(record.types for record in function.records)
+
+
+def _has_typed_message(state: State, job_id: int) -> bool:
+    mailbox = state.tables.mailboxes.by_job.get(job_id)
+    return mailbox is not None and any(each.payload_types for each in mailbox.unread.values())
+
+
+def _has_typed_checkpoint(state: State, job_id: int, data_keys: DataKeys) -> bool:
+    if not (stored := state.tables.checkpoints.states.get(job_id)):
+        return False
+    try:
+        text = data_keys.decrypt(bytes(stored)) if data_keys.is_on else bytes(stored)
+        return CHECKPOINT_TYPES in json.decode(text, type=dict[str, Raw])
+    except DataKeyMissing, DecodeError, UnicodeError:  # Other workers save any bytes.
+        return False

@@ -94,6 +94,7 @@ else:
 class Record(Struct, array_like=True, frozen=True, gc=False):
     """A journal entry for a step, sleep, call or wait. `began` is the number of records that
     existed when the operation began. `event_number` is the sequence number of the received `event`.
+    From level 19 on, `types` describes the `value` of a step or message. It holds none of the data.
 
     In a node's state, `value` may be on disk. The API reads it through `spilling.load_spilled`.
     """
@@ -108,10 +109,11 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     event: Annotated[str, Meta(max_length=250)] = ""
     event_number: Id = 0
     sent_by: str = ""  # the sender of the received event or message
+    types: str = ""
 
     @property
     def size(self) -> int:
-        return len(self.name) + len(self.value) + ROW_BYTES
+        return len(self.name) + len(self.value) + len(self.types) + ROW_BYTES
 
     @property
     def is_result(self) -> bool:
@@ -521,6 +523,7 @@ class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):
     message_id: Id
     value: StepValueBytes
     rejects: bool = False
+    types: str = ""
 
 
 class Publish(_Move, array_like=True, frozen=True, gc=False, tag=242):
@@ -528,6 +531,7 @@ class Publish(_Move, array_like=True, frozen=True, gc=False, tag=242):
 
     name: EventName
     value: StepValueBytes
+    types: str = ""
 
 
 class CloseMailbox(_Move, array_like=True, frozen=True, gc=False, tag=243):

@@ -419,7 +419,13 @@ def _to_repeat(row: Function, record: Record, key_round: int, result: bytes = b"
     """Return the record that makes a step run again, with a key of this round."""
     value = json.encode(RepeatState(0, key_round=key_round, result=Raw(result or b"null")))
     return replace(
-        record, kind=TRIED, value=value, took_ms=0, attempt=row.attempt, event_number=KEY_MARK
+        record,
+        kind=TRIED,
+        value=value,
+        took_ms=0,
+        attempt=row.attempt,
+        event_number=KEY_MARK,
+        types="",
     )
 
 

@@ -36,6 +36,7 @@ def end_wait(
     event: str = "",
     event_number: int = 0,
     sent_by: str = "",
+    types: str = "",
 ) -> None:
     """End a wait with a record. Notify the function's worker if the job is running, or make the job
     due if the function has suspended."""
@@ -56,6 +57,7 @@ def end_wait(
             event,
             event_number,
             sent_by,
+            types,
         ),
     )
     if job is None:

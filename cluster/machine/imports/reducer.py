@@ -157,12 +157,12 @@ def _import_message(
     if not job_id:
         return "parent_missing"
     if job_id != item.job_id or not item.is_job_lost:
-        rejection = why_not_deliverable(state, job_id, origin.queue, message.size)
+        rejection = why_not_deliverable(state, job_id, origin.queue, message)
         if rejection is Rejected.FINISHED and message.job is not None:
             successor = mailbox_for_sender(state, message.job, origin.queue, effects)
             if successor is not None:
                 job_id = successor.job_id
-                rejection = why_not_deliverable(state, job_id, origin.queue, message.size)
+                rejection = why_not_deliverable(state, job_id, origin.queue, message)
         if rejection is not None:
             is_full = rejection in (Rejected.MAILBOX_FULL, Rejected.MAILBOXES_FULL)
             return "no_room" if is_full else "no_recipient"

@@ -27,7 +27,7 @@ from cluster.machine.limits.circuit_breakers import Breaker
 from cluster.machine.limits.lowered_limits import LowerLimits
 from cluster.machine.limits.table import Limit, SetLimit
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.table import Mailbox, Message
+from cluster.machine.mailboxes.table import Mailbox, Message, Published
 from cluster.machine.published_event_table import Event, PublishEvent
 from cluster.machine.schedules.commands import (
     FireDatedSchedule,
@@ -126,6 +126,9 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     "unused_undos cancelled_waits",
     step_journal.Record: "name kind value began at_ms took_ms attempt event event_number",
     Message: "id topic payload expects_reply sent_ms received_ms replied_ms reply is_rejected",
+    Published: "name payload at_ms",
+    step_journal.Publish: "job_id attempt number name value",
+    step_journal.Reply: "job_id attempt number message_id value rejects",
     Mailbox: "job_id queue tenant unread received published is_closed expires_ms size unclaimed "
     "unclaimed_attempt",
     SendMessage: "job_id queue topic payload expects_reply request_key fingerprint request_ttl_ms "

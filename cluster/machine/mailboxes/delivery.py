@@ -23,6 +23,7 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.durable.wakeups import end_wait, may_expire, may_replay_early
 from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, make_due_now
 from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
@@ -37,6 +38,7 @@ from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import ROW_BYTES, TOPIC_PREFIX, Mailbox, Message, Published
 from cluster.machine.state import NO_JOBS, State
+from cluster.machine.workers.capability_labels import TYPES_LABEL
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.keys.limit_key_table import KeySet
@@ -102,7 +104,16 @@ def receive(state: State, row: Function, wait: Wait, effects: Effects) -> None:
     if (message := take_message(state, row.job_id, topics)) is not None:
         name = topics[message.topic]
         end_wait(
-            state, row, wait, RECEIVED, message.payload, effects, name, message.id, message.sent_by
+            state,
+            row,
+            wait,
+            RECEIVED,
+            message.payload,
+            effects,
+            name,
+            message.id,
+            message.sent_by,
+            message.payload_types,
         )
 
 
@@ -149,7 +160,13 @@ def _reply(state: State, job: Job, move: Reply, effects: Effects) -> Rejected | 
     old = None if mailbox is None else mailbox.received.get(move.message_id)
     if mailbox is None or old is None:
         return 0  # Nobody can ask for this reply any more.
-    new = replace(old, reply=move.value, is_rejected=move.rejects, replied_ms=max(state.now_ms, 1))
+    new = replace(
+        old,
+        reply=move.value,
+        reply_types=move.types,
+        is_rejected=move.rejects,
+        replied_ms=max(state.now_ms, 1),
+    )
     if rejection := mailbox_limit_refusal(
         state, mailbox, mailbox.queue, new.size - old.size, limits.HEADROOM_FACTOR
     ):
@@ -162,7 +179,7 @@ def _reply(state: State, job: Job, move: Reply, effects: Effects) -> Rejected | 
 
 def _publish(state: State, job: Job, move: Publish, effects: Effects) -> Rejected | int:
     mailbox, queue = mailbox_of(state, job.id), job.spec_row.spec.queue
-    new = Published(move.name, move.value, state.now_ms)
+    new = Published(move.name, move.value, state.now_ms, move.types)
     old = None if mailbox is None else mailbox.published.get(move.name)
     if mailbox is not None and old is None and len(mailbox.published) >= limits.STATE_NAMES_MAX:
         return Rejected.TOO_MANY_STATES
@@ -214,11 +231,11 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
         return earlier_result
     job_id = recipient(state, command.groups[0]) if command.groups else command.job_id
     is_new = bool(command.groups) and not job_id
-    size = command.message(0, 0).size
+    unsent = command.message(0, 0)
     if is_new:
-        rejection = mailbox_limit_refusal(state, None, command.queue, size)
+        rejection = mailbox_limit_refusal(state, None, command.queue, unsent.size)
     else:
-        rejection = why_not_deliverable(state, job_id, command.queue, size)
+        rejection = why_not_deliverable(state, job_id, command.queue, unsent)
     if rejection:
         return rejection
     if is_new:
@@ -295,8 +312,18 @@ def _is_closed(state: State, job: Job) -> bool:
     ) is not None
 
 
-def why_not_deliverable(state: State, job_id: int, queue: str, size: int) -> Rejected | None:
-    """Return why an existing job cannot take a message of this size, or None."""
+def would_lose_types(state: State, job_id: int, message: Message) -> bool:
+    """Return whether the job's running attempt would read the message without its types. The leader
+    gives later attempts only to workers that restore them."""
+    job = state.tables.jobs.get(job_id) if message.payload_types else None
+    if job is None or job.state != lifecycle.RUNNING:
+        return False
+    worker = state.tables.workers.get(job.worker_id)
+    return worker is not None and TYPES_LABEL not in worker.spec.labels
+
+
+def why_not_deliverable(state: State, job_id: int, queue: str, message: Message) -> Rejected | None:
+    """Return why an existing job cannot take this message, or None."""
     job = state.tables.jobs.get(job_id)
     if job is None:
         return Rejected.FINISHED if 0 < job_id < state.next_job_id else Rejected.UNKNOWN_JOB
@@ -307,7 +334,9 @@ def why_not_deliverable(state: State, job_id: int, queue: str, size: int) -> Rej
         return Rejected.MAILBOX_CLOSED
     if mailbox is not None and len(mailbox.unread) >= limits.UNREAD_MAX:
         return Rejected.MAILBOX_FULL
-    return mailbox_limit_refusal(state, mailbox, queue, size)
+    if would_lose_types(state, job_id, message):
+        return Rejected.LACKS_TYPES
+    return mailbox_limit_refusal(state, mailbox, queue, message.size)
 
 
 def _create_recipient(state: State, command: SendMessage, effects: Effects) -> int | Rejected:

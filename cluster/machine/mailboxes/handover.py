@@ -21,7 +21,13 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     JobWatcher,
     on_end,
 )
-from cluster.machine.mailboxes.delivery import deliver, open_mailbox, recipient, submit_recipient
+from cluster.machine.mailboxes.delivery import (
+    deliver,
+    open_mailbox,
+    recipient,
+    submit_recipient,
+    would_lose_types,
+)
 from cluster.machine.mailboxes.table import WATCHER, Mailbox, Message, start_retention
 
 if TYPE_CHECKING:
@@ -54,9 +60,9 @@ def _hand_over(state: State, mailbox: Mailbox, queue: str, effects: Effects) -> 
     moved: list[Message] = []
     for message, senders_job in _unread_with_jobs(mailbox):
         successor = successor or mailbox_for_sender(state, senders_job, queue, effects)
-        if successor is not None:
+        if successor is not None and not would_lose_types(state, successor.job_id, message):
             moved.append(message if message.job else replace(message, job=senders_job))
-    if successor is None:
+    if successor is None or not moved:
         return
     table.remove_unread(mailbox, moved)
     table.add_unread(successor, moved)

@@ -42,6 +42,7 @@ class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
     notes: NoteText = b""
     sent_by: str = ""
     senders_job: SendersJob | None = None
+    payload_types: str = ""
 
     def message(self, message_id: int, now_ms: int) -> Message:
         return Message(
@@ -53,6 +54,7 @@ class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
             sent_by=self.sent_by,
             follows_key=self.senders_job is not None,
             job=self.senders_job,
+            payload_types=self.payload_types,
         )
 
 
@@ -77,6 +79,10 @@ RESOURCE_TYPE = ResourceType(
             "Mailbox.has_received",
             "Mailbox.last_job",
             "Mailbox.moved_to",
+            "SendMessage.payload_types",
+            "Message.payload_types",
+            "Message.reply_types",
+            "Published.payload_types",
         ),
     },
     counts_as="mailboxes",
@@ -91,6 +97,11 @@ RESOURCE_TYPE = ResourceType(
             "message was not stored.",
         ),
         Rejected.MAILBOX_FULL: ("mailbox_full", "The mailbox of this job is full."),
+        Rejected.LACKS_TYPES: (
+            "feature_level",
+            "The job runs on a worker that cannot restore the types of this message. Upgrade that "
+            "worker, or send only JSON's own types.",
+        ),
         Rejected.TOO_MANY_STATES: (
             "conflict",
             f"A function may publish under {STATE_NAMES_MAX} names. Publish a dict under one name.",

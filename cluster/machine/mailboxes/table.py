@@ -64,11 +64,14 @@ class Message(Struct, array_like=True, frozen=True, gc=False):
     sent_by: str = ""
     follows_key: bool = False
     job: SendersJob | None = None
+    payload_types: str = ""  # See `Record.types`.
+    reply_types: str = ""
 
     @property
     def size(self) -> int:
         texts = len(self.topic) + len(self.payload) + len(self.reply)
-        return texts + _size_of(self.job) + ROW_BYTES
+        types = len(self.payload_types) + len(self.reply_types)
+        return texts + types + _size_of(self.job) + ROW_BYTES
 
 
 class Published(Struct, array_like=True, frozen=True, gc=False):
@@ -77,10 +80,11 @@ class Published(Struct, array_like=True, frozen=True, gc=False):
     name: str
     payload: ColdBytes
     at_ms: int
+    payload_types: str = ""
 
     @property
     def size(self) -> int:
-        return len(self.name) + len(self.payload) + ROW_BYTES
+        return len(self.name) + len(self.payload) + len(self.payload_types) + ROW_BYTES
 
 
 class Mailbox(Struct, array_like=True, gc=False):
@@ -275,7 +279,9 @@ class Mailboxes:
             self.set_expiry(mailbox, 0)
         for message_id in message_ids:
             if (old := mailbox.received.pop(message_id, None)) is not None:
-                new = replace(old, received_ms=0, replied_ms=0, reply=b"", is_rejected=False)
+                new = replace(
+                    old, received_ms=0, replied_ms=0, reply=b"", reply_types="", is_rejected=False
+                )
                 mailbox.unread[message_id] = new
                 self.grow(mailbox, new.size - old.size)
         mailbox.unread = dict(sorted(mailbox.unread.items()))

@@ -51,7 +51,7 @@ from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.base.errors import ProblemError, problem_from_rejection
+from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
 from cluster.services.base.job_ids import parse_job_id
 from cluster.services.base.parameters import ReadQuery
 from cluster.services.base.times import time_field, to_ms
@@ -309,6 +309,8 @@ async def _prepare_move(
         raise ProblemError("validation", message) from None
     if message := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
         raise ProblemError("payload_too_large", message)
+    if move.types:
+        require_level(node.raft.state.level, LEVEL_19, "the types of a value need")
     if move.kind in MAILBOX_KINDS:
         return mailbox_operation(now_ms, job_id, move), 0, ()
     if move.kind == "begin":
@@ -384,7 +386,7 @@ def _operation_of(
     mark = mark_of(name, known)
     if move.kind == "tried" and not mark and node.raft.state.level >= LEVEL_19:
         mark = records.POSTPONED_MARK if step_error(move).is_postponed else 0
-    record = replace(record, event_number=mark)
+    record = replace(record, event_number=mark, types=move.types)
     return Save(*move_identity, record), pause_ms
 
 
@@ -456,7 +458,7 @@ def _page_of_steps(row: Function, query: StepsQuery) -> list[Record]:
     page, size = list[Record](), 0
     for stored in row.records[query.after :]:
         record = (
-            replace(stored, value=b"")
+            replace(stored, value=b"", types="")
             if query.news and stored.kind in STEP_RECORD_KINDS
             else stored
         )
@@ -611,6 +613,7 @@ def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> 
         by=record.event if is_answer else record.sent_by or None,
         message_id=str(record.event_number) if is_message else None,
         event_number=record.event_number if record.kind == records.RECEIVED else 0,
+        result_types=record.types or UNSET,
     )  # fmt: skip
 
 

@@ -45,9 +45,10 @@ def mailbox_operation(now_ms: int, job_id: int, move: Move) -> JournalOperation:
         raise ProblemError("payload_too_large", text)
     if is_too_deep(value):
         raise ProblemError("validation", "The value is nested too deeply.")
+    value = escape_secret_refs(value)
     if move.kind == "publish":
-        return Publish(*move_identity, _validated_names(move)[0], escape_secret_refs(value))
-    return Reply(*move_identity, move.wait, escape_secret_refs(value), move.kind == "reject")
+        return Publish(*move_identity, _validated_names(move)[0], value, move.types)
+    return Reply(*move_identity, move.wait, value, move.kind == "reject", move.types)
 
 
 def _validated_names(move: Move) -> list[str]:

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from ...wire.durable import StepView
     from ...wire.durable_values import FailedOn
     from .calls_from_sync_functions import ThreadWait
+    from .step_result_encoding import Keeps
     from .task_scope import Branch
 
 WAITS = ("sleep", "wait")  # The other kinds are "step", and "value" for a step that is harmless.
@@ -39,6 +40,8 @@ class OpenCall(Struct, eq=False):
     wait: int = 0  # The number of the wait that is open for it at the cluster.
     ended: asyncio.Future[None] | None = None
     codec: Codec | None = None  # Encodes the result of a step.
+    keeps: Keeps = "json"
+    result_types: str = ""  # of the result that a step has returned, or that is replayed
     failed_on: FailedOn | None = None  # Set once a try of the step has failed.
     _is_cancelled: bool = False
 

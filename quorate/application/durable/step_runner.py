@@ -110,9 +110,11 @@ class StepRunner:
                     known = function.known
                     continue
                 try:
-                    text = encode_step_result(value, key, step.codec, self._context._secrets)
+                    text, step.result_types = encode_step_result(
+                        value, key, step.codec, self._context._secrets, step.keeps
+                    )
                     if step.has_undo:
-                        function.undos.note_result(key, function.known + 1, text)
+                        function.undos.note_result(key, function.known + 1, text, step.result_types)
                         if deferred is not None:
                             raise deferred
                     if self._context.has_sent and (chunks := self._context.sending) is not None:
@@ -176,7 +178,9 @@ class StepRunner:
             known = KEY_READ
         elif step.has_undo and self.random_values:
             known = KEYLESS_RESULT
-        return DurableRequest("completed", step.key, Raw(text), began, seconds, known=known)
+        return DurableRequest(
+            "completed", step.key, Raw(text), began, seconds, known=known, types=step.result_types
+        )
 
     def _note_progress(self, step: OpenCall, move: DurableRequest) -> DurableRequest:
         """Lets a job without retries resume after this step. A time or random value is no progress
@@ -242,6 +246,7 @@ class StepRunner:
         """Saves that a step has run although its result was refused, so that no replay runs it
         again. If the job has no room even for that, it fails, because a stopped job is replayed."""
         function = self._function
+        step.result_types = ""
         try:
             await function.decisions.save()
             await refused_results.save(function, refusal, began)
@@ -329,7 +334,7 @@ class StepRunner:
         self._cancelled_steps.add(key)
         has_calls = threads.calls and not self._context.is_stopped  # Else the worker awaits them.
         if text is not None and key in function.unacknowledged:
-            step.result = _completed_record(text, began)
+            step.result = _completed_record(step, text, began)
         elif (text is not None and not function.is_lost) or threads.left or has_calls:
             self._threads.add(threads)
             function.keep_in_background(key, self._save_late(step, threads, tries, began, text))
@@ -357,7 +362,9 @@ class StepRunner:
             value = returned[0]
         try:
             if text is None:
-                text = encode_step_result(value, step.key, step.codec, self._context._secrets)
+                text, step.result_types = encode_step_result(
+                    value, step.key, step.codec, self._context._secrets, step.keeps
+                )
             await self._save_result(step, threads, tries, began, text)
         except StepRefused as error:
             if text is None:
@@ -375,9 +382,11 @@ class StepRunner:
     ) -> None:
         """Saves a result that the step's call does not return, for the next call with its name."""
         await stream_chunks.wait_for_acks(self._context)
-        self._function.undos.note_result(step.key, self._function.known + 1, text)
+        self._function.undos.note_result(
+            step.key, self._function.known + 1, text, step.result_types
+        )
         await self._function.send_move(self._completion(step, threads, text, began, tries.seconds))
-        self._journal.saved[step.key] = _completed_record(text, began)
+        self._journal.saved[step.key] = _completed_record(step, text, began)
 
     async def stop_threads(self) -> None:
         """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
@@ -430,5 +439,6 @@ async def _no_result() -> None:
     """Stands in for a step that has already run."""
 
 
-def _completed_record(text: bytes, began: int) -> StepView:
-    return StepView(None, "step", "completed", began=began, result=Raw(text))
+def _completed_record(step: OpenCall, text: bytes, began: int) -> StepView:
+    types = step.result_types
+    return StepView(None, "step", "completed", began=began, result=Raw(text), result_types=types)

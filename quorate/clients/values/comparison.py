@@ -198,7 +198,7 @@ class Comparison:
             checks_untyped=self.checks_untyped,
             allows_conversion=False,
         )
-        return exact._of_records(sent, got, member)
+        return exact._of_records(sent, got, member if is_record(member) else type(got[0]))
 
     def _of_groups(
         self,

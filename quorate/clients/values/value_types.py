@@ -11,6 +11,7 @@ receiver decodes by its annotation first. `restored` then changes only the parts
     ["map", keys, items]                a dict with other keys
     ["dict", {name: description}]       arguments by name, which `describe` never writes
     ["class", path, {field: description}, unset fields]     a record, named tuple or enum
+    ["named", "Colour", description]    an enum or named tuple that the receiver must annotate
 
 `items` and `keys` have one description for all, or else an entry for each. An entry that is a
 number stands for the entry at that position.
@@ -36,6 +37,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
+from msgspec.structs import replace
 
 from ...errors import PayloadInvalid
 from ...wire.fork_safety import late_import
@@ -64,6 +66,11 @@ def describe(value: Any, *, with_classes: bool = False, with_tuples: bool = True
     return _Writer(with_classes, with_tuples).describe(value)
 
 
+def describe_message(value: Any) -> Description:
+    """Like `describe`, for a sender that does not know the receiver's annotation."""
+    return _Writer(with_classes=False, with_tuples=True, is_message=True).describe(value)
+
+
 def restored(description: Description, got: Any, kind: Any, *, with_classes: bool = False) -> Any:
     """Completes `got`, which was decoded as the annotation `kind`. Raises PayloadInvalid."""
     try:
@@ -74,15 +81,18 @@ def restored(description: Description, got: Any, kind: Any, *, with_classes: boo
         raise PayloadInvalid(f"the value does not fit its stored types: {error!r:.200}") from error
 
 
-def parse_types(text: bytes) -> Description:
+def parse_types(text: bytes | str) -> Description:
     """Decodes a stored description. Raises PayloadInvalid."""
-    description: Description = _decoder(list[Any] | None)(text)
+    description: Description = _decoder(list[Any] | None)(
+        text.encode() if isinstance(text, str) else text
+    )
     return description
 
 
 class _Writer(msgspec.Struct, frozen=True):
     with_classes: bool
     with_tuples: bool
+    is_message: bool = False
 
     def describe(self, value: Any) -> Description:
         if is_plain(value):
@@ -93,12 +103,15 @@ class _Writer(msgspec.Struct, frozen=True):
         if name := _NAMES.get(cls):
             return self._of_array(name, value) if name in ARRAYS else [name]
         if is_value_class(cls):
-            return self._of_instance(value)
+            description = self._of_instance(value)
+            if self.is_message and needs_annotation(value):
+                return ["named", cls.__name__, description]
+            return description
         return self._of_mapping(value) if issubclass(cls, Mapping) else None
 
     def _of_array(self, name: str, items: Collection[Any]) -> Description:
         if name in ("set", "frozenset"):  # A list could not be an item.
-            return [name, _Writer(self.with_classes, with_tuples=True)._of_items(items)]
+            return [name, replace(self, with_tuples=True)._of_items(items)]
         parts = self._of_items(items)
         if name == "tuple" and self.with_tuples:
             return [name, parts]
@@ -119,7 +132,9 @@ class _Writer(msgspec.Struct, frozen=True):
         return ["object", items] if any(items) else None
 
     def _of_key(self, key: Any) -> Description:
-        if isinstance(key, Enum) and not self.with_classes:
+        if isinstance(key, Enum) and not (
+            self.with_classes or (self.is_message and key != key.value)
+        ):
             key = key.value
         return [type(key).__name__] if type(key) in _NUMBERS else self.describe(key)
 
@@ -132,6 +147,13 @@ class _Writer(msgspec.Struct, frozen=True):
             return ["class", "", described, []] if described else None
         unset = sorted({*names} - value.model_fields_set) if is_pydantic_model(cls) else []
         return ["class", path_of(types.generic_model_of(cls)), fields, unset]
+
+
+def needs_annotation(value: Any) -> bool:
+    """Returns whether this is a named tuple, or an enum member that differs from its value."""
+    if isinstance(value, Enum):
+        return bool(value != value.value)
+    return isinstance(value, tuple) and is_value_class(type(value))
 
 
 def _text_of_key(key: Any) -> str:
@@ -181,6 +203,12 @@ class _Reader(msgspec.Struct, frozen=True):
         member = types.member_for(kind, got)
         if name == "zone":
             return _in_zone(_decoded(datetime, got) if is_json else got, *details)
+        if name == "named":
+            if is_json:
+                raise PayloadInvalid(f"a {details[0]!s:.80} was sent. Name that class in the type")
+            return self.restored(details[1], got, kind)
+        if name in ("bytes", "bytearray") and type(got) is str and not is_json:
+            raise PayloadInvalid("bytes were sent, which would arrive as base64. Annotate bytes")
         if name in LEAVES:
             return _decoded(LEAVES[name], got) if is_json else got
         if name == "class":
@@ -216,7 +244,11 @@ class _Reader(msgspec.Struct, frozen=True):
             yield key, self.restored(part, item, types.item_type(member, key))
 
     def _key(self, description: Description, key: Any, kind: Any) -> Any:
-        if description is None or Any not in types.members_of(kind) or description[0] == "zone":
+        if (
+            description is None
+            or Any not in types.members_of(kind)
+            or description[0] in ("zone", "named")
+        ):
             return self.restored(description, key, kind)
         name = description[0]
         cls = self._class(description[1]) if name == "class" else LEAVES[name]

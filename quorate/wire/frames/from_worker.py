@@ -7,7 +7,7 @@ from typing import Annotated, get_args
 
 from msgspec import Meta, Raw, Struct, field
 
-from ..durable import RELEASE_CHARACTERS_MAX
+from ..durable import RELEASE_CHARACTERS_MAX, ValueTypes
 from ..parsing.size_limits import CHECKPOINT_BYTES_MAX, COUNT_MAX
 
 JobNumber = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -273,6 +273,7 @@ class StepItem(Struct, array_like=True, gc=False):
     began: AttemptNumber = 0
     took_ms: JobNumber = 0
     known: AttemptNumber = 0
+    types: ValueTypes = ""
 
 
 class Steps(Struct, array_like=True, tag="steps"):

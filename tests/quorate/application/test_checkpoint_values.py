@@ -1,9 +1,11 @@
 """A job resumes from the checkpoint that it has saved, or is told that it cannot."""
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
+from ipaddress import IPv4Address
 from typing import Any
 
 import pytest
@@ -115,10 +117,9 @@ def save_result(ctx: Context, value: Any) -> None:
 @pytest.mark.parametrize(
     ("value", "problem"),
     [
-        ({7: True}, "has int keys, which arrive as str. Use str keys"),
-        ({"day": date(2027, 1, 5)}, r"at `\$.day` is sent as date .* value.isoformat\(\)"),
-        ((1, 2), "is sent as tuple"),
-        (User(1), "is sent as User"),
+        ({IPv4Address(7): True}, "has IPv4Address keys, which arrive as str. Use str keys"),
+        ({"seen": Counter("a")}, r"at `\$.seen` is sent as Counter .* dict\(value.items\(\)\)"),
+        ((date(2027, 1, 5), IPv4Address(7)), r"at `\$\[1\]` is sent as IPv4Address"),
     ],
 )
 def test_a_checkpoint_that_would_change_is_refused(save: Any, value: Any, problem: str) -> None:
@@ -137,8 +138,8 @@ def test_a_refused_checkpoint_repeats_no_effect() -> None:
     @app.task()
     def send(ctx: Context) -> None:
         sent.append(7)
-        ctx.checkpoint({7: True})
+        ctx.checkpoint({IPv4Address(7): True})
 
-    with eager(app), pytest.raises(JobFailed, match="int keys"):
+    with eager(app), pytest.raises(JobFailed, match="IPv4Address keys"):
         send.submit_sync().result()
     assert sent == [7]

@@ -8,6 +8,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import IntEnum, StrEnum
 from functools import reduce
+from ipaddress import IPv4Address
 from typing import Any, Literal
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -178,6 +179,9 @@ def test_a_change_is_refused(route: str, kind: Any, value: Any, message: str) ->
     if route == "result" and kind in (Any, dict[str, Any]):  # The work is done, and has no type.
         assert send(route, kind, value) == json.loads(payloads.encode_payload(value))
         return
+    if route == "step" and kind in (Any, dict[str, Any], datetime):  # Its record has the types.
+        assert exact(send(route, kind, value)) == exact(value)
+        return
     with refused(route, message.replace("$", r"\$")) as refusal:
         send(route, kind, value)
     assert "hunter2" not in str(refusal.value)
@@ -243,11 +247,7 @@ async def test_values_cross_a_real_node_and_worker() -> None:
 
         async with Worker(app):
             assert await (await order.submit(Decimal(2))).result(30) == Refused(Decimal(2))
-            job = await double.submit()
-            async with asyncio.timeout(30):
-                while not (error := (await job.job()).error_message):
-                    await job.client.jobs.get(job.id, wait=0.05)
-            assert "'price' has run, but its result is sent as Decimal" in error
+            assert await (await double.submit()).result(30) == "30"
         await app.client.close()
 
 
@@ -273,9 +273,10 @@ async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
 
 
 def deliver(value: Any, kind: Any) -> Any:
-    text, codec = checked_message(value, payloads.encode_payload(value)), Codec(kind)
+    text, types = checked_message(value, payloads.encode_payload(value))
+    codec = Codec(kind)
     check_received(codec, codec(text), text, "a message")
-    return codec(text)
+    return codec.decode_with_types(text, types)
 
 
 @pytest.mark.parametrize(
@@ -297,12 +298,9 @@ def test_records_inside_a_message_are_preserved(
 @pytest.mark.parametrize(
     ("value", "problem"),
     [
-        (Decimal(1), "is sent as Decimal but arrives as str"),
-        ({"a": [Colour.RED]}, r"at `\$.a\[0\]` is sent as Colour"),
-        ({1: 2}, "has int keys"),
-        ({1: Approved(order=1)}, "has int keys"),
-        ([Approved(order=1), date(2027, 1, 5)], r"at `\$\[1\]` is sent as date"),
-        ((Approved(order=1),), "is sent as tuple"),
+        (IPv4Address(1), "is sent as IPv4Address but arrives as str"),
+        ({IPv4Address(1): Approved(order=1)}, "has IPv4Address keys"),
+        ((Approved(order=1), IPv4Address(1)), r"at `\$\[1\]` is sent as IPv4Address"),
     ],
 )
 def test_a_message_that_needs_the_receivers_type_is_refused(value: Any, problem: str) -> None:
@@ -334,12 +332,12 @@ async def test_a_refused_reply_or_state_stops_the_function_without_undos(call: s
 
             return app
 
-        faulty, fixed = release(Decimal(5)), release("5")
+        faulty, fixed = release(IPv4Address(5)), release("5")
         async with Worker(faulty):
             job = await faulty.submit("order")
             await job.send("go")
             await asyncio.sleep(10)
-            assert "is sent as Decimal" in ((await job.job()).error_message or "")
+            assert "is sent as IPv4Address" in ((await job.job()).error_message or "")
         async with Worker(fixed, release="2"):
             await asyncio.sleep(100)
         # A replay does not check what an earlier attempt has sent.

@@ -6,11 +6,11 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from decimal import Decimal
 from inspect import formatannotation
+from ipaddress import IPv4Address
+from pathlib import Path
 from typing import Any, TypedDict
-from zoneinfo import ZoneInfo
 
 import pytest
 from attempts import Attempts
@@ -25,28 +25,34 @@ from quorate.wire.durable import MoveAnswer
 
 pytestmark = pytest.mark.slow
 
-DEPARTURE = datetime(2030, 5, 1, 9, tzinfo=UTC)
+ADDRESS = IPv4Address("10.0.0.1")  # Only an annotation restores it.
 UNANNOTATED = object()
 REFUSED = {
-    "inexact": (DEPARTURE, UNANNOTATED),
+    "inexact": (ADDRESS, UNANNOTATED),
     "inexact for a JSON type": (b"abc", str),
     "misfit": ("seven", int),
     "no JSON": (object(), UNANNOTATED),
     "NaN": (float("nan"), float),
     "too large": ("x" * (5 << 20), str),
-    "inexact and too large": ([DEPARTURE, "x" * (5 << 20)], UNANNOTATED),
+    "inexact and too large": ([ADDRESS, "x" * (5 << 20)], UNANNOTATED),
 }
 
 
-@dataclass
-class Ticket:
-    seat: int
-    price: Decimal
+def local_class() -> Any:
+    @dataclass
+    class Ticket:
+        seat: int
+        price: Decimal
+
+    return Ticket
+
+
+Ticket = local_class()
 
 
 class Booking(TypedDict):
     id: str
-    at: datetime
+    at: IPv4Address
 
 
 @pytest.fixture
@@ -109,12 +115,12 @@ async def test_a_refused_result_stops_the_job_in_every_attempt(shop: Shop, kind:
 @pytest.mark.parametrize(
     ("value", "returns", "advice"),
     [
-        (DEPARTURE, datetime, "`-> datetime`"),
-        ([Decimal(1)], list[Decimal], "`-> list[Decimal]`"),
-        ((1, "a"), tuple[int, str], "`-> tuple[int, str]`"),
-        ({1: "a"}, dict[int, str], "`-> dict[int, str]`"),
+        (ADDRESS, IPv4Address, "`-> IPv4Address`"),
+        ([ADDRESS], list[IPv4Address], "`-> list[IPv4Address]`"),
+        ((1, ADDRESS), tuple[int, IPv4Address], "`-> tuple[int, IPv4Address]`"),
+        ({1: ADDRESS}, dict[int, IPv4Address], "`-> dict[int, IPv4Address]`"),
         (Ticket(7, Decimal(3)), Ticket, "`-> Ticket`"),
-        ({"id": "b", "at": DEPARTURE}, Booking, "{'id': str, 'at': datetime})`"),
+        ({"id": "b", "at": ADDRESS}, Booking, "{'id': str, 'at': IPv4Address})`"),
     ],
 )
 async def test_the_named_annotation_continues_the_job(
@@ -132,9 +138,9 @@ async def test_the_named_annotation_continues_the_job(
 @pytest.mark.parametrize(
     ("value", "returns", "copy"),
     [
-        (DEPARTURE, str, "2030-05-01T09:00:00Z"),
-        ({"n": 1, "sum": Decimal(2)}, dict[str, int | str], {"n": 1, "sum": "2"}),
-        (([], [1]), list[list[int]], [[], [1]]),
+        (ADDRESS, str, "10.0.0.1"),
+        ({"n": 1, "at": ADDRESS}, dict[str, int | str], {"n": 1, "at": "10.0.0.1"}),
+        (([], [ADDRESS]), list[list[str]], [[], ["10.0.0.1"]]),
     ],
 )
 async def test_the_annotation_of_the_json_continues_the_job(
@@ -147,10 +153,25 @@ async def test_the_annotation_of_the_json_continues_the_job(
     assert shop.done == ["charge", "book", "unlock"]
 
 
+async def test_a_job_that_has_stopped_before_the_upgrade_stays_stopped(tmp_path: Path) -> None:
+    """Its types were never saved."""
+    async with open_shop(data=tmp_path, feature_level_max=18) as old:
+        await old.begin(trip(old, Decimal(3)))
+        reason = await stop_reason(old)
+    async with open_shop(data=tmp_path) as shop:
+        await shop.site.client.upgrade()
+        shop.job = shop.site.client.handle(old.job.id)
+        await shop.deploy(trip(shop, Decimal(3)))
+        assert await stop_reason(shop) == reason
+        await shop.deploy(trip(shop, Decimal(3), Decimal))
+        assert await finish(shop) == "Decimal('3')"
+        assert shop.done == ["unlock"]
+
+
 async def test_a_stopped_job_that_would_fail_is_an_error_of_the_plan(shop: Shop) -> None:
     def release(returns: Any) -> Any:
         async def order(ctx: Context) -> None:
-            datetime.fromisoformat(await ctx.run("book", returning(shop, DEPARTURE, returns)))
+            str.upper(await ctx.run("book", returning(shop, ADDRESS, returns)))
 
         return order
 
@@ -161,7 +182,7 @@ async def test_a_stopped_job_that_would_fail_is_an_error_of_the_plan(shop: Shop)
     shop.options = {"on_error": "fail"}
     await shop.begin(release(UNANNOTATED))
     assert await severities(UNANNOTATED) == ["info"]
-    assert await severities(datetime) == ["error"]
+    assert await severities(IPv4Address) == ["error"]
     assert await severities(str) == []
 
 
@@ -173,22 +194,15 @@ async def test_an_annotation_that_fits_the_saved_result_continues_the_job(shop: 
     assert shop.done == ["charge", "book", "unlock"]
 
 
-@pytest.mark.parametrize(
-    ("value", "returns", "copy"),
-    [
-        ({"at": DEPARTURE}, dict, "{'at': '2030-05-01T09:00:00Z'}"),
-        (DEPARTURE.astimezone(ZoneInfo("Europe/Paris")), datetime, "seconds=7200"),
-    ],
-)
-async def test_only_an_operator_accepts_a_changed_result(
-    shop: Shop, value: Any, returns: Any, copy: str
-) -> None:
+async def test_only_an_operator_accepts_a_changed_result(shop: Shop) -> None:
+    value = {"at": ADDRESS}
+    returns = dict
     await shop.begin(trip(shop, value))
     await shop.deploy(trip(shop, value, returns))
     assert "--accept-changes" in await stop_reason(shop)
     await shop.retry(accept_changes=True)
     await shop.deploy(trip(shop, value, returns))
-    assert copy in await finish(shop)
+    assert await finish(shop) == "{'at': '10.0.0.1'}"
     assert shop.done == ["charge", "book", "unlock"]
 
 
@@ -217,7 +231,7 @@ async def test_a_cancelled_job_undoes_the_step_once_its_result_is_readable(shop:
 
     def release(returns: Any) -> Any:
         async def order(ctx: Context) -> None:
-            book = returning(shop, DEPARTURE, returns)
+            book = returning(shop, ADDRESS, returns)
             await ctx.with_options(undo=undone.append).run("book", book)
             await shop.wait()
 
@@ -227,8 +241,8 @@ async def test_a_cancelled_job_undoes_the_step_once_its_result_is_readable(shop:
     await shop.job.cancel()
     await asyncio.sleep(2)
     assert not undone
-    await shop.deploy(release(datetime))
-    assert (undone, shop.done, await shop.job.status()) == ([DEPARTURE], ["book"], "cancelled")
+    await shop.deploy(release(IPv4Address))
+    assert (undone, shop.done, await shop.job.status()) == ([ADDRESS], ["book"], "cancelled")
 
 
 async def test_steps_that_are_running_save_their_results_before_the_stop(shop: Shop) -> None:
@@ -241,13 +255,13 @@ async def test_steps_that_are_running_save_their_results_before_the_stop(shop: S
             async with asyncio.TaskGroup() as group:
                 group.create_task(ctx.run("hotel", hotel))
                 for name in "out", "back":
-                    group.create_task(ctx.run(name, returning(shop, DEPARTURE, returns, name)))
+                    group.create_task(ctx.run(name, returning(shop, ADDRESS, returns, name)))
 
         return order
 
     await shop.begin(release(UNANNOTATED))
     await stop_reason(shop)
-    await shop.deploy(release(datetime))
+    await shop.deploy(release(IPv4Address))
     assert (sorted(shop.done), await shop.job.status()) == (["back", "hotel", "out"], "completed")
 
 
@@ -255,7 +269,7 @@ async def test_a_timeout_around_a_step_with_an_undo_starts_no_handler(shop: Shop
     async def book():
         await shop.effect("book")
         await asyncio.sleep(1)
-        return DEPARTURE
+        return ADDRESS
 
     async def order(ctx: Context) -> None:
         try:
@@ -267,11 +281,11 @@ async def test_a_timeout_around_a_step_with_an_undo_starts_no_handler(shop: Shop
 
     await shop.begin(order)
     await shop.deploy(order)
-    assert "`-> datetime`" in await stop_reason(shop)
+    assert "`-> IPv4Address`" in await stop_reason(shop)
     assert shop.done == ["book"]
 
 
-@pytest.mark.parametrize("value", [DEPARTURE, object()], ids=["inexact", "no JSON"])
+@pytest.mark.parametrize("value", [ADDRESS, object()], ids=["inexact", "no JSON"])
 async def test_a_result_that_arrives_after_a_timeout_is_not_computed_again(value: Any) -> None:
     calls = list[str]()
 
@@ -352,8 +366,8 @@ async def test_a_step_that_a_retry_repeats_is_not_refused_for_its_old_result(sho
         return order
 
     shop.options = {"max_retries": 0}
-    await shop.begin(release(DEPARTURE, UNANNOTATED, fails=True))
-    await shop.deploy(release(DEPARTURE, datetime, fails=True))
+    await shop.begin(release(ADDRESS, UNANNOTATED, fails=True))
+    await shop.deploy(release(ADDRESS, IPv4Address, fails=True))
     assert await shop.job.status() == "failed"
     await shop.deploy(release("b-1", UNANNOTATED, fails=False))
     await shop.retry(from_step="book")
@@ -415,7 +429,7 @@ async def test_the_kit_reports_the_stop_of_a_plain_function(kind: str) -> None:
 async def test_a_direct_call_has_no_job_to_stop() -> None:
     @Scheduler(name="shop").task()
     async def order(ctx: Context) -> None:
-        await ctx.run("book", lambda: DEPARTURE)
+        await ctx.run("book", lambda: ADDRESS)
 
-    with pytest.raises(StepRefused, match="`-> datetime`"):
+    with pytest.raises(StepRefused, match="`-> IPv4Address`"):
         await order(Context(0, 1, "order"))

@@ -15,7 +15,7 @@ from quorate.testing import local_node
 pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 RELEASE = """
-from datetime import UTC, datetime
+from ipaddress import IPv4Address
 from quorate import Context, Scheduler, SyncContext
 
 app = Scheduler({url!r}, name="shop")
@@ -26,7 +26,7 @@ def note(effect: str) -> None:
 
 def book(){returns}:
     note("book")
-    return datetime(2030, 5, 1, tzinfo=UTC)
+    return IPv4Address(2030)
 
 @app.task(name="child", kind={kind!r})
 def child(){returns}:
@@ -41,7 +41,7 @@ def trip(how: str, ctx: SyncContext){returns}:
 
 @app.task(name="order")
 async def order(how: str, ctx: Context) -> int:
-    return (await ctx.call("trip", trip, how)).year
+    return int(await ctx.call("trip", trip, how))
 """
 
 
@@ -84,8 +84,8 @@ async def test_the_annotation_continues_the_job(
     async with local_node() as url, asyncio.timeout(120):
         async with release("unannotated_shop", "") as app:
             job_id = (await app.submit("order", how)).id
-            assert "`-> datetime`" in await stop_reason(app)
-        async with release("annotated_shop", " -> datetime") as app:
+            assert "`-> IPv4Address`" in await stop_reason(app)
+        async with release("annotated_shop", " -> IPv4Address") as app:
             assert await app.client.handle(job_id).result() == 2030
     assert ledger.read_text().split() == ["charge", "book"]
 

@@ -5,6 +5,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from decimal import Decimal
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
 
@@ -149,9 +150,9 @@ async def test_a_refused_checkpoint_neither_undoes_nor_repeats_work(shop: Shop) 
 
         return app
 
-    await begin(shop, release(int))
+    await begin(shop, release(IPv4Address))
     job = await stopped(shop)
-    assert "has int keys" in job.error_message and job.attempt > 1
+    assert "has IPv4Address keys" in job.error_message and job.attempt > 1
     await deploy(shop, release(str))
     assert shop.done == ["reserve", "charge 0"]
     await shop.jobs.retry(job.job_id, accept_changes=True, confirm="yes")
@@ -483,9 +484,9 @@ async def test_a_refused_checkpoint_stops_a_function(shop: Shop, place: str) -> 
 
         return app
 
-    await begin(shop, release(int))
+    await begin(shop, release(IPv4Address))
     job = await shop.jobs.get(shop.job.id)
-    assert (job.error_type, "has int keys" in job.error_message) == ("ReplayDiverged", True)
+    assert (job.error_type, "has IPv4Address keys" in job.error_message) == ("ReplayDiverged", True)
     await deploy(shop, release(str))
     if place == "step":
         assert shop.done == ["reserve", "charge"]
