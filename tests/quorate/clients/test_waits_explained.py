@@ -82,6 +82,15 @@ async def test_web_requests_learn_soon_that_the_cluster_is_down(
             await client.submit("t")
 
 
+async def test_a_program_without_a_cluster_is_told_how_to_start_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delenv("QUORATE_NODES", raising=False)  # The network of this test is in memory.
+    async with Client(retry_seconds=1) as client:
+        with pytest.raises(Unavailable, match=r"^No local cluster is running. Start one with"):
+            await client.submit("t")
+
+
 async def test_a_failed_request_for_the_reason_is_repeated_and_not_replaced_by_a_guess(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -8,7 +8,16 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, JobFailed, PayloadInvalid, Scheduler, Secret, Worker, WorkflowFailed
+from quorate import (
+    Context,
+    JobFailed,
+    PayloadInvalid,
+    Scheduler,
+    Secret,
+    SyncContext,
+    Worker,
+    WorkflowFailed,
+)
 from quorate.testing import eager, local_node
 
 pytestmark = pytest.mark.slow
@@ -42,6 +51,10 @@ def declare(app: Scheduler) -> dict[str, Any]:
     @app.task(max_retries=0)
     async def caller(ctx: Context) -> None:
         await ctx.call("call", plain)
+
+    @app.task(max_retries=0)
+    def plain_caller(ctx: SyncContext) -> None:
+        ctx.call("call", caller)
 
     @app.task(max_retries=0)
     async def group() -> None:
@@ -102,7 +115,9 @@ async def failure_of(submitted: Any, *arguments: Any) -> tuple[Exception, str]:
     return raised.value, "".join(traceback.format_exception(raised.value))
 
 
-@pytest.mark.parametrize("name", ["plain", "chained", "in_step", "caller", "flow", "fan_out"])
+@pytest.mark.parametrize(
+    "name", ["plain", "chained", "in_step", "caller", "plain_caller", "flow", "fan_out"]
+)
 async def test_the_caller_sees_the_line_that_raised(work: dict[str, Any], name: str) -> None:
     error, shown = await failure_of(work[name])
     assert 'in parse_row\n    raise ValueError("bad row")' in shown
