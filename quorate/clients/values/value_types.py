@@ -194,6 +194,7 @@ def _without_positions(got: Any, member: Any, entries: list[Any]) -> Any:
 
 class _Reader(msgspec.Struct, frozen=True):
     with_classes: bool
+    is_in_class: bool = False  # The description has named a class around this part.
 
     def restored(self, description: Description, got: Any, kind: Any) -> Any:
         if description is None or got is None or _has_validator(kind):
@@ -265,19 +266,34 @@ class _Reader(msgspec.Struct, frozen=True):
     ) -> Any:
         if is_json and path:
             member = self._class(path)
-            if dropped := [name for name in fields if name not in types.fields_of(member)]:
-                raise PayloadInvalid(f"the class {member.__name__} has no field `{dropped[0]}`")
+            _require_fields(member, fields, unset)
             got = _decoded(member, got)
         cls: Any = type(got)
         if not is_value_class(cls) or issubclass(cls, Enum):
             return got
+        if self.is_in_class and not is_json:
+            _require_fields(cls, fields, unset)
+        reader = replace(self, is_in_class=True) if is_json else self
         declared = types.fields_of(member if types.origin_of(member) is cls else cls)
         changes = {
-            name: self.restored(part, getattr(got, name), declared[name].kind)
+            name: reader.restored(part, getattr(got, name), declared[name].kind)
             for name, part in fields.items()
             if part and name in declared
         }
         return _with_changes(got, changes, unset)
+
+
+def _require_fields(cls: Any, saved: Iterable[str], unset: list[str]) -> None:
+    """Raises PayloadInvalid if the class has changed, so that it would drop or confuse a field."""
+    if issubclass(cls, Enum) or (
+        is_pydantic_model(cls) and cls.model_config.get("extra") == "allow"
+    ):
+        return
+    names = [*types.fields_of(cls)]
+    for position, name in enumerate(saved):
+        has_moved = issubclass(cls, tuple) and names[position : position + 1] != [name]
+        if has_moved or (name not in names and name not in unset):
+            raise PayloadInvalid(f"the class {cls.__name__} has lost or moved its field `{name}`")
 
 
 def _with_changes(instance: Any, changes: dict[str, Any], unset: list[str]) -> Any:

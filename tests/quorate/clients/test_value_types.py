@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import pytest
 from hypothesis import given, settings
-from pydantic import AfterValidator, Field
-from typed_values import PARIS, STANDARD, WITH_CLASSES, Box, Colour, Model, Status, exact
+from pydantic import AfterValidator, BaseModel, Field
+from typed_values import PARIS, STANDARD, WITH_CLASSES, Box, Colour, Model, Pair, Status, exact
 
 from quorate import PayloadInvalid
 from quorate.clients.payloads import encode_payload
@@ -121,3 +121,46 @@ def test_types_hold_no_keys_and_survive_another_order_of_keys() -> None:
     assert types == b'["object",[null,["Decimal"]]]'
     got = Codec(Any).decode_with_types(b'{"a@example.com":"1","b@example.com":"1"}', types)
     assert got == {"a@example.com": "1", "b@example.com": Decimal(1)}
+
+
+@dataclass
+class Cat:
+    name: str
+
+
+@dataclass
+class Dog:
+    name: str
+
+
+@dataclass
+class Home:
+    pet: Cat | Dog
+
+
+class Page[T](BaseModel):
+    items: list[T]
+
+
+class Book[T](BaseModel):
+    pages: list[Page[T]]
+
+
+@pytest.mark.parametrize(
+    "value", [[Home(Cat("a")), (Home(Dog("a")),)], Book[Cat](pages=[Page[Cat](items=[Cat("a")])])]
+)
+def test_unions_and_type_variables_inside_a_class_arrive(value: Any) -> None:
+    assert arrival(value, with_classes=True) == value
+
+
+@pytest.mark.parametrize(
+    ("value", "old_name"),
+    [(Cat("a"), "name"), (Home(Cat("a")), "name"), (Pair(1, 2), "left")],
+)
+def test_a_class_that_has_lost_a_field_is_refused(value: Any, old_name: str) -> None:
+    sent = deliver(value, with_classes=True)
+    assert sent.types is not None
+    name = f'"{old_name}":'.encode()
+    earlier = sent.types.replace(name, b'"age":null,' + name)
+    with pytest.raises(PayloadInvalid, match="has lost or moved its field `age`"):
+        Codec(Any).decode_with_types(sent.text, earlier, with_classes=True)
