@@ -15,9 +15,10 @@ from ..clients.sync import SyncRun
 from ..clients.values.markers import split_object
 from ..errors import TaskDefinitionError
 from .arguments.function_signatures import read_signature
+from .arguments.step_notes import InputNote, SourceNote, noted_payload, written_list
 from .computed_limit_keys import options_for_later
 from .incomplete_jobs import IncompleteJob
-from .lost_result_types import check_parameter, check_payload
+from .lost_result_types import check_payload, inherited_annotations
 from .option_validation import require_no_outbox
 from .tasks import Task
 from .typed_references import result_type, typed_reference
@@ -147,16 +148,21 @@ def _with_result(app: Scheduler, link: Link, producer: Link, reference: Any) -> 
     if isinstance(link, IncompleteJob):
         link = link.task
     elif isinstance(link, JobRequest) and link.payload is UNSET and link.name in app.tasks:
-        _check_results(app, producer, app.tasks[link.name])
+        task = app.tasks[link.name]
+        if note := _source_note(app, producer, task):
+            link = copy(link)
+            link.payload = _noted_result(task, reference, note)
     if not isinstance(link, Task):
         return link
     signature = link.signature()
-    _check_results(app, producer, link)
+    note = _source_note(app, producer, link)
     if signature.names:
         sent = _result_type(app, producer)
         reference = typed_reference(link, signature.names[0], reference, sent)
     request = job_request(link.name, UNSET, options_for_later(link))
-    if signature.names or signature.extra:
+    if note:
+        request.payload = _noted_result(link, reference, note)
+    elif signature.names or signature.extra:
         arguments = signature.handed(reference)
         text = msgspec.json.encode(reference if arguments is UNSET else arguments)
         request.payload = msgspec.Raw(text)
@@ -166,24 +172,46 @@ def _with_result(app: Scheduler, link: Link, producer: Link, reference: Any) -> 
 def _completed(app: Scheduler, link: IncompleteJob, producer: Link, reference: Any) -> JobRequest:
     task = copy(link.task)
     task.options = {**options_for_later(task)}
-    for name, sent in _results_of(app, producer):
-        check_parameter(task, link.parameter, sent, name)
+    note = _annotations(app, producer, task, link.parameter, is_spread=False)
     check = read_signature(task.function, task.name, comes_later=link.parameter).check_early
     request = task._validated_request(link.arguments, {}, check)
     result = typed_reference(task, link.parameter, reference, _result_type(app, producer))
     arguments = {link.parameter: result, **split_object(msgspec.json.encode(request.payload))}
-    request.payload = msgspec.Raw(task.signature().marked(msgspec.json.encode(arguments)))
+    request.payload = noted_payload(arguments, SourceNote(note), InputNote())
     request.contract = None  # The previous result was not written for this task's parameters.
     return request
 
 
-def _check_results(app: Scheduler, producer: Link, consumer: Task[Any]) -> None:
+def _source_note(app: Scheduler, producer: Link, consumer: Task[Any]) -> dict[str, Any]:
+    """Returns the annotations that the consumer's parameters take from the producer. Raises
+    TaskDefinitionError if a parameter would get JSON in place of a value."""
     signature = consumer.signature()
     if not signature.names:
-        return
+        return {}
+    if signature.rest and not signature.positional:
+        for name, sent in _results_of(app, producer):
+            check_payload(consumer, GenericAlias(list, (sent,)), name)
+        return {}
+    is_spread = signature.takes_fields
+    return _annotations(app, producer, consumer, signature.names[0], is_spread=is_spread)
+
+
+def _annotations(
+    app: Scheduler, producer: Link, consumer: Task[Any], parameter: str, *, is_spread: bool
+) -> dict[str, Any]:
+    found: dict[str, Any] = {}
     for name, sent in _results_of(app, producer):
-        is_in_rest = signature.rest and not signature.positional
-        check_payload(consumer, GenericAlias(list, (sent,)) if is_in_rest else sent, name)
+        found |= inherited_annotations(consumer, parameter, sent, name, is_spread=is_spread)
+    if found and isinstance(producer, Group) and _result_type(app, producer) is list:
+        return {parameter: written_list([_result_type(app, each) for each in producer.links])}
+    return found
+
+
+def _noted_result(task: Task[Any], reference: Any, annotations: dict[str, Any]) -> msgspec.Raw:
+    signature = task.signature()
+    name = signature.names[0]
+    given = InputNote(spread=name if signature.takes_fields else "")
+    return noted_payload({name: reference}, SourceNote(annotations), given)
 
 
 def _results_of(app: Scheduler, link: Link) -> Iterator[tuple[str, Any]]:

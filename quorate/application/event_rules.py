@@ -4,6 +4,7 @@ The rules are part of the application's manifest, so they follow its current ver
 """
 
 from collections.abc import Mapping
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import msgspec
@@ -11,11 +12,20 @@ import msgspec
 from ..clients import payloads
 from ..clients.durations import Duration
 from ..clients.job_request_builder import option_fields
+from ..clients.values.type_structure import (
+    fields_of,
+    is_record,
+    is_root_model,
+    is_typed_dict,
+    members_of,
+)
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..wire import decoders
 from ..wire.event_rules import RuleRequest
+from .arguments.payload_binding import takes_event_fields
 from .computed_limit_keys import is_computed
 from .context import Context
+from .workflow_validation import is_resolvable
 
 if TYPE_CHECKING:
     from .app import Scheduler
@@ -51,6 +61,7 @@ class DeclaredRule(msgspec.Struct, frozen=True):
     def rule(self) -> RuleRequest:
         """Returns the request that stores this rule. Raises TaskDefinitionError."""
         description = f"@app.on({self.event!r}) of task {self.task.name}"
+        _check_handler(self.task)
         if is_computed(self.task.options):
             raise TaskDefinitionError(
                 f"{description}: in an event rule, limit keys (keys=) and their rate-limit costs "
@@ -83,7 +94,10 @@ def task_started_by(app: Scheduler, given: Any, *, passes_metadata: bool = False
     workflow idempotently. Raises TaskDefinitionError for anything else."""
     if given in app.tasks.values():
         task: Task[Any] = given
+        if is_resolvable(task):
+            _check_handler(task)
         return task
+    from .run_inputs import EventInput
     from .workflow_functions import Flow
 
     if not isinstance(given, Flow):
@@ -93,13 +107,40 @@ def task_started_by(app: Scheduler, given: Any, *, passes_metadata: bool = False
         )
 
     async def begin(event: str, body: Any, ctx: Context) -> str:
-        payload = {"event": event, "body": body}
         metadata = (await app.client.jobs.get(ctx.job_id)).metadata if passes_metadata else None
-        run = await given.submit(payload=payload, key=f"job {ctx.job_id}", metadata=metadata)
+        run = await given._start(
+            EventInput(event, body), None, key=f"job {ctx.job_id}", metadata=metadata
+        )
         return run.id
 
     starter_task: Task[Any] = app.task(name=f"begin {given.name}")(begin)
     return starter_task
+
+
+def _check_handler(task: Task[Any]) -> None:
+    """Raises TaskDefinitionError if no event can fill the function's parameters."""
+    signature = task.signature()
+    if task.framework_call is not None or task.batch is not None or not signature.names:
+        return
+    first = signature.parameters[0]
+    unfilled = [name for name in signature.needed if name not in ("event", "body")]
+    if not takes_event_fields(signature.names, signature.takes_object):
+        unfilled = [name for name in signature.needed if name != first.name]
+        if not any(map(_takes_envelope, members_of(first.annotation))):
+            unfilled = [first.name]
+    if unfilled:
+        raise TaskDefinitionError(
+            f"no event can fill the parameter {unfilled[0]} of task {task.name}. Take the event's "
+            "payload in a parameter `body`, and its name in a parameter `event`"
+        )
+
+
+def _takes_envelope(kind: Any) -> bool:
+    """A class without these fields would get only its defaults."""
+    if (is_record(kind) or is_typed_dict(kind)) and not is_root_model(kind):
+        keys = {each.key for each in fields_of(kind).values()}
+        return not keys.isdisjoint(("event", "body"))
+    return kind is not NoneType
 
 
 def _pointer(name: str) -> str:

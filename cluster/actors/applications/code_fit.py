@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from cluster.actors.applications import continued_runs
+from cluster.actors.applications.equivalent_steps import is_equivalent
 from cluster.actors.applications.graph_differences import (
     Differences,
     Graph,
@@ -382,13 +383,22 @@ class CodeFit:
         plans, found = self._comparisons.get(key, ((), None))
         if found is None or plans is not flow.plans:
             try:
-                found = compare(flow.plans, graph, self._decrypt)
+                found = self._compare(version, flow, graph)
             except DataKeyMissing:
                 return Differences({}, [])  # Its jobs cannot be sent either.
             if len(self._comparisons) >= COMPARISONS_CACHED:
                 del self._comparisons[next(iter(self._comparisons))]
             self._comparisons[key] = flow.plans, found
         return found
+
+    def _compare(self, version: Version, flow: Workflow, graph: Graph) -> Differences:
+        found = compare(flow.plans, graph, self._decrypt)
+        changed = {
+            index: text
+            for index, text in found.changed.items()
+            if not is_equivalent(self._state(), version, flow, graph, index, self._decrypt)
+        }
+        return found._replace(changed=changed)
 
     def _decrypt(self, text: bytes) -> bytes:
         return self._data_keys.decrypt(text) if self._data_keys.is_on else text

@@ -6,9 +6,11 @@ from msgspec.structs import replace
 
 from cluster.actors.applications.graph_differences import step_code
 from cluster.actors.node_parts import NodeParts
+from cluster.machine.applications.tables import Version
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Workflow
+from cluster.services.applications.input_fields import InputFields
 from cluster.services.applications.manifest import plans_of
 from cluster.services.base.errors import ProblemError
 from cluster.services.manifests.stored_manifests import stored_manifest
@@ -28,7 +30,8 @@ async def declared_plans(node: NodeParts, flow: Workflow) -> tuple[StepPlan, ...
     workflow = stored_manifest(node, candidates[0]).workflows[flow.name]
     plans = with_waits_in_tenant(node, await plans_of(node, candidates[0], workflow))
     plans = tuple(_with_options(flow, plan) for plan in plans)
-    return tuple(with_input(node, flow, plan, plan.id in workflow.fixed) for plan in plans)
+    plans = tuple(with_input(node, flow, plan, plan.id in workflow.fixed) for plan in plans)
+    return with_input_fields(node, flow, plans, candidates[0])
 
 
 def _namesake(flow: Workflow, plan: StepPlan) -> StepPlan | None:
@@ -62,6 +65,20 @@ def with_input(node: NodeParts, flow: Workflow, plan: StepPlan, is_fixed: bool) 
     if source.spec.name == spec.name:  # The payload was written for the run's contract.
         spec = replace(spec, contract=source.spec.contract)
     return replace(plan, spec=spec, texts=(_plain(node, source.texts[0]),))
+
+
+def with_input_fields(
+    node: NodeParts, flow: Workflow, plans: Sequence[StepPlan], version: Version
+) -> tuple[StepPlan, ...]:
+    """Gives the later steps of a version's graph the fields of the run's input that their
+    namesakes have got. Raises ProblemError if a step would miss a field."""
+    fields = InputFields(node, flow, version)
+    completed = list[StepPlan]()
+    for plan in plans:
+        if (with_fields := fields.added_to(plans, plan)) is None:
+            raise _no_input(flow, plan)
+        completed.append(with_fields)
+    return tuple(completed)
 
 
 def takes_input(plan: StepPlan) -> bool:

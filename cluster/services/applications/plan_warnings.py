@@ -12,8 +12,10 @@ from cluster.actors.applications.call_comparison import (
     may_misread_result,
     position_problem,
 )
+from cluster.actors.applications.equivalent_steps import is_rebound
 from cluster.actors.applications.fit_verdicts import Tasks
 from cluster.actors.applications.footprint import Footprint
+from cluster.actors.applications.graph_differences import describe_change
 from cluster.actors.applications.unnoticed_changes import may_go_unnoticed
 from cluster.machine.applications.tables import Application, Version
 from cluster.machine.base.yielding_generators import Yielding
@@ -113,7 +115,25 @@ async def workflow_warnings(
         finding = _caller_warning(name, problem)
         if problem and not record.excuses("workflow", name, finding):
             found.append(finding)
+        found += _rebinding_warnings(name, old, new)
     return found
+
+
+def _rebinding_warnings(workflow: str, old: Version, new: Version) -> Iterator[FindingView]:
+    """Finds the steps that get other values in new runs, because Quorate was upgraded."""
+    for step_id, before in old.outline.graphs[workflow].items():
+        after = new.outline.graphs.get(workflow, {}).get(step_id)
+        one, other = (each.outline.tasks.get(before.task) for each in (old, new))
+        if not (after and one and other) or before.inputs == after.inputs:
+            continue
+        names = {each.name for each in one.parameters}
+        if one.parameters == other.parameters and is_rebound(before, after, names):
+            change = describe_change(step_id, before, after, "now", "in new runs")
+            yield _warning(
+                f"bindings:{workflow}",
+                f"in workflow {workflow}, {change}, although its parameters are unchanged. Check "
+                "what its function expects: only the annotation `dict` gets a fan-out's summary",
+            )
 
 
 def _caller_warning(name: str, problem: str, *, can_wait: bool = True) -> FindingView:

@@ -27,7 +27,11 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workers.job_requirements import release_of
 from cluster.machine.workflows.commands import StepPlan, TakeCurrentGraph
 from cluster.machine.workflows.table import Workflow
-from cluster.services.applications.current_graph import takes_input, with_input
+from cluster.services.applications.current_graph import (
+    takes_input,
+    with_input,
+    with_input_fields,
+)
 from cluster.services.applications.manifest import acting_for, plans_of
 from cluster.services.base.errors import ProblemError
 from cluster.services.manifests.stored_manifests import stored_manifest
@@ -149,6 +153,10 @@ class Graphs:
             options.added_to(with_input(self._node, flow, plan, plan.id not in new.open_steps))
             for plan in new.plans.values()
         )
+        try:
+            plans = with_input_fields(self._node, flow, plans, target)
+        except ProblemError:
+            return ()
         parts = (part for plan in plans for part in (plan, plan.undo) if part is not None)
         return plans if all(len(_keys(part).keys) <= KEYS_MAX for part in parts) else ()
 

@@ -228,7 +228,11 @@ async def start_jobs(
             PRINCIPAL.set(submitting_principal("rule", row.name, row.tenant))
             definition, options = decode_triggered_job(row)
             request = triggered_job_request(
-                definition, without_tenant(event), body, f"{RULE_TAG}{without_tenant(row.name)}"
+                node.raft.state.level,
+                definition,
+                without_tenant(event),
+                body,
+                f"{RULE_TAG}{without_tenant(row.name)}",
             )
             report_missing_key(node, f"rule {row.name}", definition, request)
             if logical_time is not None and request.payload is not msgspec.UNSET:

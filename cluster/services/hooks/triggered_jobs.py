@@ -11,6 +11,7 @@ from msgspec import UNSET, Raw, Struct
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import ON_CONFLICT_REJECT, JobGroup
 from cluster.machine.event_rules import Rule
@@ -30,7 +31,11 @@ from cluster.services.jobs.submission import IdempotencyKey, earlier_result_if_f
 from quorate.wire import decoders
 from quorate.wire.hooks import DeduplicateBy
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
+from quorate.wire.parsing.encoded_attributes import (
+    EVENT_ENVELOPE,
+    SCOPE_SEPARATOR,
+    with_argument_mark,
+)
 from quorate.wire.parsing.job_fields import (
     KEY_CHARACTERS_MAX,
     METADATA_MAX,
@@ -95,15 +100,23 @@ def _require_readable(definition: bytes) -> None:
 
 
 def triggered_job_request(
-    definition: bytes, event: str, body: Any, tag: str, headers: Mapping[str, str] | None = None
+    level: int,
+    definition: bytes,
+    event: str,
+    body: Any,
+    tag: str,
+    headers: Mapping[str, str] | None = None,
 ) -> JobRequest:
     """Builds the job request for one event or delivery. `body` is any value that JSON can
-    encode."""
+    encode, and `level` is the cluster's feature level."""
     job = _decode(definition)
     payload = {"event": event, "body": body}
     if headers is not None:
         payload["headers"] = headers
-    request = _request(job, escape_secret_refs(encode_json(payload)))
+    envelope = escape_secret_refs(encode_json(payload))
+    if level >= LEVEL_19:
+        envelope = with_argument_mark(envelope, EVENT_ENVELOPE)
+    request = _request(job, envelope)
     request.tags = [*(request.tags or ()), tag]
     if job.key is None and not job.metadata_from:
         return request

@@ -242,7 +242,12 @@ async def _start_job(
     definition, options = decode_triggered_job(row)
     headers = documented_headers(row.sender, received) if options.headers else None
     request = triggered_job_request(
-        definition, delivery.event, received.data, f"{HOOK_TAG}{without_tenant(row.name)}", headers
+        node.raft.state.level,
+        definition,
+        delivery.event,
+        received.data,
+        f"{HOOK_TAG}{without_tenant(row.name)}",
+        headers,
     )
     lacks_key = report_missing_key(node, f"hook {row.name}", definition, request)
     delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id

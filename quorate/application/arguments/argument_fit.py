@@ -14,9 +14,11 @@ from ...errors import PayloadInvalid, RetryLater
 from ...wire.contracts import Contract, assigned_text
 from ...wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
+    EVENT_ENVELOPE,
     NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,
+    argument_mark_of,
     split_traceparent,
     with_argument_mark,
 )
@@ -24,6 +26,7 @@ from ..attempts.exception_reports import exception_message
 from .contracts import FrameworkCall
 from .dropped_fields import dropped_fields
 from .hidden_rules import is_from_validator
+from .payload_binding import takes_event_fields
 from .sender_classes import with_sender_classes
 from .sender_shapes import ANY_KEY, MAPPING, parameter_shapes
 lazy from ..tasks import Task
@@ -66,7 +69,9 @@ def _fit(task: Task[Any], payload: bytes, contract: Contract) -> Fit:
     is_custom = False
     try:
         if task.framework_call is None:
-            if contract.is_assigned:
+            if _has_event_fields(task.signature(), payload):
+                contract = contract._replace(names=())
+            elif contract.is_assigned:
                 bound = _with_name_of_object(task, payload, contract)
                 if not _binds_object_alike(task, bound, contract):
                     raise PayloadInvalid(REBOUND)
@@ -88,6 +93,12 @@ def _fit(task: Task[Any], payload: bytes, contract: Contract) -> Fit:
 
 
 # -- native tasks ----------------------------------------------------------------------------------
+
+
+def _has_event_fields(signature: Signature, payload: bytes) -> bool:
+    """Returns whether the payload is an event's envelope that the function reads by name."""
+    is_envelope = payload.startswith(EVENT_ENVELOPE)
+    return is_envelope and takes_event_fields(signature.names, signature.takes_object)
 
 
 def _is_one_argument(payload: bytes) -> bool:
@@ -128,8 +139,9 @@ def _with_classes(task: Task[Any], payload: bytes, contract: Contract) -> bytes:
     else:
         text = bytes(marked(next(iter(kinds)), Raw(payload)))
         mark = SINGLE_ARGUMENT
-    is_unmarked = payload[:1] == b"{" and not payload.startswith(ARGUMENT_MARKS)
-    return text if text == payload or is_unmarked else with_argument_mark(text, mark)
+    if payload[:1] == b"{" and not payload.startswith(ARGUMENT_MARKS):
+        mark = argument_mark_of(payload)
+    return text if text == payload else with_argument_mark(text, mark)
 
 
 def _holds_names(payload: bytes, contract: Contract) -> bool:
@@ -165,6 +177,8 @@ def _has_read_names(signature: Signature, payload: bytes, keys: set[str], bound:
     """Returns whether the function has read an object as named arguments."""
     if payload.startswith(ARGUMENT_MARKS):
         return payload.startswith(NAMED_ARGUMENTS)
+    if _has_event_fields(signature, payload):
+        return True
     if signature.is_named:
         return keys - {"job"} <= bound
     try:
@@ -264,6 +278,8 @@ def _binds_object_alike(task: Task[Any], payload: bytes, current: Contract) -> b
     if payload[:1] != b"{" or payload.startswith(ARGUMENT_MARKS) or not signature.names:
         return True
     if current.digest == task._contract.declared.digest or task.batch is not None:
+        return True
+    if _has_event_fields(signature, payload):
         return True
     signature.bind(payload)  # An invalid payload has a better explanation.
     marked = with_argument_mark(payload, NAMED_ARGUMENTS)

@@ -23,14 +23,17 @@ from ...clients.current_job import CURRENT, RunningJob
 from ...clients.response_types import EndedJob
 from ...clients.values.markers import without_validation
 from ...errors import PayloadInvalid, RetryLater
+from ...wire.fork_safety import late_import
 from ...wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
+    EVENT_ENVELOPE,
     EXPLICIT_NULL,
     NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,
 )
 from ...wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
+from ...wire.workflow_graphs import NOTE_PREFIX, NOTES
 
 ArgumentDecoder = Callable[[bytes], dict[str, Any]]
 Parameters = Sequence[inspect.Parameter]
@@ -38,6 +41,7 @@ Hints = Mapping[str, Any]
 
 # First bytes of payloads whose meaning depends on the function: an object, null, or nothing.
 AMBIGUOUS_FIRST_BYTES = frozenset((b"{", b"n", b""))
+NAMED_STARTS = (NAMED_ARGUMENTS, b"{" + NOTE_PREFIX)  # A template does not keep the mark.
 DEFER_SECONDS_MAX = 60
 DEFERRALS_MAX = 15  # About ten minutes in total, which allows for a deploy.
 FIRST_SEEN_MAX = 100_000
@@ -104,6 +108,35 @@ def build_binding(takes: Parameters, hints: Hints, owner: str) -> PayloadBinding
     """Builds the decoders for these parameters. An `EndedJob` is always passed as a field."""
     if not takes:
         return PayloadBinding(_read_nothing, _bind_nothing)
+    binding = _binding_of(takes, hints, owner)
+    names = [each.name for each in takes]
+    is_optional = all(each.default is not each.empty for each in takes)
+    may_handle_events = "body" in names or "event" in names or is_optional
+    if may_handle_events and takes_event_fields(names, binding.takes_object):
+        read = _with_envelopes(binding.read, _bind_fields(takes, hints, owner), names)
+        return msgspec.structs.replace(binding, read=read)
+    return binding
+
+
+def takes_event_fields(names: Sequence[str], takes_object: bool) -> bool:
+    """Returns whether a function gets the fields of an event's envelope that it names. Otherwise
+    its first parameter gets the whole envelope."""
+    return "body" in names or not takes_object
+
+
+def _with_envelopes(
+    read_other: ArgumentDecoder, by_name: ArgumentDecoder, names: Sequence[str]
+) -> ArgumentDecoder:
+    def read(raw: bytes) -> dict[str, Any]:
+        if not raw.startswith(EVENT_ENVELOPE):
+            return read_other(raw)
+        fields = {name: text for name, text in _fields_of(raw).items() if name in names}
+        return by_name(msgspec.json.encode(fields))
+
+    return read
+
+
+def _binding_of(takes: Parameters, hints: Hints, owner: str) -> PayloadBinding:
     names = tuple(parameter.name for parameter in takes)
     by_name = _bind_fields(takes, hints, owner)
     if is_ended_job(hints.get(names[0])):
@@ -131,7 +164,7 @@ def _prefer_single_argument(
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:1] != b"{" or raw.startswith(SINGLE_ARGUMENT):
             return as_single(raw)
-        if raw.startswith(NAMED_ARGUMENTS):
+        if raw.startswith(NAMED_STARTS):
             return _decode_named(by_name, raw, (name,))
         if not takes_object:
             fields = _fields_of(raw)
@@ -193,7 +226,7 @@ def _decode_named(by_name: ArgumentDecoder, raw: bytes, names: Sequence[str]) ->
     try:
         return by_name(raw)
     except PayloadInvalid as error:
-        unknown = [name for name in _fields_of(raw) if name not in names]
+        unknown = [name for name in _fields_of(raw) if name not in (*names, *NOTES)]
         if unknown:
             _defer(f"no argument {unknown[0]!r}", error)
         raise
@@ -248,6 +281,8 @@ def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> ArgumentDe
         try:
             values = decode(b"{}" if raw in (b"", NO_PAYLOAD) else raw)
         except PayloadInvalid:
+            if _has_note(raw):
+                return _bind_noted(raw, bind_fields, parameters, hints, owner)
             if takes_job or not (stripped := _without_ended_job(raw)):
                 raise
             values = decode(stripped)
@@ -265,6 +300,19 @@ def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> ArgumentDe
         return arguments
 
     return bind_fields
+
+
+def _has_note(raw: bytes) -> bool:
+    return raw[:1] == b"{" and NOTE_PREFIX in raw and not _fields_of(raw).keys().isdisjoint(NOTES)
+
+
+def _bind_noted(
+    raw: bytes, bind: ArgumentDecoder, parameters: Parameters, hints: Hints, owner: str
+) -> dict[str, Any]:
+    with late_import():
+        from .step_notes import bind_noted
+    annotations = {each.name: hints.get(each.name, Any) for each in parameters}
+    return bind_noted(raw, bind, annotations, owner)
 
 
 def _inside(name: str, message: str) -> str:
@@ -302,6 +350,8 @@ def _read_nothing(raw: bytes) -> dict[str, Any]:
     try:
         return _bind_nothing(raw)
     except PayloadInvalid as error:
+        if raw.startswith(EVENT_ENVELOPE):
+            return {}
         if raw[:1] != b"{" or raw.startswith(SINGLE_ARGUMENT):
             _defer("no argument", error)
         raise

@@ -19,6 +19,7 @@ NO_PAYLOAD = b"null"
 EXPLICIT_NULL = b"null "
 SINGLE_ARGUMENT = b"{\t \t"  # this object is the one argument
 NAMED_ARGUMENTS = b"{ \t "  # these are arguments by name
+EVENT_ENVELOPE = b"{  \t"  # a rule or hook has written this object; from level 19 on
 ARGUMENT_MARKS = (SINGLE_ARGUMENT, NAMED_ARGUMENTS)
 MARK_BYTES = 4
 
@@ -36,7 +37,7 @@ def with_argument_mark(text: bytes, mark: bytes) -> bytes:
 
 def argument_mark_of(text: bytes) -> bytes:
     """Returns the object's opening brace, together with its mark if it has one."""
-    return text[:MARK_BYTES] if text[:MARK_BYTES] in ARGUMENT_MARKS else b"{"
+    return text[:MARK_BYTES] if text.startswith((*ARGUMENT_MARKS, EVENT_ENVELOPE)) else b"{"
 
 
 # -- payload: trace context ------------------------------------------------------------------------

@@ -39,7 +39,7 @@ def refusal(is_refused: bool) -> AbstractContextManager[object]:
 
 
 @pytest.mark.parametrize(
-    ("annotation", "is_refused"), [(Any, True), (dict[str, Any], True), (Prices, False)]
+    ("annotation", "is_refused"), [(Any, False), (dict[str, Any], True), (Prices, False)]
 )
 @pytest.mark.parametrize("step_id", ["prices", "other"])
 def test_an_included_workflow_with_several_last_steps(

@@ -399,14 +399,17 @@ def test_a_parameter_that_does_not_restore_a_result_is_refused_before_any_effect
         flow.add(consumer, **{link: earlier}, **options)
         return flow
 
-    runs = [
+    inheriting = [
         lambda: workflow(first, alone, "after"),
+        lambda: workflow(first_ones, alone, "each"),
+        lambda: app.chain(first, alone),
+    ]
+    runs = [
+        *([] if kind is Any and advice else inheriting),
         lambda: workflow(first, alone, "after", payload={"$output": "first"}),
         lambda: workflow(first, batched, "after"),
         lambda: workflow(first, streamed, "after"),
         lambda: workflow(first, joined, "after"),
-        lambda: workflow(first_ones, alone, "each"),
-        lambda: app.chain(first, alone),
         lambda: app.chain(app.group(first, first), gathered),
     ]
     with eager(app):
@@ -419,24 +422,14 @@ def test_a_parameter_that_does_not_restore_a_result_is_refused_before_any_effect
     assert bool(calls) == (advice is None)
 
 
-def test_the_fields_of_a_result_are_compared_with_the_parameters() -> None:
+def test_the_parameters_take_the_annotations_of_the_fields_of_a_result() -> None:
     def bill() -> Bill:
         return Bill(PRICE, 1)
 
     first = task_of(bill)
-    spread = first.app.task("spread")(lambda count, total: total)
-    with eager(first.app), pytest.raises(TaskDefinitionError, match=r"`total: decimal\.Decimal`"):
-        first.app.chain(first, spread).submit_sync()
-
-
-def test_a_request_without_a_payload_is_compared_with_its_result() -> None:
-    def price() -> Decimal:
-        return PRICE
-
-    first = task_of(price)
-    shown = first.app.task("shown")(lambda amount=None: amount)
-    with eager(first.app), pytest.raises(TaskDefinitionError, match=r"`amount: decimal\.Decimal`"):
-        first.app.chain(first, shown.job()).submit_sync()
+    spread = first.app.task("spread")(lambda count, total: repr(total))
+    with eager(first.app):
+        assert first.app.chain(first, spread).submit_sync().result() == repr(PRICE)
 
 
 def test_the_listed_items_of_a_step_are_checked_like_arguments() -> None:

@@ -555,15 +555,12 @@ async def test_a_mark_does_not_start_a_step_whose_setup_is_gone(rig: Rig) -> Non
 
 
 async def of_b(b: str) -> None: ...
-async def two(a: str, other: int) -> None: ...
 async def stream(a: Results[int]) -> None: ...
-async def number(value: int) -> None: ...
 
 
 IMPOSSIBLE: dict[str, Callable[[Rig, Any, Any], object]] = {
     "does not wait for": lambda rig, a, b: rig.flow.task(after=a)(of_b),
-    "parameter other": lambda rig, a, b: rig.flow.task()(two),
-    "parameter value": lambda rig, a, b: rig.flow.task(after=[a, b])(number),
+    "by position": lambda rig, a, b: rig.flow.task(a),
     "takes Results": lambda rig, a, b: rig.flow.task()(stream),
     "is not a list": lambda rig, a, b: rig.step("c", each=a),
     "counts the items": lambda rig, a, b: rig.step("c", after=a.at_least(1)),

@@ -73,5 +73,5 @@ async def test_a_run_begins_with_the_first_argument_of_its_first_steps() -> None
         assert await (await profiles.submit(payload=NASTY)).result() == [{"name": "eve"}, True]
         assert await (await photos.submit("a")).result() == ["a", 80]
         assert await (await photos.submit({"path": "a", "width": 9})).result() == ["a", 9]
-        with pytest.raises(TypeError, match="not both"):
+        with pytest.raises(TypeError, match="holds all arguments"):
             await photos.submit("a", payload={"path": "a"})

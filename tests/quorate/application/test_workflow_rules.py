@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from quorate import Client, Conflict, Scheduler, TaskDefinitionError, Worker
+from quorate import Client, Conflict, PayloadInvalid, Scheduler, TaskDefinitionError, Worker
 from quorate.application.workflow_functions import Flow
 from quorate.clients.resources.workflows import Run
 from quorate.testing import eager, local_node
@@ -67,7 +67,7 @@ async def test_a_stated_failure_rule_keeps_its_meaning(rule: Any, status: str) -
         await app.close()
 
 
-def test_a_step_that_cannot_work_is_refused() -> None:
+async def test_a_step_that_cannot_work_is_refused() -> None:
     flow = Scheduler(name="shop").workflow("doubtful")
 
     @flow.task()
@@ -79,8 +79,9 @@ def test_a_step_that_cannot_work_is_refused() -> None:
 
     with pytest.raises(TaskDefinitionError, match="is not a list"):
         flow.task(each=find)(shrink)
-    with pytest.raises(TaskDefinitionError, match="parameter person"):
-        flow.task(after=find.failed)(page)
+    flow.task(after=find.failed, handles_failure=False)(page)
+    with pytest.raises(PayloadInvalid, match="parameter person"):
+        await flow.submit()
 
 
 async def test_a_parameter_beside_the_item_gets_the_result_despite_its_default() -> None:

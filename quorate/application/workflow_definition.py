@@ -1,0 +1,222 @@
+"""Turns a `Flow` and the input of one run into the steps of the HTTP API."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from msgspec import UNSET, Raw
+
+from ..clients.job_request_builder import job_request
+from ..clients.payloads import encode_payload, with_items
+from ..errors import PayloadInvalid
+from ..wire.schedule_logical_time import PLACEHOLDER
+from .arguments.step_notes import InputNote, SourceNote, noted_payload
+from .computed_limit_keys import options_for_later
+from .run_inputs import arguments_in, check_field, encoded_field, parameter_names
+from .step_inputs import Place
+from .workflow_steps import BuiltInStep, SubWorkflowStep, TaskStep, WaitStep
+lazy from .run_inputs import RunInput
+lazy from .tasks import Task
+lazy from .workflow_functions import Flow
+
+Wire = dict[str, Any]
+
+
+def places_of(flow: Flow) -> list[Place]:
+    return [Place(flow, step) for step in flow.steps.values()]
+
+
+def _all_places(flow: Flow) -> Iterator[Place]:
+    for place in places_of(flow):
+        yield from place.with_inner()
+
+
+def _root_tasks(flow: Flow) -> list[Task[Any]]:
+    return [each.task for each in _all_places(flow) if each.is_root and each.task is not None]
+
+
+def input_names(flow: Flow) -> set[str]:
+    """Returns the parameters that take a field of the run's input, if it has one."""
+    names = {name for task in _root_tasks(flow) for name in task.signature().names}
+    for place in _all_places(flow):
+        if (binding := place.binding) is not None:
+            names.update(binding.open)
+        elif callable(event := place.step.fields.get("wait_for", {}).get("event")):
+            names.update(parameter_names(event))
+    return names
+
+
+def required_inputs(flow: Flow) -> dict[str, Task[Any]]:
+    """Returns the parameters of later steps that only the run's input can fill, with their
+    tasks."""
+    return {
+        name: place.task
+        for place in _all_places(flow)
+        if place.task is not None and (binding := place.binding) is not None
+        for name in binding.missing(place.task, {})
+    }
+
+
+def optional_inputs(flow: Flow, has_events: bool) -> Iterator[tuple[str, str]]:
+    """Yields the steps and parameters that take an input of the roots, but could do without it."""
+    names = {name for task in _root_tasks(flow) for name in task.signature().names}
+    for place in _all_places(flow):
+        if place.task is None:
+            continue
+        if (binding := place.binding) is not None:
+            optional = names.intersection(binding.open).difference(binding.missing(place.task, {}))
+            yield from ((place.step.id, name) for name in sorted(optional))
+        elif has_events and place.task.signature().names == ("body",):
+            yield place.step.id, "body"
+
+
+def unfilled_parameters(flow: Flow, positional: int, names: list[str]) -> list[str]:
+    """Returns those of the names that are required parameters, unless that many positional
+    arguments fill them."""
+    if not names:
+        return []
+    signatures = [task.signature() for task in _root_tasks(flow)]
+    required = {*required_inputs(flow), *(name for each in signatures for name in each.needed)}
+    for each in signatures:
+        is_whole_payload = positional == 1 and each.needs_names and not each.takes_object
+        required.difference_update(each.names if is_whole_payload else each.names[:positional])
+    return [name for name in names if name in required]
+
+
+class Definition:
+    """A workflow with the input of one run. Raises TypeError for an impossible call."""
+
+    def __init__(self, flow: Flow, run_input: RunInput) -> None:
+        self._flow = flow
+        self._input = run_input
+        self._roots = _root_tasks(flow)
+        self._fields = run_input.fields(self._roots)
+
+    def check_input(self) -> None:
+        """Raises PayloadInvalid unless the input fits every step."""
+        places = [*_all_places(self._flow)]
+        takes_all = any(each.is_root and _is_open_built_in(each) for each in places)
+        if self._input.keywords and not takes_all:
+            for name in self._input.untaken(self._roots, input_names(self._flow)):
+                raise PayloadInvalid(
+                    f"no step of workflow {self._flow.name} takes the argument {name}. Leave it "
+                    "out, or add a parameter of that name to a step"
+                )
+        for task in self._roots:
+            payload = self._input.of(task)
+            task.request(self._with_types(task, payload) or payload, {})
+        for place in places:
+            if place.task is None or (binding := place.binding) is None:
+                continue
+            for name in binding.missing(place.task, self._fields):
+                raise PayloadInvalid(
+                    f"step {place.step.id} of {place.flow.name} gets no value for its parameter "
+                    f"{name}. Submit the workflow with {name}=..., or name the parameter after an "
+                    "earlier step"
+                )
+            for name, value in binding.taken(place.task, self._fields).items():
+                check_field(place.task, name, value)
+
+    def steps(self) -> list[Wire]:
+        return self._steps(self._flow, places_of(self._flow))
+
+    def steps_to_submit(self, metadata: Mapping[str, str] | None) -> list[Wire]:
+        """Returns the steps with what only a submission adds to them."""
+        steps = self.steps()
+        for place, wire in _paired(places_of(self._flow), steps):
+            if isinstance(place.step, WaitStep):
+                if _has_constant_name(place.step):
+                    wire["wait_for"]["new_only"] = True
+            elif metadata:
+                wire["metadata"] = {**wire.get("metadata", {}), **metadata}
+            if place.is_root and isinstance(place.step, TaskStep) and place.step.payload is UNSET:
+                _add_contract(place.step.task, wire)
+        return steps
+
+    def _steps(self, flow: Flow, places: list[Place]) -> list[Wire]:
+        flow._warn_of_undeclared_handlers()
+        return [{**self._step(place), "id": place.step.id} for place in places]
+
+    def _step(self, place: Place) -> Wire:
+        step = place.step
+        if isinstance(step, SubWorkflowStep):
+            return {**step.fields, "id": step.id, "workflow": self._steps(step.inner, place.inner)}
+        fields = {name: value for name, value in step.fields.items() if value not in (None, [])}
+        fields |= {"each": []} if step.fields.get("each") == [] else {}
+        if isinstance(step, BuiltInStep):
+            given = self._input.whole if place.is_root and step.payload is UNSET else step.payload
+            request = job_request(step.task_name, with_items(given), step.options).to_step()
+            return {**request, **fields}
+        if not isinstance(step, TaskStep):
+            wait_for = dict(step.fields["wait_for"])
+            if callable(wait_for.get("event")):
+                wait_for["event"] = self._input.event_name(wait_for["event"], self._fields)
+            return {**step.fields, "id": step.id, "wait_for": wait_for}
+        request = job_request(step.task.name, UNSET, options_for_later(step.task)).to_step()
+        wire = {**request, **fields, "id": step.id}
+        if (payload := self._payload(place, step)) is not UNSET:
+            wire["payload"] = payload
+        if (undo := step.undo_request()) is not None:
+            wire["undo"] = undo
+        return wire
+
+    def _payload(self, place: Place, step: TaskStep) -> Any:
+        """Returns the payload of a task's step. UNSET selects the server's default payload."""
+        task = step.task
+        payload = step.payload
+        if (binding := place.binding) is not None:
+            payload = binding.payload(task, self._fields)
+        elif place.task is not None:
+            payload = self._input.of(task)
+            payload = self._with_types(task, payload) or payload
+        elif payload is UNSET:
+            payload = None
+        has_dependencies = step.fields["after"] or step.fields["each"] is not None
+        if payload is None and not has_dependencies:
+            return task.signature().payload_for_none(task.name)
+        if payload is UNSET or isinstance(payload, Raw):
+            return payload
+        payload = task._checked_payload(payload)
+        return payload if has_dependencies else task.signature().given(payload)
+
+    def _with_types(self, task: Task[Any], payload: Any) -> Raw | None:
+        """Returns a root step's payload with a note, if its JSON would lose a type."""
+        signature = task.signature()
+        arguments = arguments_in(signature, payload)
+        takes_notes = task.batch is None and task.framework_call is None and not signature.extra
+        if not takes_notes or signature.arguments.is_safe(payload):
+            return None
+        if not arguments.keys() <= {*signature.names}:
+            return None
+        encoded = {name: encoded_field(task, name, value) for name, value in arguments.items()}
+        note = InputNote({name: types for name, (_, types) in encoded.items() if types})
+        texts = {name: text for name, (text, _) in encoded.items()}
+        return noted_payload(texts, SourceNote(), note) if note.values else None
+
+
+def _is_open_built_in(place: Place) -> bool:
+    return isinstance(place.step, BuiltInStep) and place.step.payload is UNSET
+
+
+def _paired(places: list[Place], steps: list[Wire]) -> Iterator[tuple[Place, Wire]]:
+    """Yields each step that is no workflow, with its definition."""
+    for place, wire in zip(places, steps, strict=True):
+        if isinstance(place.step, SubWorkflowStep):
+            yield from _paired(place.inner, wire["workflow"])
+        else:
+            yield place, wire
+
+
+def _has_constant_name(step: WaitStep) -> bool:
+    """Returns whether the event of an earlier run could release the wait."""
+    wait = step.fields["wait_for"]
+    event = None if wait.get("consume") else wait.get("event")
+    return isinstance(event, str) and not PLACEHOLDER.search(event.encode())
+
+
+def _add_contract(task: Task[Any], wire: Wire) -> None:
+    if not task._job_contract:
+        return
+    wire["contract"] = task._job_contract
+    if wire.get("payload") is not None:
+        text = encode_payload(with_items(wire["payload"]))
+        wire["payload"] = Raw(task.signature().marked(text))
