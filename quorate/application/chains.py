@@ -3,10 +3,11 @@
 from collections.abc import Iterable, Iterator
 from copy import copy
 from types import GenericAlias
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from ..clients.durations import Duration
 from ..clients.job_request_builder import JobRequest, job_request
@@ -52,15 +53,19 @@ class GroupRun(Run):
 
 
 class Group:
-    """Jobs that run in parallel. A group may be empty."""
+    """Jobs or chains that run in parallel. A group may be empty."""
 
     def __init__(self, app: Scheduler, given: Iterable[Link | Iterable[Link]]) -> None:
-        links = [*_flattened(given)]
-        if any(isinstance(link, Group | Chain) for link in links):
+        self._members = [*_flattened(given)]
+        # The links whose results are those of the group.
+        self.links: list[Link] = [
+            each.links[-1] if isinstance(each, Chain) else each for each in self._members
+        ]
+        if any(isinstance(link, Group) for link in self.links):
             raise TaskDefinitionError(
-                "a group takes only tasks or jobs, not other groups or chains"
+                "a group cannot hold another group, or a chain that ends with one. Put all their "
+                "jobs into one group"
             )
-        self.links: list[Link] = links
         self._app = app
 
     async def submit(self, *, key: str | None = None, outbox: None = None) -> GroupRun:
@@ -75,9 +80,9 @@ class Group:
         return SyncRun(thread.call(self._begin(client.workflows, key)), thread)
 
     async def _begin(self, workflows: Workflows, key: str | None) -> GroupRun:
-        steps = [
-            _workflow_step(self._app, link, str(n), []) for n, link in enumerate(self.links, 1)
-        ]
+        steps: list[Wire] = []
+        for n, member in enumerate(self._members, 1):
+            _add_steps(self._app, steps, member, str(n), None)
         view = await workflows.submit("group", steps or [NOTHING], key=key)
         return GroupRun(workflows, view.id, len(self.links), view)
 
@@ -107,29 +112,42 @@ class Chain:
         return SyncRun(thread.call(self._begin(client.workflows, key)), thread)
 
     async def _begin(self, workflows: Workflows, key: str | None) -> Run:
-        steps = list(self._steps())
+        steps: list[Wire] = []
+        _add_steps(self._app, steps, self, "", None)
         view = await workflows.submit("chain", steps or [NOTHING], key=key)
         last = self.links[-1]
         if isinstance(last, Group):
             return GroupRun(workflows, view.id, len(last.links), view)
         return Run(workflows, view.id, view)
 
-    def _steps(self) -> Iterator[Wire]:
-        dependencies: list[str] = []
-        previous: Any = UNSET  # A reference to the result of the previous link.
-        for n, link in enumerate(self.links, 1):
-            members = list(link.links) if isinstance(link, Group) else [link]
-            ids = [f"{n}.{m}" if len(members) > 1 else str(n) for m in range(1, len(members) + 1)]
-            for step_id, member in zip(ids, members, strict=True):
-                job = member
-                if n > 1:
-                    job = _with_result(self._app, member, self.links[n - 2], previous)
-                yield _workflow_step(self._app, job, step_id, dependencies)
-            outputs = [{"$output": step_id} for step_id in ids]
-            dependencies, previous = (
-                ids or dependencies,
-                outputs if isinstance(link, Group) else outputs[0],
-            )
+
+class _End(NamedTuple):
+    """The end of a link: its last steps, and a reference to its result."""
+
+    link: Link
+    step_ids: list[str]
+    reference: Any
+
+
+def _add_steps(
+    app: Scheduler, steps: list[Wire], link: Link, step_id: str, previous: _End | None
+) -> _End:
+    """Appends the steps of a link. Their ids begin with `step_id`."""
+    if isinstance(link, Chain):
+        for n, each in enumerate(link.links, 1):
+            previous = _add_steps(app, steps, each, f"{step_id}.{n}".lstrip("."), previous)
+        return cast("_End", previous)
+    after = previous.step_ids if previous else []
+    if isinstance(link, Group):
+        ends = [
+            _add_steps(app, steps, each, f"{step_id}.{n}" if link.links[1:] else step_id, previous)
+            for n, each in enumerate(link._members, 1)
+        ]
+        last_ids = [each for end in ends for each in end.step_ids]
+        return _End(link, last_ids or after, [end.reference for end in ends])
+    job = _with_result(app, link, previous.link, previous.reference) if previous else link
+    steps.append(_workflow_step(app, job, step_id, after))
+    return _End(link, [step_id], {"$output": step_id})
 
 
 def _flattened(given: Iterable[Link | Iterable[Link]]) -> Iterator[Link]:
@@ -147,26 +165,30 @@ def _with_result(app: Scheduler, link: Link, producer: Link, reference: Any) -> 
         return _completed(app, link, producer, reference)
     if isinstance(link, IncompleteJob):
         link = link.task
-    elif isinstance(link, JobRequest) and link.payload is UNSET and link.name in app.tasks:
-        task = app.tasks[link.name]
-        if note := _source_note(app, producer, task):
-            link = copy(link)
-            link.payload = _noted_result(task, reference, note)
-    if not isinstance(link, Task):
-        return link
-    signature = link.signature()
-    note = _source_note(app, producer, link)
+    if isinstance(link, Task):
+        request = job_request(link.name, UNSET, options_for_later(link))
+        request.payload = _result_as_payload(app, link, producer, reference)
+        return request
+    if isinstance(link, JobRequest) and link.payload is UNSET and link.name in app.tasks:
+        payload = _result_as_payload(app, app.tasks[link.name], producer, reference)
+        return replace(link, payload=payload, contract=None)
+    return link
+
+
+def _result_as_payload(
+    app: Scheduler, task: Task[Any], producer: Link, reference: Any
+) -> msgspec.Raw | msgspec.UnsetType:
+    signature = task.signature()
+    if not (signature.names or signature.extra):
+        return UNSET
+    note = _source_note(app, producer, task)
     if signature.names:
         sent = _result_type(app, producer)
-        reference = typed_reference(link, signature.names[0], reference, sent)
-    request = job_request(link.name, UNSET, options_for_later(link))
+        reference = typed_reference(task, signature.names[0], reference, sent)
     if note:
-        request.payload = _noted_result(link, reference, note)
-    elif signature.names or signature.extra:
-        arguments = signature.handed(reference)
-        text = msgspec.json.encode(reference if arguments is UNSET else arguments)
-        request.payload = msgspec.Raw(text)
-    return request
+        return _noted_result(task, reference, note)
+    arguments = signature.handed(reference)
+    return msgspec.Raw(msgspec.json.encode(reference if arguments is UNSET else arguments))
 
 
 def _completed(app: Scheduler, link: IncompleteJob, producer: Link, reference: Any) -> JobRequest:

@@ -201,6 +201,10 @@ def chains_and_groups(app: Scheduler) -> Check:
         return args
 
     @app.task
+    def plain_total(numbers):
+        return sum(numbers)
+
+    @app.task
     def tag(record: dict, label: str) -> dict:
         return {**record, "label": label}
 
@@ -225,10 +229,19 @@ def chains_and_groups(app: Scheduler) -> Check:
         assert await run(four, subtract.job(9, 1)) == 8
         assert await run(four, twice.job(priority="high")) == 8
         assert await run(four, echo) == [4]
+        assert await run(app.group(four, four), plain_total.job()) == 8
         assert await run(tag.job({"a": 1}, "x"), tag.job("y")) == {"a": 1, "label": "y"}
         assert await run(price, charge.job(Decimal("0.20"))) == "1.30"
         assert await run(four, app.group(subtract.job(i) for i in (1, 2))) == [3, 2]
         assert await run(app.group([twice.job(1), twice.job(2)]), add.job([0])) == [2, 4, 0]
+        assert await run(app.group(four, twice.job(1)), echo.job()) == [[4, 2]]
+        lines = [app.chain(twice.job(i), subtract.job(1)) for i in range(12)]
+        expected = [2 * i - 1 for i in range(12)]
+        assert await result_of(app.group(*lines, four).submit()) == [*expected, 4]
+        assert await run(four, app.group(app.chain(twice, twice), twice), echo) == [[16, 8]]
+        assert await run(four, app.group(app.chain(twice, twice))) == [16]
+        with pytest.raises(TaskDefinitionError, match="into one group"):
+            app.group(app.chain(four, app.group(twice)))
         assert await run([four, app.chain(twice, twice)]) == 16
         assert await result_of(app.group(twice.job(i) for i in range(3)).submit()) == [0, 2, 4]
         with pytest.raises(PayloadInvalid, match=r"\$\.y"):
