@@ -30,6 +30,7 @@ from .workflow_validation import is_resolvable
 if TYPE_CHECKING:
     from .app import Scheduler
     from .tasks import Task
+    from .workflow_functions import Flow
 
 
 class ReactionOptions(TypedDict, total=False):
@@ -106,6 +107,8 @@ def task_started_by(app: Scheduler, given: Any, *, passes_metadata: bool = False
             "above @app.task, or call it with a workflow"
         )
 
+    _check_workflow(given)
+
     async def begin(event: str, body: Any, ctx: Context) -> str:
         metadata = (await app.client.jobs.get(ctx.job_id)).metadata if passes_metadata else None
         run = await given._start(
@@ -129,10 +132,29 @@ def _check_handler(task: Task[Any]) -> None:
         if not any(map(_takes_envelope, members_of(first.annotation))):
             unfilled = [first.name]
     if unfilled:
-        raise TaskDefinitionError(
-            f"no event can fill the parameter {unfilled[0]} of task {task.name}. Take the event's "
-            "payload in a parameter `body`, and its name in a parameter `event`"
-        )
+        raise _unfilled_error(task, unfilled[0])
+
+
+def _check_workflow(flow: Flow) -> None:
+    """Checks the steps that are declared so far, unless an annotation names a later class."""
+    from .workflow_definition import required_inputs, root_tasks
+
+    try:
+        roots = root_tasks(flow)
+        required = required_inputs(flow)
+    except TaskDefinitionError, NameError:
+        return
+    for task in roots:
+        _check_handler(task)
+    for name in sorted(required.keys() - {"event", "body"}):
+        raise _unfilled_error(required[name], name)
+
+
+def _unfilled_error(task: Task[Any], parameter: str) -> TaskDefinitionError:
+    return TaskDefinitionError(
+        f"no event can fill the parameter {parameter} of task {task.name}. Take the event's "
+        "payload in a parameter `body`, and its name in a parameter `event`"
+    )
 
 
 def _takes_envelope(kind: Any) -> bool:

@@ -30,13 +30,13 @@ def _all_places(flow: Flow) -> Iterator[Place]:
         yield from place.with_inner()
 
 
-def _root_tasks(flow: Flow) -> list[Task[Any]]:
+def root_tasks(flow: Flow) -> list[Task[Any]]:
     return [each.task for each in _all_places(flow) if each.is_root and each.task is not None]
 
 
 def input_names(flow: Flow) -> set[str]:
     """Returns the parameters that take a field of the run's input, if it has one."""
-    names = {name for task in _root_tasks(flow) for name in task.signature().names}
+    names = {name for task in root_tasks(flow) for name in task.signature().names}
     for place in _all_places(flow):
         if (binding := place.binding) is not None:
             names.update(binding.open)
@@ -58,7 +58,7 @@ def required_inputs(flow: Flow) -> dict[str, Task[Any]]:
 
 def optional_inputs(flow: Flow, has_events: bool) -> Iterator[tuple[str, str]]:
     """Yields the steps and parameters that take an input of the roots, but could do without it."""
-    names = {name for task in _root_tasks(flow) for name in task.signature().names}
+    names = {name for task in root_tasks(flow) for name in task.signature().names}
     for place in _all_places(flow):
         if place.task is None:
             continue
@@ -74,7 +74,7 @@ def unfilled_parameters(flow: Flow, positional: int, names: list[str]) -> list[s
     arguments fill them."""
     if not names:
         return []
-    signatures = [task.signature() for task in _root_tasks(flow)]
+    signatures = [task.signature() for task in root_tasks(flow)]
     required = {*required_inputs(flow), *(name for each in signatures for name in each.needed)}
     for each in signatures:
         is_whole_payload = positional == 1 and each.needs_names and not each.takes_object
@@ -88,7 +88,7 @@ class Definition:
     def __init__(self, flow: Flow, run_input: RunInput) -> None:
         self._flow = flow
         self._input = run_input
-        self._roots = _root_tasks(flow)
+        self._roots = root_tasks(flow)
         self._fields = run_input.fields(self._roots)
 
     def check_input(self) -> None:

@@ -93,6 +93,12 @@ class FlowNode:
                     stack.append(self._flow.steps[parent])
         return found
 
+    @property
+    def _earlier(self) -> list[str]:
+        """The ids of the steps that were declared before this step."""
+        ids = [*self._flow.steps]
+        return ids[: ids.index(self.id)]
+
     def _fan_out_id(self) -> str | None:
         """Returns the id of the step with `each` that gives this step its result, if any."""
         return None if self.fields.get("each") is None else self.id

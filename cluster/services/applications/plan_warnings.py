@@ -26,6 +26,7 @@ from cluster.services.applications.caller_record import CallerRecord
 from cluster.services.applications.unstarted_runs import Graphs
 from quorate.wire.applications import DeclaredTaskRequest, FindingView, PlannedChangeView
 from quorate.wire.event_rules import RuleRequest
+from quorate.wire.workflow_graphs import input_name
 
 RECENT_INTERVALS = 10  # in which the inputs of a schedule are looked for
 SETTINGS_ADVICE = "If the code is unchanged, run this command with the workers' settings"
@@ -129,11 +130,11 @@ def _rebinding_warnings(workflow: str, old: Version, new: Version) -> Iterator[F
         names = {each.name for each in one.parameters}
         if one.parameters == other.parameters and is_rebound(before, after, names):
             change = describe_change(step_id, before, after, "now", "in new runs")
-            yield _warning(
-                f"bindings:{workflow}",
-                f"in workflow {workflow}, {change}, although its parameters are unchanged. Check "
-                "what its function expects: only the annotation `dict` gets a fan-out's summary",
-            )
+            advice = "Check what its function expects"
+            if input_name("", "list") in change:
+                advice = "If it needs the fan-out's summary, annotate its parameter with `dict`"
+            text = f"in workflow {workflow}, {change}, although its parameters are unchanged"
+            yield _warning(f"bindings:{workflow}", f"{text}. {advice}")
 
 
 def _caller_warning(name: str, problem: str, *, can_wait: bool = True) -> FindingView:

@@ -250,6 +250,22 @@ async def test_the_input_reaches_a_step_after_steps_without_results(shop: Shop) 
     }
 
 
+async def test_every_step_can_take_the_input_as_its_first_parameter(shop: Shop) -> None:
+    @shop.flow.task
+    async def count(user: User) -> int:
+        return 5
+
+    @shop.flow.task(after=count)
+    async def greet(user: User, report):
+        return f"{user.name} {report}"
+
+    @shop.flow.task
+    async def report(greet):
+        return greet
+
+    assert await shop.run(User("Ann", Decimal(2)), report="long") == "Ann long"
+
+
 async def test_arguments_keep_their_types(shop: Shop) -> None:
     seen = []
 
@@ -532,3 +548,7 @@ def test_a_handler_that_no_event_can_fill_is_refused(function: Any) -> None:
     app = Scheduler(name="shop")
     with pytest.raises(TaskDefinitionError, match="no event can fill the parameter"):
         app.on("prefs:*")(app.task()(function))
+    flow = app.workflow("etl")
+    flow.task(function)
+    with pytest.raises(TaskDefinitionError, match="no event can fill the parameter"):
+        app.on("prefs:*")(flow)

@@ -83,8 +83,8 @@ async def test_a_summary_does_not_reach_code_that_has_dropped_its_annotation(sit
     assert [each.ids for each in plan.affected] == [[run.id]]
 
 
-def cleanup(site: Site, mark: str, *, is_extended: bool = False) -> Flow:
-    flow = site.app().workflow("cleanup")
+def cleanup(site: Site, mark: str, key: str | None = None, *, is_extended: bool = False) -> Flow:
+    flow = site.app(key=key).workflow("cleanup")
 
     @flow.task
     async def find(folder: str):
@@ -132,6 +132,25 @@ async def test_the_current_graph_gets_the_input_of_the_run(site: Site, how: str)
         await run.rerun("find")
     assert (await run.wait(60)).graph_version == new.version
     assert site.ran == [("new", name, True) for name in ("shrink", "purge", "/x")]
+
+
+async def test_the_input_of_an_encrypted_tenant_survives_a_rerun() -> None:
+    node = local_node(encryption_key=f"{'ab' * 32} red={'cd' * 32}")
+    async with node as url, AsyncExitStack() as stack:
+        site = Site(url, stack)
+        access = site.app(key=(await site.client.access.init()).key).client.access
+        key = (await access.create("red", "admin", tenant="red")).key
+        await access.encrypt("red")
+        old, new = cleanup(site, "old", key), cleanup(site, "new", key)
+        worker = await site.start(old._app, release="1")
+        run = await old.submit("/x", dry_run=True)
+        await run.result(60)
+        await site.stop(worker)
+        worker = await site.start(new._app, release="2")
+        await run.rerun("find")
+        await run.result(60)
+        await site.stop(worker)
+        assert site.ran[3:] == [("new", name, True) for name in ("shrink", "purge", "/x")]
 
 
 async def test_a_new_step_does_not_run_without_an_input_that_it_names(site: Site) -> None:

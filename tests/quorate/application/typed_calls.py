@@ -201,6 +201,22 @@ async def obvious_forms() -> None:
     print(handle)
 
 
+async def workflows() -> None:
+    flow = app.workflow("sales")
+
+    @flow.task
+    def find(folder: str) -> list[str]:
+        return [folder]
+
+    @flow.task(each=find, max_retries=0)
+    def shrink(path: str, dry_run: bool = False) -> None: ...
+
+    flow.wait("later", "1h", after=[find.failed, shrink])
+    await flow.submit("/photos", dry_run=True, key="night-7")
+    flow.submit_sync(folder="/photos")
+    await flow.submit(key=7)  # type: ignore[arg-type]
+
+
 def blocking(client: SyncClient) -> None:
     job: JobView = client.jobs.get("1", wait=3)
     handle: SyncHandle[object] = client.submit("one", Order(1), key="order-1")
