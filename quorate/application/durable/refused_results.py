@@ -32,7 +32,7 @@ from ...errors import PayloadInvalid, QuorateError
 from ...wire.durable import StepView, decision_name, size_fault
 from ...wire.durable_values import ADDED, REFUSED_RESULT, RefusedResult
 from . import step_names as names
-from .step_result_encoding import StepRefused, result_decoder
+from .step_result_encoding import Keeps, StepRefused, result_decoder
 from .step_store_interface import DurableRequest
 lazy from ..attempts.job_secrets import JobSecrets
 lazy from .function_attempt import Function
@@ -69,6 +69,7 @@ def refusal_of(
     value: Any,
     error: QuorateError,
     secrets: JobSecrets | None,
+    keeps: Keeps = "json",
 ) -> tuple[RefusedResult, bytes]:
     """Returns the record for a refused value, and the JSON that can be saved of it, or b""."""
     assert codec is not None
@@ -86,6 +87,8 @@ def refusal_of(
         return lost_result(producer, error), b""
     if fault := size_fault(len(text)):
         return lost_result(producer, StepRefused(fault)), b""
+    if keeps != "json":  # The message names a part that stored types could not restore either.
+        lost = codec.deliver_with_types(value, plain, with_classes=keeps == "classes").lost or lost
     layout = _layout(value) if _needs_only_annotation(value) else ""
     excluded = _excluded_field(value)
     if layout and layout != layout_of_copy(codec, text):

@@ -140,7 +140,12 @@ class StepRunner:
                         self._context.has_saved_step = not self._context.is_stopped
                 except StepRefused as error:
                     refused = refused_results.refusal_of(
-                        Producer.of(step), step.codec, value, error, self._context._secrets
+                        Producer.of(step),
+                        step.codec,
+                        value,
+                        error,
+                        self._context._secrets,
+                        step.keeps,
                     )
                     break
                 return text
@@ -369,7 +374,7 @@ class StepRunner:
         except StepRefused as error:
             if text is None:
                 refusal, text = refused_results.refusal_of(
-                    Producer.of(step), step.codec, value, error, self._context._secrets
+                    Producer.of(step), step.codec, value, error, self._context._secrets, step.keeps
                 )
             else:
                 refusal = refused_results.lost_result(Producer.of(step), error)

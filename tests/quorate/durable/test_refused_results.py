@@ -153,6 +153,13 @@ async def test_the_annotation_of_the_json_continues_the_job(
     assert shop.done == ["charge", "book", "unlock"]
 
 
+async def test_the_stop_names_the_part_that_needs_an_annotation(shop: Shop) -> None:
+    await shop.begin(trip(shop, (Decimal(3), ADDRESS)))
+    reason = await stop_reason(shop)
+    assert "at `$[1]` is sent as IPv4Address" in reason
+    assert "`-> tuple[Decimal, IPv4Address]`" in reason
+
+
 async def test_a_job_that_has_stopped_before_the_upgrade_stays_stopped(tmp_path: Path) -> None:
     """Its types were never saved."""
     async with open_shop(data=tmp_path, feature_level_max=18) as old:
