@@ -334,6 +334,7 @@ def to_history_record(finished: Finished, index: int) -> FinishedJob:
         **msgspec.structs.asdict(finished.spent or UNKNOWN_COST),
         uses=finished.uses,
         repeats=int(finished.is_repeat),
+        output_types=finished.output_types,
     )
 
 
@@ -357,6 +358,7 @@ def from_history_record(row: FinishedJob) -> Finished:
     return Finished(
         job, row.finished_ms, row.output, row.error_type, row.error_message, row.log,
         decode_needs(row.needs), row.notes, job_cost(row), row.uses, bool(row.repeats),
+        row.output_types,
     )  # fmt: skip
 
 
@@ -459,7 +461,7 @@ def _have_rare_fields(finished: list[Finished]) -> bool:
     with_rare_fields = [
         each for each in finished
         if each.error_type or each.error_message or each.log or each.needs is not None
-        or each.notes or each.spent is not None or each.uses or each.is_repeat
+        or each.notes or each.spent is not None or each.uses or each.is_repeat or each.output_types
     ]  # fmt: skip
     return bool(with_rare_fields)
 
@@ -469,6 +471,7 @@ def _rare_columns(finished: list[Finished]) -> ColumnValues:
         "log": [each.log for each in finished],
         "needs": _needs_column([each.needs for each in finished]),
         "notes": [each.notes for each in finished],
+        "output_types": [each.output_types for each in finished],
     }
     if [e for e in finished if e.error_type or e.error_message or e.uses or e.is_repeat]:
         values["error_type"] = [each.error_type for each in finished]

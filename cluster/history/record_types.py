@@ -77,6 +77,7 @@ class FinishedJob(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     preemptible: int = 0
     uses: tuple[Use, ...] = ()
     repeats: int = 0  # 1: an earlier row reported this end, so totals skip this row
+    output_types: str = ""
 
 
 _decode_needs = msgspec.msgpack.Decoder(Needs).decode
@@ -139,13 +140,21 @@ class HistoryQuery(msgspec.Struct, frozen=True):
 def row_bytes(row: FinishedJob) -> int:
     """Returns the size of a row's payload, output, logs and errors."""
     size = len(row.payload) + len(row.output or b"") + len(row.log) + len(row.error_message)
+    size += len(row.output_types)
     return size + sum(len(each.log) + len(each.error_message) for each in row.attempts)
 
 
 def without_contents(row: FinishedJob) -> FinishedJob:
     """Returns the row without its payload, output, logs, errors and notes."""
     return msgspec.structs.replace(
-        row, payload=b"", output=None, log="", error_message="", attempts=(), notes=b""
+        row,
+        payload=b"",
+        output=None,
+        log="",
+        error_message="",
+        attempts=(),
+        notes=b"",
+        output_types="",
     )
 
 

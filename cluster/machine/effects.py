@@ -45,6 +45,7 @@ class Finished(Struct, frozen=True, gc=False):
     spent: Spent | None = None  # None: the workers have no price
     uses: tuple[Use, ...] = ()
     is_repeat: bool = False  # this end was reported before, so totals must not count it again
+    output_types: str = ""
 
 
 class WorkerDeparture(NamedTuple):

@@ -45,7 +45,6 @@ class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     contract: str = ""  # with which the jobs were submitted: see `quorate.wire.contracts`
     has_own_retries: bool = False  # The submission set `max_retries`: see `ending.retry_limit`.
     payload_types: str = ""  # See `quorate.wire.parsing.value_types`.
-    needs_types: bool = False  # Only a worker that restores `payload_types` may run the jobs.
 
     @property
     def visible_tags(self) -> tuple[str, ...]:
@@ -80,6 +79,7 @@ class JobChanges(Struct, array_like=True, frozen=True, gc=False):
     max_retries: Count | None = None
     timeout_ms: Ms | None = None
     keys: KeyChanges = ()  # the limit keys that follow from the new payload
+    payload_types: str | None = None  # those that still hold for the new payload
 
 
 def changed_spec(spec: JobSpec, changes: Struct, level: int) -> JobSpec:
@@ -91,6 +91,8 @@ def changed_spec(spec: JobSpec, changes: Struct, level: int) -> JobSpec:
     }
     if spec.contract.endswith(ASSIGNED) and getattr(changes, "payload", None) is not None:
         overrides["contract"] = for_another_payload(spec.contract)
+    if spec.payload_types and getattr(changes, "payload", None) is not None:
+        overrides.setdefault("payload_types", "")
     if "max_retries" in overrides and level >= LEVEL_18:
         overrides["has_own_retries"] = overrides["max_retries"] > 0
     return replace(spec, **overrides) if overrides else spec

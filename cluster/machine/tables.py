@@ -429,6 +429,13 @@ class Tables:
             row = self.specs[spec] = SpecRow(spec, queue, (spec.queue, spec.name), 0, task)
         return row
 
+    def replace_spec(self, job: Job, spec: JobSpec) -> None:
+        """Give a job options that differ in nothing on which a lane, a count or a lock depends."""
+        old = job.spec_row
+        job.spec_row = self.intern_spec(spec)
+        job.spec_row.jobs += 1
+        self.release_spec(old)
+
     def release_spec(self, row: SpecRow) -> None:
         """Drop one job's reference to a spec, and forget the spec if that was the last one."""
         row.jobs -= 1

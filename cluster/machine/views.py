@@ -105,6 +105,7 @@ class JobView(Struct, gc=False):
     notes: bytes = b""
     spent: Spent | None = None  # None: the workers have no price
     uses: tuple[Use, ...] = ()
+    output_types: str = ""
 
 
 class QueueView(Struct, gc=False):

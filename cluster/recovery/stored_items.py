@@ -167,6 +167,7 @@ def _stored_job(tail: Tail, origin: Origin, job: Job, *, may_rerun: bool) -> Sto
     item.mailbox = tables.mailboxes.by_job.get(job.id)
     if end is not None and not is_rerun:
         item.output = end.output
+        item.output_types = end.output_types
         record = job.extra and tables.uniques.get(job.extra.unique_key)
         item.key_expires_ms = record.expires_ms if record and record.job_id == job.id else 0
     return item

@@ -84,7 +84,9 @@ class Group:
         for n, member in enumerate(self._members, 1):
             _add_steps(self._app, steps, member, str(n), None)
         view = await workflows.submit("group", steps or [NOTHING], key=key)
-        return GroupRun(workflows, view.id, len(self.links), view)
+        return GroupRun(workflows, view.id, len(self.links), view)._reading(
+            self._app._result_reader
+        )
 
 
 class Chain:
@@ -116,9 +118,10 @@ class Chain:
         _add_steps(self._app, steps, self, "", None)
         view = await workflows.submit("chain", steps or [NOTHING], key=key)
         last = self.links[-1]
+        run = Run(workflows, view.id, view)
         if isinstance(last, Group):
-            return GroupRun(workflows, view.id, len(last.links), view)
-        return Run(workflows, view.id, view)
+            run = GroupRun(workflows, view.id, len(last.links), view)
+        return run._reading(self._app._result_reader)
 
 
 class _End(NamedTuple):

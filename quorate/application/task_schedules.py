@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from msgspec import UNSET
+from msgspec import UNSET, json
 from msgspec.structs import replace
 
 from ..clients import payloads
@@ -27,12 +27,13 @@ def schedule_of(
     if is_resolvable(task):
         arguments = _arguments(task, schedule_id, payload)
         _check(task, schedule_id, arguments)
+        _payload_fields(task, schedule_id, payload)
     return ScheduleSpec(
         id=schedule_id,
         name=task.name,
         payload=payload,
         options={**task.known_options(arguments), **options},
-        bind=partial(_stored_payload, task, schedule_id),
+        bind=partial(_payload_fields, task, schedule_id),
     )
 
 
@@ -60,9 +61,36 @@ def _arguments(task: Task[Any], schedule_id: str, payload: Any) -> Any:
         raise PayloadInvalid(f"schedule {schedule_id}: {error}") from None
 
 
-def _stored_payload(task: Task[Any], schedule_id: str, payload: Any) -> Any:
+def _payload_fields(task: Task[Any], schedule_id: str, payload: Any) -> dict[str, Any]:
     arguments = _arguments(task, schedule_id, payload)
-    return task.signature().payload_for_none(task.name) if arguments is None else arguments
+    if arguments is UNSET:
+        return {}
+    if arguments is None:
+        return {"payload": task.signature().payload_for_none(task.name)}
+    types = _types(task, schedule_id, arguments)
+    return {"payload": arguments, "payload_types": types} if types else {"payload": arguments}
+
+
+def _types(task: Task[Any], schedule_id: str, arguments: Any) -> str:
+    """Every process must declare the same schedule, but each orders a set differently."""
+    if task.signature().arguments.is_safe(arguments):
+        return ""
+    types = task._deliver(arguments, payloads.encode_payload(arguments)).types
+    if types and _has_mixed_set(json.decode(types)):
+        raise PayloadInvalid(
+            f"schedule {schedule_id}: the payload has a set with items of several types. Use a "
+            "list or a tuple"
+        )
+    return (types or b"").decode()
+
+
+def _has_mixed_set(description: Any) -> bool:
+    match description:
+        case ["set" | "frozenset", [_, _, *_]]:
+            return True
+        case dict():
+            return any(map(_has_mixed_set, description.values()))
+    return isinstance(description, list) and any(map(_has_mixed_set, description))
 
 
 def _check(task: Task[Any], schedule_id: str, arguments: Any) -> None:

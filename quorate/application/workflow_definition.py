@@ -153,14 +153,18 @@ class Definition:
             return {**step.fields, "id": step.id, "wait_for": wait_for}
         request = job_request(step.task.name, UNSET, options_for_later(step.task)).to_step()
         wire = {**request, **fields, "id": step.id}
-        if (payload := self._payload(place, step)) is not UNSET:
+        payload, types = self._payload(place, step)
+        if payload is not UNSET:
             wire["payload"] = payload
+        if types:
+            wire["payload_types"] = types
         if (undo := step.undo_request()) is not None:
             wire["undo"] = undo
         return wire
 
-    def _payload(self, place: Place, step: TaskStep) -> Any:
-        """Returns the payload of a task's step. UNSET selects the server's default payload."""
+    def _payload(self, place: Place, step: TaskStep) -> tuple[Any, str]:
+        """Returns the payload of a task's step and its types. UNSET selects the server's default
+        payload."""
         task = step.task
         payload = step.payload
         if (binding := place.binding) is not None:
@@ -172,11 +176,11 @@ class Definition:
             payload = None
         has_dependencies = step.fields["after"] or step.fields["each"] is not None
         if payload is None and not has_dependencies:
-            return task.signature().payload_for_none(task.name)
+            return task.signature().payload_for_none(task.name), ""
         if payload is UNSET or isinstance(payload, Raw):
-            return payload
-        payload = task._checked_payload(payload)
-        return payload if has_dependencies else task.signature().given(payload)
+            return payload, ""
+        payload, types = task._payload_and_types(payload)
+        return payload if has_dependencies else task.signature().given(payload), types
 
     def _with_types(self, task: Task[Any], payload: Any) -> Raw | None:
         """Returns a root step's payload with a note, if its JSON would lose a type."""

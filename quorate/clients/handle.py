@@ -27,6 +27,7 @@ from .current_job import CURRENT, waiting_for_others
 from .durations import Duration, to_seconds
 from .resources.job_output_stream import Stream
 from .response_types import JobView, Why
+from .results import read_result
 from .stranded_waits import awaiting, job_lacks_worker
 from .transport import Consistency
 from .wait_reports_for_deadlocks import detecting_deadlock
@@ -295,6 +296,10 @@ class Handle[R](_InBatch):
         output: Any = view.output
         if output is None:
             await self.client.transport.require_shown(self.id)
+        if view.output_types:
+            output = await self.client.large_outputs.load(output, is_needed=True)
+            result: R = read_result(output, view.output_types, self.convert)
+            return result
         is_typed = self.convert is not None
         output = await self.client.large_outputs.load(output, is_needed=is_typed)
         return output if self.convert is None else self.convert(output)

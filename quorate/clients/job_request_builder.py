@@ -16,6 +16,7 @@ from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, CO
 from ..wire.fork_safety import late_import
 from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from ..wire.parsing.job_fields import METADATA_MAX
+from ..wire.parsing.value_types import types_after_edit
 from . import payloads, secret_reference
 from .app_release import resolve_release
 from .current_job import CURRENT, comes_first, escape_placeholders, inherited_time
@@ -141,6 +142,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     logical_time: dict[str, str] | None = None
     contract: str | None = None
     traceparent: str | None = None
+    payload_types: str | None = None
 
     def _is_for(self, parameter: str) -> None:
         """Records which task parameter the payload is for. The name is not sent."""
@@ -418,11 +420,10 @@ def _follow_up_request(name: str, value: Any) -> JobRequest:
 def _with_object_payload(name: str, request: JobRequest) -> JobRequest:
     """Wraps a follow-up job's non-object payload in an object, under its parameter's name, so that
     the cluster can add the field `job`."""
-    if (
-        request.payload is msgspec.UNSET
-        or payloads.encode_payload(request.payload).lstrip()[:1] == b"{"
-    ):
+    if request.payload is msgspec.UNSET:
         return request
+    if (text := payloads.encode_payload(request.payload).lstrip())[:1] == b"{":
+        return _with_types_for_field_job(request, text)
     parameter = vars(request).get("parameter", "job")
     if parameter == "job":
         raise PayloadInvalid(
@@ -434,14 +435,27 @@ def _with_object_payload(name: str, request: JobRequest) -> JobRequest:
     return msgspec.structs.replace(request, payload=payload)
 
 
-def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobRequest:
-    """Builds a request for the task `name`. A payload of UNSET is omitted. Raises PayloadInvalid if
-    the payload cannot be encoded as JSON."""
+def _with_types_for_field_job(request: JobRequest, text: bytes) -> JobRequest:
+    """The types of a dict go by the positions of its keys, among which will be `job`."""
+    if not request.payload_types:
+        return request
+    complete = msgspec.json.encode({**msgspec.json.decode(text), "job": {}})
+    types = types_after_edit(request.payload_types, text, complete)
+    return replace(request, payload_types=types or None)
+
+
+def job_request(
+    name: str, payload: Any, options: Mapping[str, Any], text: bytes = b"", types: str | None = None
+) -> JobRequest:
+    """Builds a request for the task `name`. A payload of UNSET is omitted. `text` and `types` are
+    the payload's JSON and its types, if the caller has them. Raises PayloadInvalid if the payload
+    cannot be encoded as JSON."""
     if callable(name):
         raise TypeError("this call takes the name of a task. For a task, write task.submit(...)")
     if "cache" in options:
         others = {option: value for option, value in options.items() if option != "cache"}
-        return _with_cache_key(job_request(name, payload, others), cache_seconds(options["cache"]))
+        request = job_request(name, payload, others, text, types)
+        return _with_cache_key(request, payload, cache_seconds(options["cache"]))
     release = ""
     if "release" in options:
         release = resolve_release(options["release"] or ANY, name)
@@ -453,7 +467,8 @@ def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobReque
     if release:
         request.requires = {**(request.requires or {}), RELEASE_LABEL: release}
     if payload is not msgspec.UNSET:
-        request.payload = msgspec.Raw(payloads.encode_payload(payload))
+        request.payload = msgspec.Raw(text or payloads.encode_payload(payload))
+        request.payload_types = types
     return request
 
 
@@ -465,7 +480,7 @@ def cache_seconds(value: Duration | None) -> float:
     return seconds
 
 
-def _with_cache_key(request: JobRequest, seconds: float) -> JobRequest:
+def _with_cache_key(request: JobRequest, payload: Any, seconds: float) -> JobRequest:
     """Makes the cluster reuse the job's result for `seconds`, by setting the request's unique key
     options. Without a key of its own, the request gets a hash of its payload, queue, release and
     cache duration."""
@@ -477,11 +492,14 @@ def _with_cache_key(request: JobRequest, seconds: float) -> JobRequest:
             "or pass cache=0."
         )
     if request.unique_key is None:
-        from hashlib import sha256
+        with late_import():
+            from hashlib import sha256
+
+            from .cache_keys import canonical_payload
 
         text = b"" if request.payload is msgspec.UNSET else bytes(request.payload)
         with suppress(msgspec.DecodeError, RecursionError):  # The node refuses invalid JSON.
-            text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
+            text = canonical_payload(payload, text, has_types=bool(request.payload_types))
         # The marker of a `Secret` differs in each process. No JSON text can imitate a NUL byte.
         text = text.replace(secret_reference.MARKER_BYTES, b"\0")
         release = (request.requires or {}).get(RELEASE_LABEL)

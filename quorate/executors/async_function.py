@@ -24,6 +24,7 @@ class AsyncFunction(Executor):
         signature = task.signature()
         self._function = task.app.hooks.wrap(task)
         self._bind = signature.bind
+        self._restore = signature.restore
         self._context = signature.context
         self.non_retryable = task.non_retryable
         self._safe_result_types = signature.result.safe_types
@@ -40,7 +41,8 @@ class AsyncFunction(Executor):
         needs_binding = (
             payload[:1] in AMBIGUOUS_FIRST_BYTES and payload[:MARK_BYTES] != SINGLE_ARGUMENT
         )
-        if self._decode_argument is None or needs_binding or len(payload) >= LARGE_BYTES:
+        is_simple = type(payload) is bytes and not needs_binding
+        if self._decode_argument is None or not is_simple or len(payload) >= LARGE_BYTES:
             return self._start_with_keywords(payload, get_context)
         try:
             value = self._decode_argument(payload)
@@ -51,6 +53,8 @@ class AsyncFunction(Executor):
 
     def _start_with_keywords(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         arguments = self._bind(payload)
+        if type(payload) is not bytes:
+            self._restore(arguments, payload)
         if self._context is not None:
             context = arguments[self._context] = get_context()
             return observed(context, self._function(**arguments))

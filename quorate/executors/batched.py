@@ -52,6 +52,7 @@ class Batched(Executor):
         signature = task.signature()
         self._task_name, self._batch, self._tools = task.name, task.batch, tools
         self._bind, self._parameter = signature.bind, signature.names[0]
+        self._restore = signature.restore
         executor_class = AsyncFunction if task.kind == "async" else ThreadFunction
         self._function: Callable[[dict[str, Any]], Awaitable[Any]] = executor_class(
             task, tools
@@ -67,7 +68,10 @@ class Batched(Executor):
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Adds the job to a batch, and returns an awaitable of its result. Raises
         PayloadInvalid."""
-        item = self._bind(payload).get(self._parameter)
+        arguments = self._bind(payload)
+        if type(payload) is not bytes:
+            self._restore(arguments, payload)
+        item = arguments.get(self._parameter)
         try:
             key = self._batch.key_of(item)
             hash(key)

@@ -17,7 +17,7 @@ from ..application.context import Context, GetContext
 from ..application.durable.refused_task_results import ResultRefused
 from ..application.durable.stream_chunks import invalidate_chunks
 from ..application.tasks import Task
-from ..clients.payloads import PayloadWithSecrets
+from ..clients.payloads import PayloadWithSecrets, PayloadWithTypes, with_payload_types
 from ..errors import BeginAgain, NonRetryable, TaskDefinitionError
 from . import process_messages as wire
 from .base import Executor, NeverStarted, ProcessCrashed, Tools
@@ -102,13 +102,13 @@ class ProcessFunction(Executor):
             await pool.drop(process)
             if returned:
                 context._report_killed_children()
-                return _output_of(returned[0])
+                return _output_of(returned[0], context)
             raise ProcessCrashed(str(error)) from None
         except asyncio.CancelledError:
             await asyncio.shield(pool.drop(process))
             if returned:
                 context._report_killed_children()
-                return _output_of(returned[0])
+                return _output_of(returned[0], context)
             raise asyncio.CancelledError from (
                 Stopped(timeout_stacks[0]) if timeout_stacks else None
             )
@@ -163,6 +163,8 @@ class ProcessFunction(Executor):
                 has_past=context._is_replaying,
                 hides_logical_time=context._hides_logical_time,
                 keeps_types=context._keeps_types,
+                feeds_with_types=context._feeds_with_types,
+                payload_types=payload.types if isinstance(payload, PayloadWithTypes) else "",
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))
@@ -213,16 +215,17 @@ def _result_of(
     outcome: wire.Done | wire.Restarted | wire.Refused | wire.Failed, context: Context
 ) -> msgspec.Raw | None:
     if isinstance(outcome, wire.Restarted):
-        raise BeginAgain(msgspec.Raw(outcome.payload))
+        raise BeginAgain(with_payload_types(outcome.payload, outcome.payload_types))
     if isinstance(outcome, wire.Refused):
         raise ResultRefused(outcome.refusal)
     if isinstance(outcome, wire.Failed):
         raise (RemoteError if outcome.retryable else FinalRemoteError)(outcome)
     context._has_seen_stop = outcome.has_seen_stop
-    return _output_of(outcome)
+    return _output_of(outcome, context)
 
 
-def _output_of(message: wire.Done | wire.Returned) -> msgspec.Raw | None:
+def _output_of(message: wire.Done | wire.Returned, context: Context) -> msgspec.Raw | None:
+    context._output_types = message.output_types
     return None if message.output is None else msgspec.Raw(message.output)
 
 

@@ -66,6 +66,8 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     has_past: bool = False  # Earlier attempts have saved steps or waits.
     hides_logical_time: bool = False
     keeps_types: bool = False
+    feeds_with_types: bool = False
+    payload_types: str = ""
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):
@@ -175,6 +177,7 @@ class Returned(msgspec.Struct, array_like=True, tag="returned"):
     it waits for its children. `Done` follows."""
 
     output: bytes | None
+    output_types: str = ""
 
 
 class ResumePoint(msgspec.Struct, array_like=True, tag="resume_point"):
@@ -214,6 +217,7 @@ class Done(msgspec.Struct, array_like=True, tag="done"):
 
     output: bytes | None
     has_seen_stop: bool = False
+    output_types: str = ""
 
 
 class Failed(msgspec.Struct, array_like=True, tag="failed"):
@@ -235,6 +239,7 @@ class Restarted(msgspec.Struct, array_like=True, tag="again"):
     """The function has raised `BeginAgain` with this payload."""
 
     payload: bytes
+    payload_types: str = ""
 
 
 class Refused(msgspec.Struct, array_like=True, tag="refused"):

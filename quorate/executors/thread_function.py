@@ -35,6 +35,7 @@ class ThreadFunction(Executor):
         self._function = task.app.hooks.wrap(task)
         self._has_hooks = self._function is not task.function
         self._bind = signature.bind
+        self._restore = signature.restore
         self._context = signature.context
         self._tools = tools
         self.non_retryable = task.non_retryable
@@ -43,6 +44,8 @@ class ThreadFunction(Executor):
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Decodes the payload here and hands the call to a thread, with the job's contextvars."""
         arguments = self._bind(payload)
+        if type(payload) is not bytes:
+            self._restore(arguments, payload)
         if self._context is not None:
             arguments[self._context] = get_context()
         return self.call(arguments)

@@ -22,7 +22,7 @@ from msgspec import UNSET
 
 from ..application.tasks import Task
 from ..clients import payloads
-from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
+from ..wire.parsing.encoded_attributes import NO_PAYLOAD
 from .eager_cluster import FakeCluster, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
 from .mocked_steps import StepScript
@@ -163,7 +163,7 @@ def _encode_payload(task: Task[Any], payload: Any) -> bytes:
         return NO_PAYLOAD
     if payload is None:
         payload = task.signature().payload_for_none(task.name)
-    return mark_explicit_null(payloads.encode_payload(task._checked_payload(payload)))
+    return task._encode_payload(payload)
 
 
 def _event_pairs(events: Events) -> list[tuple[str, Any]]:
@@ -172,7 +172,9 @@ def _event_pairs(events: Events) -> list[tuple[str, Any]]:
 
 def _read[R](task: Task[R], value: Any) -> R:
     decode = payloads.decoder_for(task.signature().returns, f"the result of {task.name}")
-    result: R = decode(task._encode_result(value))
+    context = ContextStub(name=task.name)
+    got = decode(task._encode_result(value, context))
+    result: R = task.signature().result.restore(got, context._output_types.encode())
     return result
 
 

@@ -98,7 +98,8 @@ class InterruptionCheck:
         given_payload = self._payload
         fixer = self._task._fixer
         if fixer is not None and fixer.is_enabled and fixer.is_valid(self._payload):
-            self._payload = encode_fixed(fixer.fix(self._payload, Past(), is_valid=True))
+            fixed = encode_fixed(fixer.fix(self._payload, Past(), is_valid=True))
+            self._payload = payloads.with_payload_types(fixed, getattr(given_payload, "types", ""))
         mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SnapshottingStore()
         store.mailbox = mailbox

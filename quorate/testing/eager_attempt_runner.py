@@ -25,7 +25,6 @@ from ..clients.texts.secret_masking import SecretMask
 from ..errors import BeginAgain, ReplayDiverged
 from ..executors import Tools, executor_in_process
 from ..wire.durable import REPLAY_DIVERGED, MoveAnswer
-from ..wire.parsing.encoded_attributes import mark_explicit_null
 from ..wire.shard_rules import SPANS_SHARDS
 from ..worker.report_queue import ReportQueue
 from ..worker.runner import Runner
@@ -73,6 +72,7 @@ class EagerRunner(Runner):
             threads.on_return = lambda: self._stop_timed_out(self._loop.time())
         super().__init__({task.name: executor_in_process(task, self.tools)}, self.reports, 1)
         self.store_large_output = _keep_in_memory
+        self.keeps_types = True
 
     def start_one(self, job: Assignment, variables: Variables) -> None:
         self.variables = variables
@@ -121,6 +121,7 @@ def _call_and_finish(function: Callable[[], Any]) -> Any:
 class CompletedAttempt(NamedTuple):
     output: bytes
     log: str | None
+    types: str = ""
 
 
 class FailedAttempt(NamedTuple):
@@ -202,6 +203,8 @@ class Run:
         runner.reports.mask = self.mask
         has_steps = self.has_replayed = bool(self._store.ended or self._store.waiting)
         job = msgspec.structs.replace(self.assignment, payload=self._payload, has_steps=has_steps)
+        if type(self._payload) is payloads.PayloadWithTypes:  # The function has begun again.
+            job = msgspec.structs.replace(job, payload_types=self._payload.types)
         try:
             call_unowned(runner.start_one, job, variables)
             await runner.wait_idle()
@@ -239,7 +242,7 @@ class Run:
             raise error
         for kind, (_, _, *fields) in runner.reports.take()[0]:
             if kind == "done":
-                return CompletedAttempt(fields[0] or b"null", fields[1])
+                return CompletedAttempt(fields[0] or b"null", *fields[1:])
             if kind == "failed":
                 failed = FailedAttempt(*fields)
                 return self._postponed(failed) if failed.postpones else failed
@@ -251,8 +254,7 @@ class Run:
             return FailedAttempt("retry_later", "waits", True, context.log_text(), after_ms, True)
         if not isinstance(error, BeginAgain):
             return None
-        payload = self._task._checked_payload(error.payload)
-        text = mark_explicit_null(payloads.encode_payload(payload))
+        text = self._task._encode_payload(error.payload)
         restart = DurableRequest("again", value=Raw(text))
         if self.shard_fault and (fault := self.shard_fault(restart)):
             return FailedAttempt(SPANS_SHARDS, fault, False, context.log_text())
@@ -285,6 +287,8 @@ class Run:
         context._hides_logical_time = job.hides_logical_time
         context._has_no_job = False
         context._stops_for_result = job.fit is not None and job.fit.stops_for_result
+        context._feeds_job = job.fit is not None and job.fit.feeds_job
+        context._feeds_with_types = job.fit is not None and job.fit.feeds_with_types
         context.public_ids = self._public_id_secret or context.public_ids
         context.recorder.running_task = self._task
         context.recorder.stream = self.stream

@@ -356,7 +356,7 @@ class MemoryNode(SingleNode):
             keys = tuple(replace(key, cost=0) if key.has_cost else key for key in keys)
         job_keys.change(job_id, KeySet(keys, job_keys.wants(job_id)))
 
-    async def complete(self, job: Assignment, output: bytes, log: str | None) -> None:
+    async def complete(self, job: Assignment, output: bytes, log: str | None, types: str) -> None:
         """Completes the job, or fails it if the node refuses its output."""
         fault = OutputChecker(self.raft, self.settings.output_max_bytes).fault_of(
             job.job_id, output
@@ -365,7 +365,12 @@ class MemoryNode(SingleNode):
             await self.fail(job, fault.code, fault.message, False, log)
             return
         await self.registry.complete(
-            self._holder(job), [job.job_id], [job.attempt], [output], [log]
+            self._holder(job),
+            [job.job_id],
+            [job.attempt],
+            [output],
+            [log],
+            [types] if types else None,
         )
 
     async def fail(self, job: Assignment, *error: Any) -> None:

@@ -112,7 +112,7 @@ class FitCheck(Struct, frozen=True, omit_defaults=True, gc=False):
     `feeds_job`, another job receives the result, so the worker refuses one that JSON changes. With
     that or `starts_undos`, a refused result stops the job instead of failing it. With
     `stops_for_input`, so does a payload that the worker cannot decode. With `needs_list`, so
-    does a result that is no list."""
+    does a result that is no list. With `feeds_with_types`, the result's types reach that job."""
 
     may_refuse: bool = False
     is_changed: bool = False
@@ -122,6 +122,7 @@ class FitCheck(Struct, frozen=True, omit_defaults=True, gc=False):
     starts_undos: bool = False
     stops_for_input: bool = False
     needs_list: bool = False
+    feeds_with_types: bool = False
 
     @property
     def stops_for_result(self) -> bool:

@@ -38,6 +38,7 @@ from .parsing.job_fields import (
     work,
 )
 from .parsing.size_limits import COUNT_MAX, DEPENDENCIES_MAX
+from .parsing.value_types import OutputTypes, PayloadTypes
 from .repairs import Confirm, DryRun, RepairPreview
 
 Status = Literal["pending", "running", "completed", "failed", "cancelled", "skipped"]
@@ -408,6 +409,8 @@ class JobView(Answer):
         str | UnsetType,
         Meta(description="The job that submitted this job or its workflow, if any."),
     ] = UNSET
+    payload_types: PayloadTypes | UnsetType = UNSET
+    output_types: OutputTypes | UnsetType = UNSET
 
     @property
     def finished(self) -> bool:

@@ -234,6 +234,7 @@ class CallbackAnswer(ReadAsDict, omit_defaults=True, kw_only=True):
     metadata: dict[str, str] = {}
     on_success: CallbackAnswer | None = None
     on_failure: CallbackAnswer | None = None
+    payload_types: str = ""
 
 
 Trigger = Annotated[dict[str, Any], as_dict(TriggerAnswer)]
@@ -293,6 +294,7 @@ class ScheduleDefinition(Answer, kw_only=True):
     keep_runs: int | None = None
     depends_on_past: bool | None = None
     max_active_runs: int | None = None
+    payload_types: str | UnsetType = UNSET
 
 
 class Outcome(Answer):

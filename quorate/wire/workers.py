@@ -9,6 +9,7 @@ from .contracts import FitCheck
 from .cross_field_rules import FieldRule, FieldRules, object_schema
 from .jobs import AttemptNumber, JobId
 from .parsing.job_fields import LABEL_CHARACTERS_MAX, Costs, Label
+from .parsing.value_types import OutputTypes, PayloadTypes
 
 POLL_SECONDS_MAX = 60.0
 HELD_MAX = 20_000  # twice the slots that a worker may have
@@ -230,6 +231,7 @@ class AssignmentAnswer(Answer):
         bool | UnsetType,
         Meta(description="The result is cached for all dates, so it must not depend on the time."),
     ] = UNSET
+    payload_types: PayloadTypes | UnsetType = UNSET
 
 
 class PollAnswer(Answer):
@@ -345,6 +347,7 @@ class CompleteRequest(EndRequest):
     output: Annotated[Raw | UnsetType, Meta(description="Any JSON value.")] = UNSET
     worker_id: str | None = None
     log: Annotated[str | None, LOG] = None
+    output_types: OutputTypes | UnsetType = UNSET
 
 
 class FailRequest(EndRequest):

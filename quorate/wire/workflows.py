@@ -34,6 +34,7 @@ from .parsing.job_fields import (
     work,
 )
 from .parsing.size_limits import COUNT_MAX, STEPS_MAX
+from .parsing.value_types import OutputTypes
 from .repairs import Confirm, DryRun, RepairPreview
 from .workflow_graphs import FailureRule
 
@@ -41,6 +42,7 @@ Comparison = Literal["==", "!=", "<", "<=", ">", ">="]
 Status = Literal["running", "paused", "undoing", "completed", "failed", "cancelled"]
 WorkflowStatus = Annotated[str, choice(*get_args(Status))]
 OVER = frozenset({"completed", "failed", "cancelled"})
+OUTPUTS_MAX = 100  # The most outputs that one view of a workflow reads from finished jobs.
 On = Literal["success", "failure", "ended"]
 STEP_ID = r"^[A-Za-z0-9][A-Za-z0-9_.-]*$(?!\n)"
 STEP_ID_RULE = "Its name in this workflow: letters, digits and _ . -"
@@ -461,6 +463,7 @@ class StepView(Answer):
     handles_failure: bool = False
     teardown_of: Annotated[list[str] | None, Meta(description="A teardown's setup steps.")] = None
     sent_by: Annotated[str | None, Meta(description="The sender of the received event.")] = None
+    output_types: OutputTypes | UnsetType = UNSET
 
 
 class ItemResult(Answer):

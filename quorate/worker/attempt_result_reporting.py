@@ -86,7 +86,7 @@ class OutcomeReporter:
             self._fail_timeout(run, error)
         elif error is None:
             self._warn_if_stop_was_seen(run)
-            self._reports.add_success(run.key, output, run.log_text())
+            self._reports.add_success(run.key, output, run.log_text(), run.output_types)
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else exception_message(error)
             message = message or "the attempt was stopped at the cluster's request"

@@ -198,7 +198,7 @@ class AttemptTasks(JobPort):
                     text = payloads.encode_result(value, is_of_task=True)
                     is_safe = type(value) in executor._safe_result_types or run.saved_result
                     if not is_safe and executor.task is not None:
-                        text = executor.task._checked_result(value, text, definition.feeds_job)
+                        text = executor.task._checked_result(value, text, run.context)
                 except PayloadInvalid as refused:
                     raise error_for(run.context(), executor.task, refused, value)  # noqa: B904
                 if (context := run.created_context) is not None and context._secrets is not None:
@@ -224,7 +224,8 @@ class AttemptTasks(JobPort):
             await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
         if error is None and run.stop_reason is None:
             log = None if run.created_context is None else run.log_text()
-            self._reports.add_success(run.key, output, log, frees_slot=self.accepting)
+            types = "" if run.created_context is None else run.created_context._output_types
+            self._reports.add_success(run.key, output, log, types, frees_slot=self.accepting)
         else:
             self._end_with_error(run, output, error)
         if started_at:
@@ -301,6 +302,8 @@ class AttemptTasks(JobPort):
         if run.saved_result is not None:
             return asyncio.sleep(0, Raw(run.saved_result))
         executor = run.definition.executor
+        if types := run.definition.payload_types:
+            payload = payloads.with_payload_types(payload, types)
         work = executor.start(payload, run.context)
         if run.has_steps and isinstance(executor, AsyncFunction):
             return observed(run.context(), work)  # It may get its context from `current()`.

@@ -97,6 +97,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
         has_locks=job.has_locks is True,
         overtime_ms=0 if job.overtime_seconds is UNSET else round(job.overtime_seconds * 1000),
         hides_logical_time=job.hides_logical_time is True,
+        payload_types=job.payload_types or "",
     )
 
 
@@ -484,7 +485,8 @@ def _report_of(result: Result, worker_id: str | None) -> Ending:
         return ReleaseRequest(attempt)
     if result.kind == "done":
         output = UNSET if item[2] is None else msgspec.Raw(item[2])
-        return CompleteRequest(attempt, output=output, worker_id=worker_id, log=item[3] or None)
+        request = CompleteRequest(attempt, output=output, worker_id=worker_id, log=item[3] or None)
+        return replace(request, output_types=item[4]) if item[4:] else request
     failure = FailedItem(*item)
     after_ms = failure.retry_after_ms
     return FailRequest(

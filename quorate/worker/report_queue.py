@@ -6,6 +6,7 @@ are resent, and their attempt numbers fence out stale ones. Use it only on the e
 
 import asyncio
 from collections.abc import Container, Iterable, Iterator, Mapping
+from itertools import zip_longest
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -62,10 +63,10 @@ def _text_bytes(item: Item) -> int:
 
 def _completed_frame(seq: int, items: list[Item], credit: int) -> bytes:
     """Encodes successes as a columnar frame. A column that is empty for all of them is left out."""
-    job_ids, attempts, *texts = zip(*items, strict=True)
-    outputs, logs = texts or ((), ())
+    job_ids, attempts, *texts = zip_longest(*items)  # Only an item with types has a fifth field.
+    outputs, logs, *types = texts or ((), ())
     columns = (outputs if any(outputs) else None, logs if any(logs) else None)
-    return encode(("completed", seq, job_ids, attempts, *columns, credit))
+    return encode(("completed", seq, job_ids, attempts, *columns, credit, *types))
 
 
 def _empty_queues() -> dict[str, list[Item]]:
@@ -114,7 +115,13 @@ class ReportQueue:
     # -- filling -------------------------------------------------------------------------------
 
     def add_success(
-        self, key: AttemptKey, output: bytes | None, log: str | None, *, frees_slot: bool = False
+        self,
+        key: AttemptKey,
+        output: bytes | None,
+        log: str | None,
+        types: str = "",
+        *,
+        frees_slot: bool = False,
     ) -> None:
         """Queues a success, and wakes the link that sends it, usually `WebSocketLink._write`."""
         self._credit += frees_slot
@@ -133,10 +140,11 @@ class ReportQueue:
             log = escape_surrogates(log)
             self._text_bytes += len(log)
         job_id, attempt = key
-        queued.append((job_id, attempt, output, log))
+        item = (job_id, attempt, output, log)
+        queued.append((*item, types) if types else item)
         self.held.add(key)
         if output is not None:
-            self._text_bytes += len(output)
+            self._text_bytes += len(output) + (len(types) if types else 0)
 
     def add_failure(
         self,

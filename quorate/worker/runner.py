@@ -189,6 +189,7 @@ class Runner(AttemptTasks):
         self.extend_deadline(stop_at or math.inf)
         fixer = None if executor.task is None else executor.task._fixer
         has_factories = fixer is not None and fixer.has_factories
+        is_changed = options.fit is not None and options.fit.is_changed
         definition = JobDefinition(
             options.name,
             options.queue,
@@ -200,11 +201,12 @@ class Runner(AttemptTasks):
             logical,
             self.public_ids,
             options.fit,
-            has_references or has_factories or (options.fit is not None and options.fit.is_changed),
+            has_references or has_factories or is_changed or options.payload_types != "",
             has_locks,
             overtime_ms,
             hides_logical_time,
             self.keeps_types,
+            options.payload_types,
         )
         running, unacknowledged = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append

@@ -45,15 +45,12 @@ class JobDefinition(msgspec.Struct):
     logical: LogicalTime | None = None
     public_ids: PublicIds | None = None
     fit: FitCheck | None = None
-    needs_preparation: bool = False  # There are references, factories or another contract.
+    needs_preparation: bool = False  # There are references, factories, types or another contract.
     has_locks: bool = False
     overtime_ms: int = 0  # by which the job's deadline has shortened `timeout_ms`
     hides_logical_time: bool = False
     keeps_types: bool = False  # The cluster stores the types of values.
-
-    @property
-    def feeds_job(self) -> bool:
-        return self.fit is not None and self.fit.feeds_job
+    payload_types: str = ""
 
     @property
     def may_leave_early(self) -> bool:
@@ -122,6 +119,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
         context._keeps_types = definition.keeps_types
         if definition.fit is not None:
             context._feeds_job = definition.fit.feeds_job
+            context._feeds_with_types = definition.fit.feeds_with_types
             context._stops_for_result = definition.fit.stops_for_result
         context.public_ids = definition.public_ids
         if self.stop_reason is not None:
@@ -138,6 +136,10 @@ class RunningAttempt(msgspec.Struct, eq=False):
             and self.created_context.has_steps
             and self.created_context.function().has_raised(error)
         )
+
+    @property
+    def output_types(self) -> str:
+        return "" if self.created_context is None else self.created_context._output_types
 
     def log_text(self) -> str | None:
         """Returns the log of this attempt, or None if nothing was written."""

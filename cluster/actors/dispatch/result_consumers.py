@@ -25,13 +25,15 @@ class ResultUse(IntFlag):
     FEEDS_JOB = 2
     READS_RESULTS = 4  # The job is a step that receives results, in a workflow with undos.
     GIVES_ITEMS = 8  # Unless the result is a list, a map step fails and starts undos.
+    FEEDS_CALLER = 16  # A calling function gets the result with its types.
 
     def added_to(self, fit: FitCheck | None) -> FitCheck | None:
         if self is ResultUse.NOTHING:
             return fit
         return replace(
             fit or FitCheck(),
-            feeds_job=ResultUse.FEEDS_JOB in self,
+            feeds_job=ResultUse.FEEDS_JOB in self or ResultUse.FEEDS_CALLER in self,
+            feeds_with_types=ResultUse.FEEDS_CALLER in self and ResultUse.FEEDS_JOB not in self,
             starts_undos=ResultUse.STARTS_UNDOS in self,
             stops_for_input=ResultUse.READS_RESULTS in self,
             needs_list=ResultUse.GIVES_ITEMS in self,
@@ -52,20 +54,22 @@ class ResultConsumers:
         uses: dict[int, ResultUse] = {}
         for job_id in job_ids:
             for watcher in watched.of(job_id):
-                if use := self._use(state, watcher):
+                if use := self._use(state, watcher, job_id):
                     uses[job_id] = use | uses[job_id] if job_id in uses else use
         return uses
 
-    def _use(self, state: State, watcher: JobWatcher) -> ResultUse:
+    def _use(self, state: State, watcher: JobWatcher, job_id: int) -> ResultUse:
         if watcher.kind == WORKFLOWS:
             flow = state.tables.workflows.by_id.get(watcher.id)
             uses = {} if flow is None else self._uses_of_steps(flow)
             return uses.get(watcher.place, ResultUse.NOTHING)
-        if watcher.kind == CALLBACKS:
-            feeds_job = state.tables.callbacks.get(watcher.id).on_success is not None
-        else:
-            feeds_job = watcher.kind == CALLS
-        return ResultUse.FEEDS_JOB if feeds_job else ResultUse.NOTHING
+        if watcher.kind == CALLS:
+            called = state.tables.callers.get(watcher.id).calls[job_id]
+            has_types = called.takes_types and called.undo is None  # An undo gets only the JSON.
+            return ResultUse.FEEDS_CALLER if has_types else ResultUse.FEEDS_JOB
+        if watcher.kind == CALLBACKS and state.tables.callbacks.get(watcher.id).on_success:
+            return ResultUse.FEEDS_JOB
+        return ResultUse.NOTHING
 
     def _uses_of_steps(self, flow: Workflow) -> dict[int, ResultUse]:
         graph = flow.id, flow.replaced_graphs

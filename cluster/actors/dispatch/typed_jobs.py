@@ -15,8 +15,9 @@ from quorate.wire.workers import CHECKPOINT_TYPES
 def needs_types(state: State, job: Job, data_keys: DataKeys) -> bool:
     """Return whether the job has a value that is wrong without its types."""
     return (
-        job.spec_row.spec.needs_types
+        job.spec_row.spec.payload_types != ""
         or _has_typed_step(state, job.id)
+        or _has_typed_call(state, job.id)
         or _has_typed_message(state, job.id)
         or _has_typed_checkpoint(state, job.id, data_keys)
     )
@@ -25,6 +26,12 @@ def needs_types(state: State, job: Job, data_keys: DataKeys) -> bool:
 def _has_typed_step(state: State, job_id: int) -> bool:
     function = state.tables.functions.by_job.get(job_id)
     return function is not None and any(record.types for record in function.records)
+
+
+def _has_typed_call(state: State, job_id: int) -> bool:
+    """A retried function gets the results of some calls only when it makes them again."""
+    caller = state.tables.callers.find(job_id)
+    return caller is not None and any(each.output_types for each in caller.calls.values())
 
 
 def _has_typed_message(state: State, job_id: int) -> bool:

@@ -51,7 +51,7 @@ BYTES_AT_ONCE, JOB_COSTS_BYTES = 64 << 10, 1 << 10  # work between yields
 
 PLAIN_FIELDS = frozenset(
     ("name", "payload", "queue", "priority", "max_retries", "timeout_seconds", "unique_key", "tags")
-) | {"contract"}
+) | {"contract", "payload_types"}
 KEYED_FIELDS = PLAIN_FIELDS | {"keys"}
 NOTED_FIELDS = KEYED_FIELDS | {"description", "metadata"}
 

@@ -49,6 +49,9 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     `must_finish` is as in `Call`. From level 15 on, a job that repeats a call has the public id of
     the first job of that call, which is `public_job`. The job loses its `unique_key` when the call
     is undone or gets a new job.
+
+    From level 19 on, `takes_types` says that the worker which made the call restores types. Only
+    then does the caller get the `output_types`, so every replay reads the same value.
     """
 
     wait: Wait
@@ -61,6 +64,8 @@ class Called(Struct, array_like=True, frozen=True, gc=False):
     must_finish: bool = False
     public_job: int = 0
     unique_key: str = ""
+    takes_types: bool = False
+    output_types: str = ""  # of an `outcome` that the caller has yet to get
 
     def always_continues(self, level: int) -> bool:
         """Return whether a retry of the caller continues the failed job and its keys, even if all

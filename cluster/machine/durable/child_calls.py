@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_18, LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import (
@@ -57,6 +57,7 @@ from cluster.machine.jobs.create_cancel_expire import (
     cancel_one,
     logical_time_of,
 )
+from cluster.machine.jobs.ending.failed_attempts import restart_attempt
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.keys.debounced_options import replace_limit_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import is_debounced_whole
@@ -82,6 +83,7 @@ from cluster.machine.limits.budgets import exempt_undos
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import TYPES_LABEL
 
 JOBS_PER_YIELD = 100  # jobs created or cancelled before yielding to the event loop
 OUTCOME_TEXTS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has failed"}
@@ -96,7 +98,10 @@ def call_child(
     tables, first_new_id = state.tables, state.next_job_id
     if move.end is not None:
         durable_functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
-        end_wait(state, row, row.waits[-1], move.end.kind, bytes(move.end.value), effects)
+        types = move.end.types if restores_types(state, job) else ""
+        end_wait(
+            state, row, row.waits[-1], move.end.kind, bytes(move.end.value), effects, types=types
+        )
         return 0
     if state.level >= LEVEL_14:
         move = with_payload_digest(move)
@@ -124,7 +129,14 @@ def call_child(
         state, move.undo, tables.jobs[child_id].spec_row.spec.queue
     )
     is_named = state.level >= LEVEL_14 and tables[WorkerVersions].find(job.worker_id) is not None
-    called = Called(wait, is_own, undo, is_named=is_named, must_finish=move.must_finish)
+    called = Called(
+        wait,
+        is_own,
+        undo,
+        is_named=is_named,
+        must_finish=move.must_finish,
+        takes_types=restores_types(state, job),
+    )
     if state.level >= LEVEL_15 and (extra := tables.jobs[child_id].extra) is not None:
         called = replace(called, unique_key=extra.unique_key)
     tables.callers.add(job.id, child_id, inherit_keys(state, row, called))
@@ -145,6 +157,12 @@ def _adopt(state: State, caller: int, job_id: int, effects: Effects) -> None:
             callers.remove(row, job_id)
             _make_owner(callers.get(caller), job_id)
             _undo_abandoned(state, row, effects)
+
+
+def restores_types(state: State, job: Job) -> bool:
+    """Return whether the worker of a running job gets the types of values."""
+    worker = state.tables.workers.get(job.worker_id)
+    return state.level >= LEVEL_19 and worker is not None and TYPES_LABEL in worker.spec.labels
 
 
 def _make_owner(row: Caller, job_id: int) -> None:
@@ -201,12 +219,16 @@ def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: E
     if row.calls[finished.job.id].is_abandoned:
         _abandoned_ended(state, row, finished.job, outcome, effects)
     else:
-        _save_outcome(state, row, finished.job, outcome, effects)
+        _save_outcome(state, row, finished, outcome, effects)
     state.note_built(len(outcome))  # Each caller of a job with a unique key gets a copy.
 
 
-def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: Effects) -> None:
+def _save_outcome(
+    state: State, row: Caller, finished: Finished, outcome: bytes, effects: Effects
+) -> None:
+    job = finished.job
     callers, called = state.tables.callers, row.calls[job.id]
+    types = finished.output_types if called.takes_types else ""
     kind = ENDED if job.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL
     if kind == ENDED:
         callers.complete(row, job.id, outcome)
@@ -228,8 +250,10 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
         if called.is_own and keeps_keys:
             remember_call(function, called, job, child_function)
     mark = called.mark_of_result(state.level) if kind == ENDED else 0
+    if types and waits:
+        _leave_worker_without_types(state, row.job_id, effects)
     for wait in waits:
-        end_wait(state, function, wait, kind, outcome, effects, event_number=mark)
+        end_wait(state, function, wait, kind, outcome, effects, event_number=mark, types=types)
     if waits or kind != ENDED or not called.has_failed:
         return
     has_record = any(
@@ -237,10 +261,17 @@ def _save_outcome(state: State, row: Caller, job: Job, outcome: bytes, effects: 
     )
     if state.level >= LEVEL_14 and (called.has_new_inputs or not has_record):
         # The caller was retried, and has yet to make the call again.
-        row.calls[job.id] = replace(called, outcome=outcome)
+        row.calls[job.id] = replace(called, outcome=outcome, output_types=types)
         state.tables.warm.callers.add(row.job_id)
     elif row.job_id in state.tables.dead:
-        _replace_failure_record(state, function, called, outcome)
+        _replace_failure_record(state, function, called, outcome, types)
+
+
+def _leave_worker_without_types(state: State, job_id: int, effects: Effects) -> None:
+    """End the caller's attempt if it has since moved to a worker that would read plain JSON."""
+    job = state.mutable_job(job_id)
+    if job is not None and job.state == lifecycle.RUNNING and not restores_types(state, job):
+        restart_attempt(state, job, effects)
 
 
 def _abandoned_ended(state: State, row: Caller, job: Job, outcome: bytes, effects: Effects) -> None:
@@ -271,7 +302,9 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
         tables.callers.drop(row.job_id)
 
 
-def _replace_failure_record(state: State, row: Function, called: Called, outcome: bytes) -> None:
+def _replace_failure_record(
+    state: State, row: Function, called: Called, outcome: bytes, types: str
+) -> None:
     """Replace the failure record of a call that has since been retried and completed. When the
     failed caller is retried, it continues with that result."""
     handled_records = records_before_last_step(row) if state.level >= LEVEL_12 else 0
@@ -281,6 +314,7 @@ def _replace_failure_record(state: State, row: Function, called: Called, outcome
             each,
             kind=ENDED,
             value=outcome,
+            types=types,
             at_ms=state.now_ms,
             event_number=REPAIRED_MARK if n < handled_records else mark,
         )

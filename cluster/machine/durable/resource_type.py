@@ -109,6 +109,9 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_19: (
             LooseEnds,
             SharedLocks,
+            "Renew.payload_types",
+            "Called.takes_types",
+            "Called.output_types",
             "Call.stops_for_locks",
             "Function.only_listens",
             "Leave.only_listens",

@@ -126,7 +126,9 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     command = RetryFunctions([job_id], release="", failed_steps=failed_steps)
     if letter is not None and keeps_steps is not None:  # The caller has got a new payload too.
         keys = replacing_keys(tables.job_keys.of(job_id), move.keys)
-        changes = JobChanges(move.groups[0].payloads[0], keys=keys)
+        changes = JobChanges(
+            move.groups[0].payloads[0], keys=keys, payload_types=spec.payload_types or None
+        )
         command = replace(
             command, changes=changes, keeps_steps=keeps_steps, is_forced=not may_have_compensated
         )
@@ -149,7 +151,16 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
     caller.calls[job_id] = replace(called, has_failed=False)
     if called.outcome:  # An operator has retried the job.
         mark = called.mark_of_result(state.level)
-        end_wait(state, row, wait, ENDED, called.outcome, effects, event_number=mark)
+        end_wait(
+            state,
+            row,
+            wait,
+            ENDED,
+            called.outcome,
+            effects,
+            event_number=mark,
+            types=called.output_types,
+        )
         if not called.needs_undo:
             tables.callers.remove(caller, job_id)
     return True

@@ -66,7 +66,11 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
-from cluster.machine.jobs.ending.failed_attempts import cancellation_reason, suspend_attempt
+from cluster.machine.jobs.ending.failed_attempts import (
+    cancellation_reason,
+    restart_attempt,
+    suspend_attempt,
+)
 from cluster.machine.jobs.lock_cycles import (
     ancestor_lock_of_call,
     awaited_calls,
@@ -123,9 +127,7 @@ def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
     )
 
 
-def continue_as_new(
-    state: State, job: Job, row: Function, payload: bytes, effects: Effects
-) -> None:
+def continue_as_new(state: State, job: Job, row: Function, move: Renew, effects: Effects) -> None:
     """Restart the function with a new payload and an empty journal (continue-as-new), which bounds
     its size. Open calls are cancelled, and completed calls will never be undone, even if the
     function fails later."""
@@ -143,7 +145,9 @@ def continue_as_new(
         row.call_seeds = None
     if state.level >= LEVEL_18:
         state.tables.job_keys.charges.begin_run(job.id, state.tables.job_keys.of(job.id))
-    job.payload, job.failures = payload, 0
+    job.payload, job.failures = move.payload, 0
+    if state.level >= LEVEL_19 and move.payload_types != job.spec_row.spec.payload_types:
+        state.tables.replace_spec(job, replace(job.spec_row.spec, payload_types=move.payload_types))
     suspend_attempt(state, job, state.now_ms, effects, retention=Retention.NOTHING)
 
 
@@ -303,12 +307,6 @@ def _may_be_ahead(state: State, job: Job, row: Function, move: JournalOperation)
     return has_waited or move.number != last_number + 1
 
 
-def restart_attempt(state: State, job: Job, effects: Effects) -> None:
-    """End a running attempt without a failure, so that the next one replays the journal."""
-    effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
-    suspend_attempt(state, job, state.now_ms, effects, retention=Retention.EVERYTHING)
-
-
 def _why_no_row(state: State, job_id: int) -> Rejected:
     if state.level >= LEVEL_12 and job_id in state.tables.jobs:
         return Rejected.STALE_ATTEMPT  # It is pending in a block.
@@ -415,7 +413,7 @@ def _apply_control_move(
             cancel_one(state, job, reason, effects)
             record_stopped(state, job.id, job.attempt, 0)
             return 0
-        continue_as_new(state, job, row, move.payload, effects)
+        continue_as_new(state, job, row, move, effects)
         return 0
     if rejection := _check_limits(table, row, move.wait.size, state.level):
         return rejection

@@ -514,6 +514,7 @@ class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):
     keeps its position in each sequence of events."""
 
     payload: StepValueBytes
+    payload_types: str = ""
 
 
 class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):

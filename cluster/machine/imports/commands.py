@@ -101,6 +101,7 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
     other_keys: list[str] = []
     overwritten: list[tuple[str, Count]] = []
     holder: LockHolder | None = None
+    output_types: str = ""
 
     def __post_init__(self) -> None:
         rows = (self.checkpoint, self.function, self.declaration, self.mailbox, *self.questions)
@@ -231,6 +232,6 @@ RESOURCE_TYPE = ResourceType(
     name="import",
     level=LEVEL_13,
     commands=(ImportLost, ImportSignals),
-    later={LEVEL_14: (ImportSignals,), LEVEL_19: ("StoredJob.holder",)},
+    later={LEVEL_14: (ImportSignals,), LEVEL_19: ("StoredJob.holder", "StoredJob.output_types")},
     reducers=("imports.reducer",),
 )

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster.machine.durable import event_retention
 from cluster.machine.durable.child_call_table import CALLS, Caller
-from cluster.machine.durable.step_and_wait_reducers import deliver_past_event, restart_attempt
+from cluster.machine.durable.step_and_wait_reducers import deliver_past_event
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.imports import receipts
@@ -15,7 +15,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import move_checkpoint_to_letter
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of, fail_pending_job
 from cluster.machine.jobs.dead_letters import DeadJob, delete_dead_letter
-from cluster.machine.jobs.ending.failed_attempts import make_due_now
+from cluster.machine.jobs.ending.failed_attempts import make_due_now, restart_attempt
 from cluster.machine.jobs.keys import unique_and_idempotency_keys as keys
 from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.keys.in_order_and_debounce import was_debounced_since
@@ -311,5 +311,6 @@ def _add_finished(
     finished = Finished(
         job, letter.finished_ms, item.output, letter.error_type, str(letter.error_message),
         str(letter.log), needs if needs.locks or needs.keys else None, needs.notes,
+        output_types=item.output_types,
     )  # fmt: skip
     effects.jobs_dead_again = [*effects.jobs_dead_again, (len(effects.jobs_finished), finished)]

@@ -7,6 +7,7 @@ attempt is refused.
 from collections.abc import Sequence
 from itertools import chain, compress, groupby, repeat
 
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, PerJobCodes, Rejected, Result, Settled
@@ -155,6 +156,7 @@ def _remove_completed(
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
     job_table, workers, noted = tables.jobs, tables.workers, tables.job_notes.by_job
     outputs, logs, needs_of = command.outputs, command.logs, needs_lookup(tables)
+    output_types = command.output_types if state.level >= LEVEL_19 else None
     finished = effects.jobs_finished
     refused: list[int] = []
     completed: list[Job] = []
@@ -194,7 +196,10 @@ def _remove_completed(
         log = (logs[index] or "") if logs is not None else ""
         needs = needs_of(job_id) if needs_of is not None else None
         notes = tables.job_notes.take(job_id) if job_id in noted else b""
-        finished.append(Finished(job, now_ms, output, "", "", log, needs, notes))
+        types = (output_types[index] or "") if output_types is not None else ""
+        finished.append(
+            Finished(job, now_ms, output, "", "", log, needs, notes, output_types=types)
+        )
     runs = groupby([(job.spec_row, job.timer) for job in completed])
     counts = [(spec_row, timer, len(list(run))) for (spec_row, timer), run in runs]
     if workers.rates or tables.spending:
@@ -235,6 +240,7 @@ def _complete_in_steps(
         part = CompleteJobs(
             0, command.job_ids[chunk], command.attempts[chunk],
             command.outputs and command.outputs[chunk], command.logs and command.logs[chunk],
+            command.output_types and command.output_types[chunk],
         )  # fmt: skip
         refused += [
             start + index

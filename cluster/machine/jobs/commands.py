@@ -29,9 +29,10 @@ class CompleteJobs(Struct, array_like=True, frozen=True, gc=False, tag=3):
     attempts: list[int]
     outputs: list[bytes | None] | None = None
     logs: list[str | None] | None = None
+    output_types: list[str | None] | None = None
 
     def __post_init__(self) -> None:
-        check_same_length(self.job_ids, self.attempts, self.outputs, self.logs)
+        check_same_length(self.job_ids, self.attempts, self.outputs, self.logs, self.output_types)
 
 
 class JobFailure(Struct, array_like=True, frozen=True, gc=False):
@@ -147,10 +148,11 @@ class CompleteMany(Struct, array_like=True, frozen=True, gc=False, tag=27):
     attempts: list[int]
     outputs: list[bytes | None] | None = None
     logs: list[str | None] | None = None
+    output_types: list[str | None] | None = None
 
     def __post_init__(self) -> None:
         check_worker_counts(self.worker_ids, self.counts, self.job_ids)
-        check_same_length(self.job_ids, self.attempts, self.outputs, self.logs)
+        check_same_length(self.job_ids, self.attempts, self.outputs, self.logs, self.output_types)
 
 
 class JobPostponement(Struct, array_like=True, frozen=True, gc=False):

@@ -155,7 +155,12 @@ RESOURCE_TYPE = ResourceType(
             "FailByOutage.not_before_ms",
             "Dependents.supersedes",
         ),
-        LEVEL_19: ("JobSpec.payload_types", "JobSpec.needs_types"),
+        LEVEL_19: (
+            "JobSpec.payload_types",
+            "JobChanges.payload_types",
+            "CompleteJobs.output_types",
+            "CompleteMany.output_types",
+        ),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},

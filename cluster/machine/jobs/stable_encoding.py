@@ -19,7 +19,7 @@ from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.jobs.commands import ChangeJob, FailByOutage
+from cluster.machine.jobs.commands import ChangeJob, CompleteJobs, CompleteMany, FailByOutage
 from cluster.machine.jobs.dead_letters import DeadColumns, RetryFunctions
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
@@ -128,6 +128,9 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Message: "id topic payload expects_reply sent_ms received_ms replied_ms reply is_rejected",
     Published: "name payload at_ms",
     step_journal.Publish: "job_id attempt number name value",
+    step_journal.Renew: "job_id attempt number payload",
+    CompleteJobs: "worker_id job_ids attempts outputs logs",
+    CompleteMany: "worker_ids counts job_ids attempts outputs logs",
     step_journal.Reply: "job_id attempt number message_id value rejects",
     Mailbox: "job_id queue tenant unread received published is_closed expires_ms size unclaimed "
     "unclaimed_attempt",

@@ -61,7 +61,7 @@ def with_input(node: NodeParts, flow: Workflow, plan: StepPlan, is_fixed: bool) 
     source = old if old in roots else roots[0] if len({each.texts for each in roots}) == 1 else None
     if source is None:
         raise _no_input(flow, plan)
-    spec = plan.spec
+    spec = replace(plan.spec, payload_types=source.spec.payload_types)
     if source.spec.name == spec.name:  # The payload was written for the run's contract.
         spec = replace(spec, contract=source.spec.contract)
     return replace(plan, spec=spec, texts=(_plain(node, source.texts[0]),))

@@ -248,4 +248,4 @@ async def _key_holder_outcome(node: NodeParts, call: Call) -> Record | None:
         )
     )  # fmt: skip
     kind = ENDED if view.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL
-    return Record(b"null", kind, decrypt_payload(node, outcome))
+    return Record(b"null", kind, decrypt_payload(node, outcome), types=view.output_types)

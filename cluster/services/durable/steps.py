@@ -67,6 +67,7 @@ from cluster.services.durable.failed_step_tries import answer_failed_try, with_w
 from cluster.services.durable.step_outages import StepOutages, step_error, with_free_try
 from cluster.services.durable.step_tokens import answer_token_moves, needs_tokens
 from cluster.services.durable.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
+from cluster.services.jobs.job_options import checked_types
 from cluster.services.jobs.lookup_and_listing import find_job, parse_worker_id
 from cluster.services.jobs.request_to_job_groups import payload_of
 from cluster.services.jobs.shards_of_stored_jobs import LINKING_MOVES, check_move
@@ -361,7 +362,11 @@ def _operation_of(
     if move.kind == "close":
         return Close(*move_identity, move.wait), 0
     if move.kind == "again":
-        return Renew(*move_identity, payload_of(move.value, node.settings)), 0
+        return Renew(
+            *move_identity,
+            payload_of(move.value, node.settings),
+            checked_types(move.types, "/types"),
+        ), 0
     value = NO_PAYLOAD if move.value is UNSET else bytes(move.value)
     if move.kind in ("sleep", "slept"):
         record = Record(name, records.SLEPT, value, move.began, now_ms + took_ms, took_ms)

@@ -26,6 +26,7 @@ from cluster.settings import Settings
 from quorate.wire.jobs import RetryAnswer
 from quorate.wire.parsing.encoded_attributes import creator_tags
 from quorate.wire.parsing.job_fields import TAGS_MAX, LaterRequest, RetryRequest
+from quorate.wire.parsing.value_types import PAYLOAD_TYPES_MAX, problem_with_types
 from quorate.wire.schedules import CallbackAnswer
 
 PRIORITIES = {"critical": 1, "high": 3, "normal": 5, "low": 8}
@@ -100,8 +101,9 @@ def spec_of(request: LaterRequest, settings: Settings) -> JobSpec:
     validated once. Raises ProblemError."""
     principal = PRINCIPAL.get()
     contract = getattr(request, "contract", None) or ""  # A schedule has none.
+    types = request.payload_types or ""
     return _validated_spec(
-        (request.name, request.command is not None, contract, *(request.tags or ())),
+        (request.name, request.command is not None, contract, types, *(request.tags or ())),
         _spec_values(request),
         type(request.max_retries) is OwnRetries,
         settings.job_timeout_seconds,
@@ -119,7 +121,7 @@ def _validated_spec(
     prefix: str,
     creator: str,
 ) -> JobSpec:
-    name, is_command, contract, *tags = labels
+    name, is_command, contract, types, *tags = labels
     if name is not UNSET:
         check_label(name, "/name")
     if not contract.isprintable():
@@ -137,7 +139,17 @@ def _validated_spec(
         )
     task = "command" if is_command else name
     attributes["has_own_retries"] = has_own_retries and task != "command"  # It declares nothing.
+    attributes["payload_types"] = checked_types(types, "/payload_types")
     return JobSpec(task, tags=(*tags, *creator_tags(creator)), contract=contract, **attributes)
+
+
+def checked_types(types: str, pointer: str) -> str:
+    """Returns the types of a payload. Raises ProblemError if they are malformed."""
+    if len(types) > PAYLOAD_TYPES_MAX:
+        raise validation_error(pointer, f"the types may have {PAYLOAD_TYPES_MAX} characters")
+    if types and (problem := problem_with_types(types)):
+        raise validation_error(pointer, problem)
+    return types
 
 
 def job_changes_of(request: Struct, payload: bytes | None) -> JobChanges:
@@ -188,6 +200,8 @@ def spec_fields(spec: JobSpec, prefix: str) -> Mapping[str, Any]:
         name: option.to_request(getattr(spec, option.attribute))
         for name, option in SPEC_OPTIONS.items()
     }
+    if spec.payload_types:
+        fields["payload_types"] = spec.payload_types
     tags = spec.visible_tags
     return {"name": spec.name, **fields, **({"tags": [*tags]} if tags else {})}
 

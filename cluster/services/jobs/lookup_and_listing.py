@@ -91,6 +91,7 @@ def finished_view(row: FinishedJob) -> JobView:
         if needs.keys is not None:
             view.keys, view.wants = needs.keys.keys, needs.keys.wants
     view.notes, view.spent, view.uses = row.notes, job_cost(row), row.uses
+    view.output_types = row.output_types
     return view
 
 
@@ -211,6 +212,7 @@ def cut_to_preview(node: NodeParts, found: Sequence[JobView], bytes_max: int) ->
         view.payload = truncated_text(node, view.payload, bytes_max)
         if view.output is not None:
             view.output = truncated_text(node, view.output, bytes_max)
+            view.output_types = ""
 
 
 def truncated_text(node: NodeParts, text: bytes, bytes_max: int) -> bytes:

@@ -25,7 +25,7 @@ from cluster.services.jobs.keys_and_worker_requirements import (
     requested_release,
     requirements_of,
 )
-from cluster.services.jobs.keys_of_changed_payloads import with_key_changes
+from cluster.services.jobs.keys_of_changed_payloads import with_derived_changes
 from cluster.services.jobs.lookup_and_listing import describe_job, find_job
 from cluster.services.jobs.request_to_job_groups import due_ms
 from cluster.services.jobs.shards_of_stored_jobs import require_same_shard
@@ -97,14 +97,14 @@ def _patched_key_set(patch: JobPatchRequest, old: JobView) -> KeySet | None:
 def _with_argument_keys(
     node: NodeParts, changes: JobChanges, patch: JobPatchRequest, old: JobView
 ) -> JobChanges:
-    """Adds the keys that follow from a new payload, except those that the patch itself sets."""
+    """Adds what follows from a new payload, except the keys that the patch itself sets."""
     patched = KeySet(old.keys)
     if _changes_needs(patch):
         patched = _patched_key_set(patch, old) or KeySet(())
-    found = with_key_changes(node, changes, old, patched.keys).keys
+    derived = with_derived_changes(node, changes, old, patched.keys)
     given = patch.keys or ()
-    keys = tuple(key for key in found if without_tenant(key.name) not in given)
-    return replace(changes, keys=keys)
+    keys = tuple(key for key in derived.keys if without_tenant(key.name) not in given)
+    return replace(derived, keys=keys)
 
 
 def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:

@@ -97,6 +97,7 @@ def render_job(
         error_message=visible_error(view.error_message) or None,
         error_type=view.error_type or None,
         output=output_json(view.output),
+        output_types=view.output_types or msgspec.UNSET,
         unique_key=given_key(spec.queue, view.unique_key) if view.unique_key else None,
         schedule_id=without_tenant(view.schedule_id) if view.schedule_id else None,
         nominal_at=time_field(view.nominal_ms),

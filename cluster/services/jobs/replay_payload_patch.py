@@ -24,7 +24,7 @@ from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import validation_error
 from cluster.services.jobs.json_patch import failed_tests, patched_payload
-from cluster.services.jobs.keys_of_changed_payloads import with_key_changes
+from cluster.services.jobs.keys_of_changed_payloads import with_derived_changes
 from cluster.services.jobs.rendering import output_json
 from cluster.services.jobs.request_to_job_groups import check_payload
 from cluster.services.jobs.submission import PART_JOBS, for_jobs, partly_refused
@@ -87,13 +87,14 @@ def merge_patch(payload: bytes | Raw, changes: Fields) -> bytes:
     return encode_json(fields)
 
 
-async def changes_any_keys(node: NodeParts, command: RetryJobs) -> bool:
-    """Returns whether the command's payload changes the limit keys of any of its jobs."""
+async def differs_by_job(node: NodeParts, command: RetryJobs) -> bool:
+    """Returns whether the command's payload changes the limit keys of any of its jobs, or keeps
+    some of their types."""
     slicer = TimeSlicer(node.clock)
     for job_id in () if command.changes.payload is None else command.job_ids:
         await slicer.step()
         changes, _ = changes_of(node, job_id, command.changes, {})
-        if changes.keys:
+        if changes.keys or changes.payload_types:
             return True
     return False
 
@@ -140,9 +141,9 @@ def changes_of(
     if view is None or not (view.state == lifecycle.FAILED or view.is_stopped):
         return replace(common, payload=None), 0  # The state machine rejects this job.
     if not patch:
-        return with_key_changes(node, common, view, view.keys), 0
+        return with_derived_changes(node, common, view, view.keys), 0
     text = edited_payload(job_id, decrypt_payload(node, view.payload), patch)
-    changes = with_key_changes(node, replace(common, payload=text), view, view.keys)
+    changes = with_derived_changes(node, replace(common, payload=text), view, view.keys)
     return changes, len(text) - len(view.payload)
 
 

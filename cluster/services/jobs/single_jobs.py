@@ -43,6 +43,7 @@ from cluster.services.jobs.description_and_metadata import build_notes_search, k
 from cluster.services.jobs.job_options import job_changes_of
 from cluster.services.jobs.keys_and_worker_requirements import requested_release
 from cluster.services.jobs.keys_in_shared_queues import private_holders
+from cluster.services.jobs.keys_of_changed_payloads import with_kept_types
 from cluster.services.jobs.lookup_and_listing import (
     build_keys_and_dates,
     count_fitting_page,
@@ -293,7 +294,7 @@ async def group_for_clone(node: NodeParts, view: JobView, changes: JobChangesReq
     """Builds the group for a clone of `view`. The unique key, start time, expiry, dependencies and
     follow-up jobs are not copied. The total timeout starts anew."""
     command = retry_command(node, [], changes, view)
-    job_changes = command.changes
+    job_changes = with_kept_types(node, command.changes, view)
     tenant = tenant_of(view.spec.queue)
     leaves_tenant = job_changes.queue is not None and tenant_of(job_changes.queue) != tenant
     if leaves_tenant and node.data_keys.find(tenant) is not None:

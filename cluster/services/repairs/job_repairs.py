@@ -23,9 +23,9 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_follow_ups
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.jobs.replay_payload_patch import (
-    changes_any_keys,
     changes_of,
     check_and_group,
+    differs_by_job,
     replay_merged,
 )
 from cluster.services.jobs.shard_placement import Shards
@@ -275,7 +275,7 @@ class JobRepairs:
         decisions = {each.job_id: each.decision for each in part if each.decision is not None}
         if decisions:
             command = RetryFunctions(**{**asdict(command), "decisions": decisions})
-        if self._options.merge or await changes_any_keys(node, command):
+        if self._options.merge or await differs_by_job(node, command):
             return await replay_merged(node, command, job_ids, self._options.merge or {})
         return await propose_in_parts(node, lambda ids: for_jobs(command, ids), job_ids)
 

@@ -17,7 +17,7 @@ from cluster.services.access.proposing import propose
 from cluster.services.base.errors import ProblemError
 from cluster.services.jobs.admission import reserve_job_quota
 from cluster.services.jobs.description_and_metadata import extras_of_clone
-from cluster.services.jobs.keys_of_changed_payloads import with_key_changes
+from cluster.services.jobs.keys_of_changed_payloads import with_derived_changes
 from cluster.services.jobs.lookup_and_listing import (
     describe_job,
     find_and_describe_job,
@@ -69,7 +69,7 @@ async def retry_job(
     )
     warnings = []
     if live is not None:
-        changes = with_key_changes(node, options.command.changes, live, live.keys)
+        changes = with_derived_changes(node, options.command.changes, live, live.keys)
         warnings = change_warnings(node, live, changes)
     repairs = JobRepairs(node, options, confirm_of(body))
     await repairs.decide()
@@ -132,7 +132,7 @@ async def clone_job(
         assert isinstance(move, Begin)
         copied = (move.trim or Trim()).remaining(move.records)
     changes = retry_command(node, [], body, view).changes
-    changes = with_key_changes(node, changes, view, view.keys)
+    changes = with_derived_changes(node, changes, view, view.keys)
     keys = changed_keys(view.keys, changes.keys)
     require_same_shard(node, view, changes.queue, keys, is_copy=True)
     warnings = change_warnings(node, view, changes)

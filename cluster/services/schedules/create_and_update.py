@@ -92,6 +92,7 @@ from quorate.wire.applications import DECLARED
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
 from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
+from quorate.wire.parsing.value_types import types_after_edit
 from quorate.wire.schedule_logical_time import PLACEHOLDER
 
 TRIES_MAX = 8  # The most tries of an update that conflicts with concurrent updates.
@@ -580,6 +581,7 @@ def patched_request(
     if unknown is not None:
         fields = {unknown: fields[unknown]}  # One unknown field is enough for the error.
     stored = _decode_fields(encode_json(schedule_definition(view)))
+    stored.pop("payload_types", None)
     if view.payload in (b"", NO_PAYLOAD):
         del stored["payload"]
     _drop_replaced_work(stored, fields, was_workflow=view.workflow is not None)
@@ -598,13 +600,21 @@ def patched_request(
             stored[name] = _merged(stored[name], value)
         else:
             stored[name] = value
-    request = _decode_request.decode_json(encode_json(stored))
+    request = _decode_request.decode_json(encode_json(_kept_types(view, stored) | stored))
     if "workflow" in fields:
         request = with_default_failure_rule(request)
     if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
         _follow_start(request, view.plan.start_ms)
     requested = partial_update(node, view, require_matching_id(request, view.id), fields.keys())
     return requested if view.workflow is None else _with_author(node, view, requested, fields)
+
+
+def _kept_types(view: ScheduleView, patched: dict[str, Raw]) -> dict[str, Raw]:
+    """Returns the field with the types of those parts of the payload that a patch has left."""
+    if not view.spec.payload_types or "payload" not in patched:
+        return {}
+    types = types_after_edit(view.spec.payload_types, view.payload, bytes(patched["payload"]))
+    return {"payload_types": Raw(encode_json(types))}
 
 
 def _with_author(

@@ -32,7 +32,7 @@ from cluster.services.base.parameters import Query
 from cluster.services.base.times import time_field, time_text
 from cluster.services.jobs.admission import admit, reserve_job_quota
 from cluster.services.jobs.job_options import job_changes_of
-from cluster.services.jobs.keys_of_changed_payloads import with_key_changes
+from cluster.services.jobs.keys_of_changed_payloads import with_derived_changes
 from cluster.services.jobs.request_to_job_groups import payload_of
 from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.workflow_plans import WorkflowPlan
@@ -65,7 +65,7 @@ async def trigger(
     schedule = find(node, schedule_id)
     changes = _changes(request, node, schedule.payload)
     key_set = schedule.needs.keys if schedule.needs else None
-    changes = with_key_changes(node, changes, schedule, key_set.keys if key_set else ())
+    changes = with_derived_changes(node, changes, schedule, key_set.keys if key_set else ())
     jobs_by_queue = {changes.queue or schedule.spec.queue: 1}
     waiting_before = count_waiting_runs(schedule)
     if schedule.workflow is not None and changes != JobChanges():

@@ -31,6 +31,7 @@ from quorate.wire.frames.from_node import Assignment
 from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, split_traceparent
 from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
+from quorate.wire.parsing.value_types import problem_with_types
 from quorate.wire.workers import (
     AssignmentAnswer,
     AttemptAnswer,
@@ -133,6 +134,7 @@ def _assignment_answer(job: Assignment, public_id: str | None) -> AssignmentAnsw
         job.has_locks or UNSET,
         job.overtime_ms / 1000 or UNSET,
         job.hides_logical_time or UNSET,
+        job.payload_types or UNSET,
     )
 
 
@@ -257,10 +259,18 @@ async def complete(node: NodeParts, job_id: int, request: CompleteRequest) -> No
     if fault is not None:
         code = "payload_too_large" if fault.code == TOO_LARGE else "validation"
         raise ProblemError(code, fault.message, pointer="/output")
+    types = request.output_types or None
+    if types and (problem := problem_with_types(types)):
+        raise ProblemError("validation", problem, pointer="/output_types")
     await _reclaim(node, worker_id, job_id, attempt)
     propose_final_measurement(node, worker_id, job_id, attempt, request)
     refused = await node.registry.complete(
-        worker_id, [job_id], [attempt], [output], [truncate_log(request.log)]
+        worker_id,
+        [job_id],
+        [attempt],
+        [output],
+        [truncate_log(request.log)],
+        [types] if types else None,
     )
     require_current_attempt(node, job_id, refused)
 

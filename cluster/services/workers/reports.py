@@ -24,6 +24,8 @@ def merge_completed(parts: list[Completed]) -> Completed:
         combined.outputs = []
     if any(part.logs for part in parts):
         combined.logs = []
+    if [part for part in parts if part.output_types]:
+        combined.output_types = []
     for part in parts:
         combined.job_ids += part.job_ids
         combined.attempts += part.attempts
@@ -32,6 +34,8 @@ def merge_completed(parts: list[Completed]) -> Completed:
             combined.outputs += part.outputs or padding
         if combined.logs is not None:
             combined.logs += part.logs or padding
+        if combined.output_types is not None:
+            combined.output_types += part.output_types or padding
     return combined
 
 

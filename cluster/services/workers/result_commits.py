@@ -160,6 +160,7 @@ class ResultCommitter:
             logs,
             self,
             may_defer,
+            successes.output_types,
         )
 
     def on_applied(self, refused: list[int]) -> None:
@@ -263,6 +264,7 @@ class ResultCommitter:
             valid_report.attempts,
             valid_report.outputs,
             valid_report.logs,
+            valid_report.output_types,
         )
 
     async def _faults(self, successes: Completed) -> dict[int, OutputRejection]:

@@ -69,7 +69,6 @@ from quorate.wire.base import Page
 from quorate.wire.parsing.encoded_attributes import split_traceparent, workflow_tag
 from quorate.wire.parsing.job_fields import Instant
 
-LOOKUPS_MAX = 100  # The most outputs that one response reads from the history.
 LISTED_BYTES_MAX = 64 << 10  # A list neither shows nor searches a larger payload.
 PREVIEW_BYTES = 500
 
@@ -195,7 +194,7 @@ async def _pruned_workflow_view(
     steps = []
     for step_id, job_id in results:
         spec = specs.get(step_id, command.steps[0].spec)
-        output = output_json(await _output(node, job_id) if job_id else None)
+        output = output_json((await _output(node, job_id))[0] if job_id else None)
         steps.append(wire.StepView(
             step_id, spec.name, without_tenant(spec.queue), "completed", None, [], 0, None,
             str(job_id) if job_id else None, None, None, output, None, [], None,
@@ -453,14 +452,20 @@ async def render_workflow(node: NodeParts, view: WorkflowView) -> wire.WorkflowV
     lookups, slicer = 0, TimeSlicer(node.clock)
     for index, step in enumerate(view.steps):
         await slicer.step()
-        output = step.output
-        if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
+        output, types = step.output, ""
+        if (
+            output is None
+            and step.job_id
+            and step.status == "completed"
+            and lookups < wire.OUTPUTS_MAX
+        ):
             lookups += 1
-            output = await _output(node, step.job_id)
+            output, types = await _output(node, step.job_id)
         reason = with_explanation(visible_cause(step.reason)) or _pending_reason(node, view, step)
         if waits_for_memory(node.raft.state, view.id, index):
             reason = f"memory_full; {reason}" if reason else "memory_full"
-        steps.append(render_step(step, reason, output_json(output)))
+        rendered = render_step(step, reason, output_json(output))
+        steps.append(replace(rendered, output_types=types) if types else rendered)
     return wire.WorkflowView(**summary_fields(view), steps=steps, graph_version=view.graph_version)
 
 
@@ -515,11 +520,13 @@ def _pending_reason(node: NodeParts, view: WorkflowView, step: StepView) -> str 
     return None if job is None else pending_reason(job)
 
 
-async def _output(node: NodeParts, job_id: int) -> bytes | None:
+async def _output(node: NodeParts, job_id: int) -> tuple[bytes | None, str]:
+    """Returns a job's output and its types."""
     try:
-        return (await find_job_on_any_node(node, job_id)).output
+        job = await find_job_on_any_node(node, job_id)
     except ProblemError:
-        return None  # The job was pruned from the history, or is not in it yet.
+        return None, ""  # The job was pruned from the history, or is not in it yet.
+    return job.output, job.output_types
 
 
 def _edge_view(edge: EdgeView) -> wire.EdgeView:

@@ -60,6 +60,10 @@ class Difference(NamedTuple):
     is_readable: bool = True
     plain_fix: str = "Convert it to str, int, float, bool, None, list and dict"
 
+    @property
+    def is_about_unset(self) -> bool:
+        return self.problem == _SET.problem
+
 
 def step_to(key: Any) -> str:
     """Returns the part of a path that leads to an item or field."""
@@ -457,9 +461,8 @@ def _needs_type(sent: Any, problem: str) -> Difference:
     annotate = f"Name {class_to_annotate(sent).__name__} in the type annotation"
     for conversion, classes in _TO_JSON_TYPE.items():
         if isinstance(sent, classes):
-            convert = f"Send {conversion} in its place"
-            fix = f"{convert}. {annotate} only if the receiver needs that type"
-            return Difference(problem, fix, plain_fix=convert)
+            fix = f"{annotate}, or send {conversion} in its place"
+            return Difference(problem, fix, plain_fix=f"Send {conversion} in its place")
     if isinstance(sent, str) and type(sent) is not str:  # Its `__str__` may keep the class.
         fix = "Send json.loads(json.dumps(value)) in its place, or do that for the whole argument"
         return Difference(problem, fix)

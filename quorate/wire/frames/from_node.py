@@ -16,7 +16,8 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     scheduled run. `fit` is only sent to a worker whose manifest has a contract for the task.
     `has_locks` is true if the job holds locks, which the report of its end frees.
     `overtime_ms` is added to `timeout_ms` while a durable function that cleans up runs a step that
-    has an undo. `hides_logical_time` is true if the job's cache key does not cover `logical`."""
+    has an undo. `hides_logical_time` is true if the job's cache key does not cover `logical`.
+    `payload_types` is only sent to a worker with the capability `types`."""
 
     job_id: int
     attempt: int
@@ -34,6 +35,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     has_locks: bool = False
     overtime_ms: int = 0
     hides_logical_time: bool = False
+    payload_types: str = ""
 
 
 class Registered(Struct, array_like=True, tag="registered"):
@@ -63,6 +65,7 @@ class HomogeneousJobs(Struct, array_like=True, tag="like", frozen=True, gc=False
     payloads: list[bytes]
     failures: list[int] | None = None
     fit: FitCheck | None = None
+    payload_types: str = ""
 
 
 class PublicIds(Struct, array_like=True, tag="public_ids", gc=False):

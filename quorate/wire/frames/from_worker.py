@@ -9,6 +9,7 @@ from msgspec import Meta, Raw, Struct, field
 
 from ..durable import RELEASE_CHARACTERS_MAX, ValueTypes
 from ..parsing.size_limits import CHECKPOINT_BYTES_MAX, COUNT_MAX
+from ..parsing.value_types import OutputTypes
 
 JobNumber = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 AttemptNumber = Annotated[int, Meta(ge=0, le=(1 << 31) - 1)]
@@ -70,6 +71,7 @@ class DoneItem(Struct, array_like=True, gc=False):
     attempt: AttemptNumber
     output: bytes | None = None
     log: str | None = None
+    output_types: OutputTypes | None = None
 
 
 class Done(Struct, array_like=True, tag="done"):
@@ -82,7 +84,7 @@ class Done(Struct, array_like=True, tag="done"):
 
 
 class Completed(Struct, array_like=True, tag="completed"):
-    """`Done` in columns; `outputs` and `logs` are None when no job has one."""
+    """`Done` in columns; `outputs`, `logs` and `output_types` are None when no job has one."""
 
     seq: int
     job_ids: Annotated[list[JobNumber], ITEMS]
@@ -90,9 +92,10 @@ class Completed(Struct, array_like=True, tag="completed"):
     outputs: Annotated[list[bytes | None], ITEMS] | None = None
     logs: Annotated[list[str | None], ITEMS] | None = None
     credit: CreditCount = 0
+    output_types: Annotated[list[OutputTypes | None], ITEMS] | None = None
 
     def __post_init__(self) -> None:
-        for column in (self.attempts, self.outputs, self.logs):
+        for column in (self.attempts, self.outputs, self.logs, self.output_types):
             if column is not None and len(column) != len(self.job_ids):
                 raise ValueError(
                     "the worker's `completed` frame is malformed: its lists must all have the same "
@@ -112,6 +115,7 @@ class Completed(Struct, array_like=True, tag="completed"):
             [self.attempts[i] for i in indexes],
             None if outputs is None else [outputs[i] for i in indexes],
             None if logs is None else [logs[i] for i in indexes],
+            output_types=self.output_types and [self.output_types[i] for i in indexes],
         )
 
     @classmethod
@@ -119,6 +123,7 @@ class Completed(Struct, array_like=True, tag="completed"):
         """Converts a `Done` frame to columns."""
         items = frame.items
         outputs, logs = [item.output for item in items], [item.log for item in items]
+        types = [item.output_types for item in items]
         return cls(
             frame.seq,
             [item.job_id for item in items],
@@ -126,6 +131,7 @@ class Completed(Struct, array_like=True, tag="completed"):
             outputs if any(outputs) else None,
             logs if any(logs) else None,
             frame.credit,
+            types if any(types) else None,
         )
 
 

@@ -14,6 +14,7 @@ from ..cross_field_rules import ABSENT, GIVEN, NULL, FieldRule, FieldRules, Rule
 from ..limits import KEY_LIMITS_MAX, DeclaredLimit
 from .encoded_attributes import TRACEPARENT_PATTERN
 from .size_limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
+from .value_types import PayloadTypes
 
 LABEL_CHARACTERS_MAX = 128
 KEY_CHARACTERS_MAX = 255
@@ -258,6 +259,7 @@ class LaterRequest(CommonOptions):
     priority: JobPriority = UNSET
     command: CommandLine | None = None
     max_retries: JobRetries = UNSET
+    payload_types: PayloadTypes | UnsetType = UNSET
 
 
 class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only=True):

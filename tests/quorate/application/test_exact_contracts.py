@@ -26,6 +26,7 @@ from quorate.application.manifest import manifest_of
 from quorate.clients.values.markers import UNSET_FIELDS
 from quorate.deploys.deploying import deploy
 from quorate.deploys.plan import plan_deploy
+from quorate.testing import ContextStub
 from quorate.wire.applications import (
     AnnounceRequest,
     DeclaredTaskRequest,
@@ -186,7 +187,7 @@ def test_the_schema_of_a_result_describes_what_is_written(kind: Any) -> None:
     jsonschema = pytest.importorskip("jsonschema", reason="pip install --group contract")
     outer = make_dataclass("Outer", [("receipts", list[kind])])
     for annotation, value in (kind, kind()), (outer, outer([kind()])):
-        written = json.loads(offline(echoing(annotation))._encode_result(value))
+        written = json.loads(offline(echoing(annotation))._encode_result(value, ContextStub()))
         schema = json.loads(bytes(written_result(declared(annotation))))
         jsonschema.validate(written, schema)
         assert {*schema["properties"]} == {*written} - {UNSET_FIELDS}

@@ -1,11 +1,10 @@
 """Ordinary arguments and results pass quietly, and a refusal names the change to make."""
 
-import re
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 from datetime import UTC, date, timedelta, timezone
-from decimal import Decimal
 from enum import Enum, IntEnum
+from ipaddress import IPv4Address
 from typing import TYPE_CHECKING, Any, Literal, NotRequired, Required, TypedDict
 from zoneinfo import ZoneInfo
 
@@ -76,7 +75,7 @@ async def test_correct_code_is_quiet(shop: Scheduler, caplog: pytest.LogCaptureF
 
     handle.job(payload={"event": "paid"})
     forward.job({"event": "paid"})
-    assert await run_task(handle, {"event": "paid"}) == ["paid", "2001-03-01"]
+    assert await run_task(handle, {"event": "paid"}) == ["paid", date(2001, 3, 1)]
     assert caplog.messages == []
 
 
@@ -196,18 +195,15 @@ async def test_such_a_result_stays_plain_json(shop: Scheduler) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "change"),
+    ("value", "name"),
     [
-        ((7, "Ann"), "list(value)"),
-        ({7}, "list(value)"),
-        (date(2001, 3, 1), "value.isoformat()"),
-        (Decimal(1), "str(value)"),
-        (Event.moved, "value.value"),
+        (IPv4Address(7), "IPv4Address"),
+        (Event.moved, "Event"),
     ],
 )
-def test_a_refused_value_names_its_conversion(shop: Scheduler, value: Any, change: str) -> None:
+def test_a_refused_value_names_its_annotation(shop: Scheduler, value: Any, name: str) -> None:
     @shop.task()
     def record(edit): ...
 
-    with pytest.raises(PayloadInvalid, match=rf"`\$.owner` .* Send {re.escape(change)} "):
+    with pytest.raises(PayloadInvalid, match=rf"`\$.owner` .* Name {name} in the type annotation"):
         record.job({"owner": value})

@@ -8,6 +8,7 @@ from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
+from ipaddress import IPv4Address
 from typing import Annotated, Any, Unpack
 from uuid import uuid4
 
@@ -89,7 +90,7 @@ def test_extra_keywords_get_their_annotated_type() -> None:
     ("function", "kwargs", "message"),
     [
         (notify, {"colour": "red"}, "user"),
-        (notify, {"user": 1, "size": (1, 2)}, r"`\$.size` is sent as tuple"),
+        (notify, {"user": 1, "size": IPv4Address(1)}, r"`\$.size` is sent as IPv4Address"),
         (notify_async, {"user": {}, "ctx": 1}, "no argument `ctx`"),
         (only_keywords, {"count": 0}, "greater than 0"),
         (styled, {"colour": "red"}, "no argument `colour`"),
@@ -309,14 +310,16 @@ class Text(str):
     ("value", "expected"),
     [
         ((True, 3), [True, 3]),
-        ({1: {2}}, {"1": [2]}),
-        (PRICE, "12.50"),
+        ({1: {2}}, {1: {2}}),
+        (PRICE, PRICE),
         (Text("a"), "a"),
         (Point(1), {"x": 1}),
-        (date(2026, 1, 2), "2026-01-02"),
+        (date(2026, 1, 2), date(2026, 1, 2)),
     ],
 )
-def test_a_result_without_a_type_arrives_as_its_json(kind: Any, value: Any, expected: Any) -> None:
+def test_a_result_without_a_type_keeps_its_standard_types(
+    kind: Any, value: Any, expected: Any
+) -> None:
     def nested() -> kind:
         return {"part": value}
 
@@ -324,7 +327,7 @@ def test_a_result_without_a_type_arrives_as_its_json(kind: Any, value: Any, expe
     assert run(nested) == {"part": expected}
 
 
-@pytest.mark.parametrize("value", [{7: 20}, PRICE, b"a", (1, 2)])
+@pytest.mark.parametrize("value", [{7: 20}, PRICE, b"a", (1, 2), Point(1)])
 def test_eager_stops_for_a_changed_result_that_feeds_another_job(value: Any) -> None:
     first = task_of(lambda: value)
     app = first.app
@@ -338,7 +341,11 @@ def test_eager_stops_for_a_changed_result_that_feeds_another_job(value: Any) -> 
         parent.submit_sync()
         first.submit_sync()
         statuses = [job.status for job in jobs if job.name == "task"]
-        assert statuses == ["pending", "pending", "completed"]
+        assert statuses == [
+            "pending",
+            "pending" if type(value) is Point else "completed",
+            "completed",
+        ]
 
 
 @dataclass

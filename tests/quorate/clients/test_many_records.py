@@ -2,9 +2,10 @@
 
 import random
 from dataclasses import dataclass, field, make_dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, tzinfo
 from decimal import Decimal
-from enum import StrEnum
+from enum import Enum
+from ipaddress import IPv4Address
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -12,6 +13,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from quorate import Scheduler
+from quorate.clients.payloads import with_payload_types
 from quorate.errors import PayloadInvalid
 
 pytest.importorskip("pydantic")
@@ -19,19 +21,30 @@ from pydantic import BaseModel, create_model
 from value_routes import exact
 
 
-class Colour(StrEnum):
+class Colour(Enum):
     RED = "red"
+
+
+class Summer(tzinfo):
+    """A zone that no name stands for."""
+
+    def utcoffset(self, at: datetime | None) -> timedelta | None:
+        return None if at is None else timedelta(hours=2)
 
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 # An annotation, values that arrive as they are, and a value that cannot.
 LEAVES: list[tuple[Any, list[Any], Any]] = [
     (float, [0.5, 1e300], float("nan")),
-    (datetime, [NOON, NOON.replace(tzinfo=None)], NOON.astimezone(ZoneInfo("Europe/Paris"))),
+    (
+        datetime,
+        [NOON, NOON.replace(tzinfo=None), NOON.astimezone(ZoneInfo("CET"))],
+        NOON.replace(tzinfo=Summer()),
+    ),
     (Any, [1, "red", None, 2**62], Colour.RED),
-    (Any, [[1], [], {"a": [True]}], (1,)),
-    (Any, [{"1": 2}, {}], {1: 2}),
-    (Any, ["1.50"], Decimal("1.50")),
+    (Any, [[1], [], {"a": [True]}, (1,)], (Colour.RED,)),
+    (Any, [{"1": 2}, {}, {1: 2}], {Colour.RED: 2}),
+    (Any, ["1.50", Decimal("1.50")], IPv4Address(1)),
     (set[Any], [{"red"}, set()], {Colour.RED}),
     (tuple[UUID, float], [(UUID(int=1), 0.5)], (UUID(int=1), float("inf"))),
 ]
@@ -41,8 +54,11 @@ def send(kind: Any, value: Any) -> Any:
     @Scheduler(name="shop").task()
     def take(rows: kind) -> None: ...
 
-    payload: Any = take.job(value).payload
-    return take.signature().bind(bytes(payload))["rows"]
+    job: Any = take.job(value)
+    payload = with_payload_types(bytes(job.payload), job.payload_types or "")
+    arguments = take.signature().bind(payload)
+    take.signature().restore(arguments, payload)
+    return arguments["rows"]
 
 
 def wrapped(rng: random.Random, kind: Any, values: list[Any], name: str) -> tuple[Any, list[Any]]:
@@ -93,8 +109,8 @@ def test_a_refusal_names_the_place_among_values_of_several_types() -> None:
     class Row:
         notes: dict[str, Any]
 
-    rows = [Row({"a": 1}), None, Row({}), Row({"a": [1], "b": [None, Decimal(1)]})]
-    with pytest.raises(PayloadInvalid, match=r"at `\$\[3\]\.notes\.b\[1\]` is sent as Decimal"):
+    rows = [Row({"a": 1}), None, Row({}), Row({"a": [1], "b": [Decimal(1), Colour.RED]})]
+    with pytest.raises(PayloadInvalid, match=r"at `\$\[3\]\.notes\.b\[1\]` is sent as Colour"):
         send(list[Row | None], rows)
 
 

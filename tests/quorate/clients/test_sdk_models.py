@@ -10,11 +10,12 @@ import pytest
 from quorate import Context, Scheduler
 from quorate.application.durable.refused_results import Producer, is_usable, refusal_of
 from quorate.application.durable.step_result_encoding import StepRefused
+from quorate.application.result_checks import checked_result
 from quorate.clients import payloads
 from quorate.clients.values.codec import Codec
 from quorate.clients.values.messages import checked_message
 from quorate.errors import PayloadInvalid
-from quorate.testing import run_task
+from quorate.testing import ContextStub, run_task
 
 pytest.importorskip("pydantic")
 from pydantic import BaseModel, BeforeValidator, Field, RootModel, field_serializer
@@ -150,7 +151,7 @@ def test_an_excluded_field_that_arrives_as_none_is_refused(parsed):
     text = payloads.encode_result(value)
     assert loss(value, Reply).path == ".content[0].parsed_output"
     with pytest.raises(PayloadInvalid, match="parsed_output"):
-        Codec(Reply).checked_result(value, text, "the result")
+        check_result(Reply, value)
     with pytest.raises(PayloadInvalid, match="parsed_output"):
         checked_message(value, text)
     app = Scheduler(name="agent")
@@ -163,13 +164,17 @@ def test_an_excluded_field_that_arrives_as_none_is_refused(parsed):
         judge.job(value)
 
 
+def check_result(kind, value):
+    checked_result(Codec(kind), value, payloads.encode_result(value), "the result", ContextStub)
+
+
 def test_a_result_does_not_lose_an_excluded_field_without_a_type():
     class Answer(BaseModel):
         parsed_output: Any = Field(default=None, exclude=True)
 
     value = Answer(parsed_output=Refund(amount=Decimal(1)))
     with pytest.raises(PayloadInvalid, match="parsed_output"):
-        Codec(Answer).checked_result(value, payloads.encode_result(value), "the result")
+        check_result(Answer, value)
 
 
 def test_a_record_does_not_become_the_default_of_an_excluded_field():

@@ -147,6 +147,9 @@ PRESERVED = [
     (Closed, Closed(Name="Ann")),
     (Owner, Owner(pet=Dog(), born=date(2020, 1, 2))),
     (tuple[Patch, dict[str, Any]], (Patch(name="A"), {"$quorate_type": "Patch"})),
+    (Any, Decimal(15)),
+    (Any, {1: 2}),
+    (datetime, datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))),
 ]
 CHANGED = [
     (Entry, Entry(code="007"), "sent as str but arrives as Decimal"),
@@ -157,10 +160,9 @@ CHANGED = [
     (Purge, Purge(dry_run=True), "dry_run` arrives with another value"),
     (Account, Account(password=SecretStr("hunter2")), "password` arrives with another value"),
     (Approved, Audited(order=1, by="Ann"), "sent as Audited but arrives as Approved"),
-    (Any, Decimal(15), "sent as Decimal but arrives as str"),
-    (dict[str, Any], {"a": [Colour.RED]}, "sent as Colour but arrives as str"),
-    (Any, {1: 2}, "has int keys"),
-    (datetime, datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris")), "fixed UTC offset"),
+    (Any, IPv4Address(15), "sent as IPv4Address but arrives as str"),
+    (dict[str, Any], {"a": [IPv4Address(1)]}, "sent as IPv4Address but arrives as str"),
+    (Any, {IPv4Address(1): 2}, "has IPv4Address keys"),
 ]
 
 
@@ -178,9 +180,6 @@ def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> No
 def test_a_change_is_refused(route: str, kind: Any, value: Any, message: str) -> None:
     if route == "result" and kind in (Any, dict[str, Any]):  # The work is done, and has no type.
         assert send(route, kind, value) == json.loads(payloads.encode_payload(value))
-        return
-    if route == "step" and kind in (Any, dict[str, Any], datetime):  # Its record has the types.
-        assert exact(send(route, kind, value)) == exact(value)
         return
     with refused(route, message.replace("$", r"\$")) as refusal:
         send(route, kind, value)

@@ -420,6 +420,9 @@ async def test_the_kit_reports_the_stop_of_a_called_task(shop: Shop) -> None:
     assert shop.done == ["reserve", "charge"]
 
 
+HOST = IPv4Address(7)
+
+
 def sender(shop: Shop, annotation: Any) -> Scheduler:
     async def book(at):
         shop.done.append(at)
@@ -432,7 +435,7 @@ def sender(shop: Shop, annotation: Any) -> Scheduler:
     async def order(ctx: Context) -> None:
         await shop.step("reserve", "release")
         try:
-            await ctx.call("book", task, NOON)
+            await ctx.call("book", task, HOST)
         except PayloadInvalid:
             await shop.step("apologise")
             await shop.wait()
@@ -444,9 +447,9 @@ def sender(shop: Shop, annotation: Any) -> Scheduler:
 async def test_a_refused_argument_stops_the_caller(shop: Shop) -> None:
     await begin(shop, sender(shop, Any))
     assert "the argument of task book" in (await stopped(shop, "order")).error_message
-    await deploy(shop, sender(shop, datetime))
+    await deploy(shop, sender(shop, IPv4Address))
     await shop.job.result(timeout=60)
-    assert shop.done == ["reserve", NOON]
+    assert shop.done == ["reserve", HOST]
 
 
 async def test_an_operator_lets_a_call_with_a_refused_argument_fail(shop: Shop) -> None:

@@ -30,8 +30,8 @@ async def bill(found=None):
 
 
 @app.task()
-async def parent(ctx: Context, name: str) -> None:
-    await ctx.call("discounts", app.tasks[name])
+async def parent(ctx: Context, name: str):
+    return await ctx.call("discounts", app.tasks[name])
 
 
 async def jobs_with_errors(task: str) -> list[JobView]:
@@ -48,13 +48,13 @@ async def test_only_a_consumed_result_must_survive_json(task: Any, protocol: Any
         plain = await task.submit_many(range(20))
         followed = await task.submit_many(range(20), on_success=bill.job())
         async with Worker(app, protocol=protocol, slots=64, processes=1), asyncio.timeout(90):
-            assert [await job.result() for job in plain] == [{"7": 20}] * 20
+            assert [await job.result() for job in plain] == [{7: 20}] * 20
             last = await app.chain(task.job(0), task.job(1)).submit()
-            assert await last.result() == {"7": 20}
+            assert await last.result() == {7: 20}
             await app.chain(task, bill).submit()
-            await parent.submit(task.name)
+            assert await (await parent.submit(task.name)).result() == {7: 20}
             stopped: list[JobView] = []
-            while len(stopped) < len(followed) + 2:
+            while len(stopped) < len(followed) + 1:
                 await asyncio.sleep(0.05)
                 stopped = await jobs_with_errors(task.name)
             assert {job.id for job in followed} < {job.id for job in stopped}

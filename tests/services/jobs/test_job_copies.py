@@ -23,6 +23,7 @@ from cluster.machine import snapshot, views
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.capability_labels import TYPES_LABEL
 from quorate.clients.job_request_builder import DURATION_FIELDS, NeedsOptions
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
@@ -62,6 +63,7 @@ REQUESTS: dict[str, Body] = {
         **OPTIONS,
         "name": "t",
         "payload": {"n": 1},
+        "payload_types": '["dict",{"n":["Decimal"]}]',
         "delay_seconds": 3_000,
         "unique_key": "two\nlines",
         "unique_ttl_seconds": 50,
@@ -187,7 +189,7 @@ async def retry(call: Caller, job: Body) -> None:
     worker = await call.api.worker(
         queues=("red.mail", "red.default"),
         tasks=("t", "command"),
-        labels={"zone": "eu", "resource.gpu": "1", RELEASE_LABEL: "v1"},
+        labels={"zone": "eu", "resource.gpu": "1", RELEASE_LABEL: "v1", TYPES_LABEL: "true"},
     )
     await worker.take()
     await call.api.node.registry.fail(
@@ -217,7 +219,9 @@ async def patched_schedule(call: Caller, job: Body) -> None:
 
 async def exported_schedule(call: Caller, job: Body) -> None:
     shown = await call("schedules/a", job | YEARLY, "PUT")
-    definition = {name: shown[name] for name in ScheduleDefinition.__struct_encode_fields__}
+    definition = {
+        name: shown[name] for name in shown.keys() & ScheduleDefinition.__struct_encode_fields__
+    }
     await call("schedules/b", definition, "PUT")
     await call("schedules/b/trigger")
 

@@ -54,7 +54,7 @@ async def test_a_job_with_a_secret_waits_for_a_worker_that_resolves_it(api, spea
 
 @pytest.mark.parametrize("count", [1, 200])
 async def test_a_job_that_needs_types_waits_for_a_worker_that_restores_them(api, count):
-    spec = JobSpec("t", payload_types='["Decimal"]', needs_types=True)
+    spec = JobSpec("t", payload_types='["Decimal"]')
     await api.node.proposer.propose(SubmitJobs([JobGroup(spec, [b'"1.5"'] * count)]))
     async with linked(api) as old, linked(api) as new:
         await old.register(speaks=["columns"])

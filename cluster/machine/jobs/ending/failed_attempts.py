@@ -375,6 +375,12 @@ def suspend_attempt(
     )
 
 
+def restart_attempt(state: State, job: Job, effects: Effects) -> None:
+    """End a running attempt without a failure, so that the next one replays the journal."""
+    effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
+    suspend_attempt(state, job, state.now_ms, effects, retention=Retention.EVERYTHING)
+
+
 def make_due_now(state: State, job: Job, effects: Effects) -> None:
     """Make a suspended or retrying job ready before its due time."""
     state.timers.release(job)

@@ -132,9 +132,7 @@ def _set_creator(state: State, job: Job, creator: str | None) -> None:
     the job keeps its place, which it would lose with `change_spec`."""
     old = job.spec_row
     if old.spec.created_by != creator and not _needs_its_creator(state, job, creator):
-        job.spec_row = state.tables.intern_spec(old.spec.with_creator(creator))
-        job.spec_row.jobs += 1
-        state.tables.release_spec(old)
+        state.tables.replace_spec(job, old.spec.with_creator(creator))
 
 
 def _needs_its_creator(state: State, job: Job, sender: str | None) -> bool:

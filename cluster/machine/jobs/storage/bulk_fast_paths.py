@@ -95,7 +95,7 @@ def complete(
 ) -> CompletionSummary | None:
     """Remove completed jobs from the table and from their workers, and report them. The caller
     updates counters and side tables."""
-    if len(worker_ids) < BULK_JOBS_MIN or not state.uses_fast_paths:
+    if len(worker_ids) < BULK_JOBS_MIN or not state.uses_fast_paths or command.output_types:
         return None
     jobs, ids = state.tables.jobs, command.job_ids
     if jobs.unordered.in_slices and ids[0] not in jobs.rows:

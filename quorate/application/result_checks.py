@@ -1,0 +1,41 @@
+"""Decides whether a task's result arrives unchanged, and which types it needs for that.
+
+A result that the cluster puts into another job's payload has only its JSON, so it must not change.
+Any other result has its types beside it, and its tuples arrive as lists. If no job calls the task,
+a part that has neither an annotation nor a standard type arrives as its JSON.
+"""
+
+from typing import Any
+
+from ..clients.values.codec import Codec, Delivery
+from ..errors import PayloadInvalid
+from ..wire.parsing.value_types import OUTPUT_TYPES_MAX
+lazy from .context import GetContext
+
+FEEDS_JOB_ADVICE = ". A parameter that receives this result needs the same annotation"
+
+
+def checked_result(
+    codec: Codec, value: Any, text: bytes, what: str, get_context: GetContext
+) -> bytes:
+    """Returns the JSON to store, and leaves the types in the context. Raises PayloadInvalid."""
+    marked, lost = codec.preserve(value, text)
+    if lost is None:
+        return marked
+    context = get_context()
+    if context._feeds_job:
+        delivery = Delivery(marked, lost)
+        if context._feeds_with_types:
+            delivery = codec.deliver_with_types(value, text)
+        marked = delivery.text
+        if delivery.lost is not None:
+            advice = "" if context._feeds_with_types else FEEDS_JOB_ADVICE
+            codec.report(value, marked, delivery.lost, what, advice=advice)
+    types = codec.types_of_result(value, marked, lost, what, with_types=context._keeps_types)
+    if types is not None and len(types) > OUTPUT_TYPES_MAX:
+        raise PayloadInvalid(
+            f"{what} has too many parts of different types. Name their types in the return "
+            "annotation"
+        )
+    context._output_types = (types or b"").decode()
+    return marked

@@ -1,0 +1,145 @@
+"""The types that are stored beside a job's payload and output, as far as a node must know them.
+
+They are the JSON text of a description, whose format `clients/values/value_types.py` defines. A
+node validates it, and keeps it in step with an edited payload. The types of a payload describe
+arguments by name (`Named`), or else the payload as the task's first argument.
+"""
+
+from typing import Annotated, Any, Literal, Union
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from .nesting_depth import is_too_deep
+
+PAYLOAD_TYPES_MAX = 16 << 10  # They are among a job's options, which stay in memory.
+OUTPUT_TYPES_MAX = 256 << 10
+LEAVES = (
+    *("Decimal", "UUID", "bytes", "bytearray", "date", "time", "datetime", "timedelta"),
+    *("Path", "PurePosixPath", "PureWindowsPath", "int", "float"),
+)
+
+_ABOUT = "The Python types that the JSON does not show, as the SDK describes them."
+PayloadTypes = Annotated[str, Meta(max_length=PAYLOAD_TYPES_MAX, description=_ABOUT)]
+OutputTypes = Annotated[str, Meta(max_length=OUTPUT_TYPES_MAX, description=_ABOUT)]
+
+
+class _Part(Struct, array_like=True, forbid_unknown_fields=True): ...
+
+
+class _Zone(_Part, tag="zone"):
+    name: Annotated[str, Meta(max_length=64)]
+    fold: Literal[0, 1]
+
+
+class _Array(_Part):
+    items: Entries
+
+
+class _Object(_Part, tag="object"):
+    items: Entries
+
+
+class _Map(_Part, tag="map"):
+    keys: Entries
+    items: Entries
+
+
+class _Named(_Part, tag="dict"):
+    fields: dict[str, Description]
+
+
+class _Record(_Part, tag="class"):
+    path: Literal[""]  # Only an annotation can name a class.
+    fields: dict[str, Description]
+    unset: tuple[()]
+
+
+_PARTS = (
+    *(_Zone, _Object, _Map, _Named, _Record),
+    *(msgspec.defstruct(name, [], bases=(_Part,), tag=name) for name in LEAVES),
+    *(
+        msgspec.defstruct(name, [], bases=(_Array,), tag=name)
+        for name in ("list", "tuple", "set", "frozenset")
+    ),
+)
+Description: Any = Union[*_PARTS]
+Entries: Any = list[Description | Annotated[int, Meta(ge=0)] | None]
+
+_decode = msgspec.json.Decoder(Description).decode
+
+
+def problem_with_types(types: str) -> str:
+    """Returns why the text is no description, or ""."""
+    if is_too_deep(types.encode()):
+        return "the types are nested too deeply"
+    try:
+        _decode(types)
+    except msgspec.DecodeError as error:
+        return f"the types are malformed: {error}"
+    return ""
+
+
+def types_after_edit(types: str, old_payload: bytes, new_payload: bytes) -> str:
+    """Returns the types of the parts that are the same in both payloads."""
+    try:
+        old = msgspec.json.decode(old_payload)
+        new = msgspec.json.decode(new_payload)
+        kept = _kept(_decode(types), old, new)
+    except ValueError, IndexError, RecursionError:  # The types have never fitted the payload.
+        return ""
+    return "" if kept is None else msgspec.json.encode(kept).decode()
+
+
+def _kept(part: Any, old: Any, new: Any) -> Any:
+    if type(old) is not type(new):
+        return None
+    match part, new:
+        case _Array(), list():
+            return _kept_array(part, old, new)
+        case _Object(), dict():
+            parts = dict(zip(sorted(old), _expanded(part.items, old), strict=True))
+            items = [_kept(parts.get(key), old.get(key), new[key]) for key in sorted(new)]
+            return _Object(_shortened(items)) if any(items) else None
+        case _Map(), dict():
+            keys = dict(zip(old, _expanded(part.keys, old), strict=True))
+            parts = dict(zip(old, _expanded(part.items, old), strict=True))
+            items = [_kept(parts.get(key), old.get(key), new[key]) for key in new]
+            return _Map(_shortened([*map(keys.get, new)]), _shortened(items))
+        case _Named() | _Record(), dict() if old != new:
+            return _kept_fields(part, old, new)
+    return part if old == new else None
+
+
+def _kept_array(part: _Array, old: list[Any], new: list[Any]) -> _Array:
+    """If items were added or removed, the others are recognised by their values."""
+    parts = _expanded(part.items, old)
+    if len(old) == len(new):
+        return replace(part, items=_shortened([*map(_kept, parts, old, new)]))
+    by_value = dict(zip(map(msgspec.json.encode, old), parts, strict=True))
+    items = [by_value.get(msgspec.json.encode(item)) for item in new]
+    return replace(part, items=_shortened(items))
+
+
+def _kept_fields(part: _Named | _Record, old: dict[str, Any], new: dict[str, Any]) -> Any:
+    """A field that has an alias in the JSON is in neither payload, and keeps its types."""
+    fields = {name: _kept(each, old.get(name), new.get(name)) for name, each in part.fields.items()}
+    kept = {name: each for name, each in fields.items() if each is not None}
+    return replace(part, fields=kept) if kept else None
+
+
+def _expanded(entries: list[Any], items: Any) -> list[Any]:
+    """Returns the description of each item."""
+    if len(entries) == 1:
+        return entries * len(items)
+    return [entries[entry] if type(entry) is int else entry for entry in entries]
+
+
+def _shortened(parts: list[Any]) -> list[Any]:
+    first_positions: dict[bytes, int] = {}
+    entries = []
+    for position, part in enumerate(parts):
+        first = first_positions.setdefault(msgspec.json.encode(part), position)
+        entries.append(part if first == position else first)
+    return entries[:1] if len(first_positions) == 1 else entries

@@ -1,0 +1,440 @@
+"""Standard values keep their types as arguments and results, with or without annotations."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+import pytest
+from hypothesis import HealthCheck, Phase, given, settings
+from pydantic import BaseModel
+from typed_values import PARIS, STANDARD, Box, Colour, Model, Status, exact
+
+from quorate import (
+    Batch,
+    BeginAgain,
+    Context,
+    EndedJob,
+    JobFailed,
+    NonRetryable,
+    PayloadInvalid,
+    QuorateError,
+    Scheduler,
+    Worker,
+)
+from quorate.testing import eager, local_node, run_task, survives_interruptions
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+PRICE = Decimal("19.90")
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+
+def samples(count: int) -> list[Any]:
+    found: list[Any] = []
+
+    @settings(
+        max_examples=count,
+        derandomize=True,
+        database=None,
+        phases=[Phase.generate],
+        suppress_health_check=[*HealthCheck],
+    )
+    @given(STANDARD)
+    def collect(value: Any) -> None:
+        found.append(value)
+
+    collect()
+    return found
+
+
+def as_result(value: Any) -> Any:
+    """Applies the one conversion of a result: a tuple outside a set arrives as a list."""
+    if isinstance(value, dict):
+        return {key: as_result(item) for key, item in value.items()}
+    return [*map(as_result, value)] if isinstance(value, list | tuple) else value
+
+
+@asynccontextmanager
+async def serving(app: Scheduler, where: str, **settings: Any) -> AsyncIterator[None]:
+    if where == "kit":
+        with eager(app):
+            yield
+        return
+    async with local_node(**settings) as url:
+        app.use_nodes([url])
+        async with app.client, Worker(app, protocol=where), asyncio.timeout(7_200):
+            yield
+
+
+class Shop:
+    """An application whose tasks return the argument that they have received."""
+
+    def __init__(self, **options: Any) -> None:
+        self.app = app = Scheduler(name="shop", **options)
+        self.arrived = arrived = list[Any]()
+        self.is_broken = False
+
+        @app.task(max_retries=0)
+        async def one(item):
+            if self.is_broken:
+                raise NonRetryable("broken")
+            arrived.append(item)
+            return item
+
+        @app.task(max_retries=0)
+        async def two(number, item=None):
+            return await one.function(item)
+
+        @app.task()
+        def in_thread(item):
+            arrived.append(item)
+            return item
+
+        @app.task()
+        async def keywords(number: int, **others):
+            return await one.function(others["item"])
+
+        @app.task(batch=Batch(size=1))
+        async def rows(items):
+            arrived.extend(items)
+            return items
+
+        @app.task()
+        async def durable(ctx: Context, item, pages: int = 3):
+            await ctx.sleep("rest", 15)
+            return await one.function(item)
+
+        @app.task()
+        async def again(ctx: Context, item, is_first: bool = True):
+            if is_first:
+                raise BeginAgain({"item": self.next_item, "is_first": False})
+            return await one.function(item)
+
+        @app.task()
+        async def caller(ctx: Context, item):
+            result = await ctx.call("one", one, item)
+            await ctx.sleep("rest", 15)
+            return result
+
+        @app.task()
+        async def follow(item, job: EndedJob):
+            arrived.append(item)
+
+        @app.task()
+        async def nothing() -> None:
+            pass
+
+        self.next_item: Any = None
+        self.tasks = app.tasks
+
+    async def send(self, route: str, value: Any) -> Any:
+        """Returns the result of the job that gets the value on this route."""
+        app, tasks = self.app, self.tasks
+        if route == "rows":
+            return await (await tasks[route].submit(value)).result()
+        if route in ("one", "in_thread", "durable", "caller"):
+            return await (await tasks[route].submit(item=value)).result()
+        if route in ("two", "keywords"):
+            return await (await tasks[route].submit(1, item=value)).result()
+        if route == "again":
+            self.next_item = value
+            return await (await tasks["again"].submit({"old": PRICE})).result()
+        if route == "many":
+            return await (await tasks["one"].submit_many([value]))[0].result()
+        if route == "jobs":
+            return await (await app.submit_many([tasks["one"].job(value)]))[0].result()
+        if route == "group":
+            return (await (await app.group(tasks["two"].job(1, value)).submit()).result())[0]
+        assert route == "chain"
+        run = await app.chain(tasks["nothing"].job(), tasks["two"].job(1, value)).submit()
+        return await run.result()
+
+
+ROUTES = [
+    *("one", "two", "keywords", "in_thread", "rows", "durable", "again", "caller"),
+    *("many", "jobs", "group", "chain"),
+]
+
+
+async def check_route(shop: Shop, route: str, value: Any) -> None:
+    shop.arrived.clear()
+    result = await shop.send(route, value)
+    assert exact(shop.arrived) == exact([value]), route
+    assert exact(result) == exact(as_result(value)), route
+
+
+@pytest.mark.parametrize("where", ["stream", pytest.param("poll", marks=pytest.mark.slow), "kit"])
+async def test_a_value_keeps_its_types_on_every_route(where: str) -> None:
+    shop = Shop()
+    value = {"at": PARIS, "lines": [(PRICE, {7: b"a"})], "ids": {UUID(int=1), 2}}
+    async with serving(shop.app, where):
+        for route in ROUTES:
+            await check_route(shop, route, value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["stream", "kit"])
+async def test_random_values_keep_their_types_on_every_route(where: str) -> None:
+    shop = Shop()
+    async with serving(shop.app, where):
+        for number, value in enumerate(samples(150)):
+            await check_route(shop, ROUTES[number % len(ROUTES)], value)
+
+
+@pytest.mark.slow
+async def test_random_values_keep_their_types_in_every_copy_of_their_job(tmp_path) -> None:
+    shop = Shop()
+    app, two = shop.app, shop.tasks["two"]
+
+    async def edited(job: Any) -> dict[str, Any]:
+        return {**(await job.job()).payload, "number": 2}
+
+    async def failed(value: Any) -> Any:
+        shop.is_broken = True
+        job = await two.submit(1, value)
+        await job.wait()
+        shop.is_broken = False
+        return job
+
+    async with serving(app, "stream"):
+        jobs = app.client.jobs
+        for value in samples(25):
+            shop.arrived.clear()
+            job = await two.submit(1, value, delay="1h")
+            await jobs.change(job.id, payload=await edited(job), delay=0)
+            await job.result()
+            await app.handle((await jobs.clone(job.id)).id).result()
+            await app.handle((await jobs.clone(job.id, payload=await edited(job))).id).result()
+            await jobs.retry((job := await failed(value)).id)
+            await job.result()
+            await jobs.retry((job := await failed(value)).id, payload=await edited(job))
+            await job.result()
+            job = await failed(value)
+            merge = {"ids": [job.id], "payload_merge": {"number": 2}}
+            await app.client.transport.json("POST", "/v1/dlq/replay", merge)
+            await job.result()
+            await two.submit(1, PRICE, key="k", on_conflict="after", delay=2)
+            await (await two.submit(1, value, key="k", on_conflict="after", delay=2)).result()
+            await shop.tasks["nothing"].submit(on_success=shop.tasks["follow"].job(value))
+            await asyncio.sleep(1)
+            assert exact(shop.arrived) == exact([value] * 8)
+
+
+async def test_an_edit_drops_only_the_types_of_what_it_changes() -> None:
+    shop = Shop()
+    value = {"net": PRICE, "gross": PRICE, "days": [date(2030, 1, 1), date(2030, 1, 2)]}
+    async with serving(shop.app, "stream"):
+        job = await shop.tasks["one"].submit(value, delay="1h")
+        new = {"added": "1", "days": ["2030-01-02"], "gross": "free", "net": "19.90"}
+        await shop.app.client.jobs.change(job.id, payload=new, delay=0)
+        assert await job.result() == new | {"days": [date(2030, 1, 2)], "net": PRICE}
+        clone = await shop.app.client.jobs.clone(job.id, payload="19.90")
+        assert await shop.app.handle(clone.id).result() == "19.90"
+
+
+async def test_a_follow_up_job_with_one_parameter_gets_its_types_and_the_field_job() -> None:
+    shop = Shop()
+    follow_up = shop.tasks["one"].job({"at": PARIS, "price": PRICE})
+    async with serving(shop.app, "stream"):
+        await shop.tasks["nothing"].submit(on_success=follow_up)
+        await asyncio.sleep(1)
+    (arrived,) = shop.arrived
+    assert arrived.pop("job")["status"] == "completed"
+    assert exact(arrived) == exact({"at": PARIS, "price": PRICE})
+
+
+@pytest.mark.slow
+async def test_a_schedule_in_code_passes_its_types_also_after_a_change() -> None:
+    shop = Shop()
+    shop.app.every("1m", id="s", payload={"number": 1, "item": {PRICE}})(shop.tasks["two"])
+    async with serving(shop.app, "stream"):
+        await asyncio.sleep(61)
+        schedules = shop.app.client.schedules
+        await schedules.trigger("s", payload={"number": 2, "item": ["19.90"]})
+        await asyncio.sleep(1)
+        stored = await schedules.get("s")
+        await schedules.change("s", payload=stored.payload | {"number": 3})
+        await schedules.trigger("s")
+        await asyncio.sleep(1)
+        await schedules.trigger("s", payload={"number": 2, "item": ["5"]})
+        await asyncio.sleep(1)
+    assert exact(shop.arrived) == exact([{PRICE}, {PRICE}, {PRICE}, {"5"}])
+
+
+def test_a_schedule_refuses_a_set_whose_order_would_decide_the_types() -> None:
+    shop = Shop()
+    with pytest.raises(PayloadInvalid, match="set with items of several types"):
+        shop.app.every("10m", payload={PRICE, "a"})(shop.tasks["one"])
+
+
+@pytest.mark.parametrize("where", ["stream", "kit"])
+@pytest.mark.parametrize("value", [PARIS, Box((1, PRICE)), Model(at=PARIS)])
+async def test_an_annotated_time_keeps_its_zone(where: str, value: Any) -> None:
+    app, arrived = Scheduler(name="shop"), []
+
+    @app.task()
+    async def remind(at: type(value)) -> type(value):
+        arrived.append(at)
+        return value
+
+    async with serving(app, where):
+        result = await (await remind.submit(value)).result()
+    assert exact(arrived) == exact([value])
+    assert exact(result) == exact(Box([1, PRICE]) if isinstance(value, Box) else value)
+
+
+class Level(IntEnum):
+    HIGH = 3
+
+
+async def test_an_enum_that_equals_its_value_arrives_as_that_value_without_types() -> None:
+    shop = Shop()
+    assert shop.tasks["two"].job(Level.HIGH, Status.PAID).payload_types is None
+    async with serving(shop.app, "kit"):
+        assert exact(await shop.send("two", [Status.PAID, Level.HIGH])) == exact(["paid", 3])
+
+
+@pytest.mark.parametrize("value", [Box(1), Colour.RED, [PRICE, Box(1)]])
+def test_a_class_without_an_annotation_is_refused(value: Any) -> None:
+    with pytest.raises(PayloadInvalid, match=r"is sent as (Box|Colour).*in the type annotation"):
+        Shop().tasks["one"].job(value)
+
+
+def test_an_argument_with_too_many_types_is_refused() -> None:
+    with pytest.raises(PayloadInvalid, match="Decimal in the type annotation"):
+        Shop().tasks["one"].job([PRICE, 1] * 10_000)
+
+
+@dataclass
+class Bid:
+    price: Decimal
+
+
+@pytest.mark.parametrize("where", ["stream", "kit"])
+async def test_every_way_to_submit_returns_the_annotated_type(where: str) -> None:
+    app = Scheduler(name="shop")
+
+    @app.task()
+    async def bid(price: str) -> Bid:
+        return Bid(Decimal(price))
+
+    flow = app.workflow("flow")
+    flow.add(bid, payload="1")
+    prices = ["9.5", "120"]
+    wanted = [Bid(Decimal(price)) for price in prices]
+    async with serving(app, where):
+        for jobs in ([*map(bid.job, prices)], [("bid", price) for price in prices]):
+            assert [await job.result() for job in await app.submit_many(jobs)] == wanted
+        assert await (await app.group(*map(bid.job, prices)).submit()).result() == wanted
+        assert await (await app.chain(bid.job("120")).submit()).result() == wanted[1]
+        assert await (await flow.submit()).result() == Bid(Decimal(1))
+
+
+@pytest.mark.slow
+async def test_a_large_group_and_a_large_batch_return_every_result() -> None:
+    shop = Shop()
+    values = [*map(Decimal, range(130))]
+    async with serving(shop.app, "stream"):
+        group = shop.app.group(*map(shop.tasks["one"].job, values))
+        assert exact(await (await group.submit()).result()) == exact(values)
+        for items in (values, [*values, NOON]):
+            jobs = await shop.tasks["one"].submit_many(items)
+            assert exact([await job.result() for job in jobs]) == exact(items)
+
+
+async def test_readers_without_the_sdk_see_the_json() -> None:
+    shop = Shop()
+    async with serving(shop.app, "stream"):
+        job = await shop.tasks["one"].submit({"secret key": PRICE})
+        view = await job.wait()
+        assert view.payload == view.output == {"secret key": "19.90"}
+        assert "secret key" not in f"{view.payload_types} {view.output_types}"
+        assert await job.reading(str).result() == "{'secret key': '19.90'}"
+        assert await shop.app.handle(job.id).result() == {"secret key": PRICE}
+        plain = await shop.app.client.submit("one", PRICE)
+        assert await plain.result() == "19.90"
+
+
+@pytest.mark.slow
+async def test_large_values_keep_their_types(tmp_path) -> None:
+    shop = Shop(large_outputs=f"file://{tmp_path}")
+    async with serving(shop.app, "stream", payload_max_bytes=70_000, output_max_bytes=70_000):
+        await check_route(shop, "caller", {"text": "a" * 100_000, "at": PARIS})
+    assert any(tmp_path.iterdir())
+
+
+async def test_below_level_19_values_are_treated_as_before() -> None:
+    app = Scheduler(name="shop")
+
+    @app.task()
+    async def price(item=None):
+        return PRICE
+
+    @app.task()
+    async def time() -> datetime:
+        return PARIS
+
+    async with serving(app, "stream", feature_level_max=18):
+        with pytest.raises(QuorateError, match="level 19"):
+            await price.submit(PRICE)
+        with pytest.raises(QuorateError, match="level 19"):
+            await price.submit_many([PRICE] * 20)
+        assert await (await price.submit()).result() == "19.90"
+        with pytest.raises(JobFailed, match="instead of its time zone"):
+            await (await time.submit()).result()
+
+
+async def test_the_helpers_for_unit_tests_keep_types() -> None:
+    shop = Shop()
+    assert exact(await run_task(shop.tasks["one"], {"at": PARIS})) == exact({"at": PARIS})
+    assert exact(await survives_interruptions(shop.tasks["durable"], {"item": PRICE})) == exact(
+        PRICE
+    )
+    assert shop.arrived[1:] and all(type(each) is Decimal for each in shop.arrived[1:])
+
+
+def test_a_limit_key_is_computed_from_the_restored_argument() -> None:
+    @Scheduler(name="shop").task(keys={"year": lambda at: str(at.year)})
+    async def remind(at):
+        pass
+
+    assert remind.job(PARIS).keys == {"year": "2030"}
+
+
+class Names(BaseModel):
+    names: set[int]
+
+
+def cache_key(value: Any, kind: Any = Any) -> str | None:
+    @Scheduler(name="shop").task(cache="1h")
+    async def count(item: kind):
+        pass
+
+    return count.job(value).unique_key
+
+
+@pytest.mark.parametrize(
+    ("kind", "wrap"),
+    [
+        (Any, lambda items: items),
+        (set[int], lambda items: items),
+        (Any, lambda items: {"a": [items]}),
+        (Names, lambda items: Names(names=items)),
+    ],
+)
+def test_equal_sets_have_one_cache_key(kind: Any, wrap: Any) -> None:
+    first, second = {*range(0, 17, 8)}, {*range(16, -1, -8)}
+    assert [*first] != [*second]
+    assert cache_key(wrap(first), kind) == cache_key(wrap(second), kind)
+
+
+def test_values_with_the_same_json_have_different_cache_keys() -> None:
+    fixed = datetime.fromisoformat(PARIS.isoformat())
+    values = ["1", Decimal(1), [1], (1,), {1}, {1: 1}, {"1": 1}, PARIS, fixed, PARIS.isoformat()]
+    assert len({cache_key(value) for value in values}) == len(values)
