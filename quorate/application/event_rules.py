@@ -103,8 +103,8 @@ def task_started_by(app: Scheduler, given: Any, *, passes_metadata: bool = False
 
     if not isinstance(given, Flow):
         raise TaskDefinitionError(
-            "the decorators are in the wrong order, or the function is not a task: put @app.on "
-            "above @app.task, or call it with a workflow"
+            f"{given!r} is a copy, or a task of another application. Pass app.on the task that "
+            "this application has declared"
         )
 
     _check_workflow(given)
