@@ -32,7 +32,7 @@ def day_of(ctx: Context) -> str:
     return ctx.data_interval.start.date().isoformat()
 
 
-@sales.task()
+@sales.task
 async def arrived(ctx: Context) -> None:
     """The stores write `_SUCCESS` after their last file. The job holds no slot while it waits."""
     await sensors.file(FOLDER / day_of(ctx) / "_SUCCESS").wait(timeout="6h", every="5m")
@@ -58,7 +58,7 @@ async def load(transform: list[dict[str, Any]], ctx: Context) -> int:
     return sum(int(total["cents"]) for total in transform)
 
 
-@sales.task()
+@sales.task
 def report(load: int, ctx: Context) -> None:
     print(f"{day_of(ctx)}: {load / 100:.2f} euros")
 

@@ -12,7 +12,7 @@ app = Scheduler(name="orders")
 order = app.workflow("order")
 
 
-@order.task()
+@order.task
 async def reserve(number: int) -> str:
     print(f"order {number}: reserved")
     return f"shelf-{number}"

@@ -21,7 +21,7 @@ app = Scheduler(name="photos")
 photos = app.workflow("photos")
 
 
-@photos.task()
+@photos.task
 def find(folder: str) -> list[str]:
     return [str(path) for path in sorted(Path(folder).glob("*.jpg"))]
 

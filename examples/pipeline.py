@@ -13,12 +13,12 @@ nightly = app.workflow("nightly")
 Rows = list[dict[str, int]]
 
 
-@nightly.task()
+@nightly.task
 async def orders(day: int) -> Rows:
     return [{"customer": n % 3, "cents": 100 * n + day} for n in range(9)]
 
 
-@nightly.task()
+@nightly.task
 async def refunds(day: int) -> Rows:
     return [{"customer": 1, "cents": -day}]
 

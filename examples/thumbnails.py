@@ -14,7 +14,7 @@ app = Scheduler(name="thumbnails")
 thumbnails = app.workflow("thumbnails")
 
 
-@thumbnails.task()
+@thumbnails.task
 async def find(folder: str) -> list[str]:
     return [f"{folder}/{number}.jpg" for number in range(PICTURES)]
 
