@@ -197,9 +197,8 @@ def _remove_completed(
         needs = needs_of(job_id) if needs_of is not None else None
         notes = tables.job_notes.take(job_id) if job_id in noted else b""
         types = (output_types[index] or "") if output_types is not None else ""
-        finished.append(
-            Finished(job, now_ms, output, "", "", log, needs, notes, output_types=types)
-        )
+        end = Finished(job, now_ms, output, "", "", log, needs, notes, output_types=types)
+        finished.append(end)
     runs = groupby([(job.spec_row, job.timer) for job in completed])
     counts = [(spec_row, timer, len(list(run))) for (spec_row, timer), run in runs]
     if workers.rates or tables.spending:

@@ -23,7 +23,9 @@ class Ends(ReportQueue):
         super().__init__()
         self.told: dict[AttemptKey, tuple[str, Any, str | None]] = {}
 
-    def add_success(self, key: AttemptKey, output: bytes | None, log: str | None, **_: Any) -> None:
+    def add_success(
+        self, key: AttemptKey, output: bytes | None, log: str | None, types: str = "", **_: Any
+    ) -> None:
         self.told[key] = "done", None if output is None else json.loads(output), log
 
     def add_failure(
