@@ -12,6 +12,7 @@ from msgspec import Struct
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
@@ -45,6 +46,7 @@ from cluster.services.jobs.submission import (
 )
 from cluster.services.jobs.submission_warnings import batch_warnings, payload_warnings
 from cluster.services.jobs.submitting_job import with_parents
+from quorate.wire.jobs import JobRequest
 from quorate.wire.shards import OTHER_CELL
 
 WARNINGS_MAX = 20
@@ -82,6 +84,8 @@ async def prepare_batch(
         items = await _within_shard(
             node, shards, items, is_from_relay=is_from_relay, names_shard=names_shard
         )
+    if node.raft.feature_level < LEVEL_19 and not isinstance(items, CompactBatch):
+        items = [*map(_refused_for_types, items)]
     heads = [items.head] if isinstance(items, CompactBatch) else items
     warnings = await slicer.run(batch_warnings(node, heads))
     warnings += await slicer.run(payload_warnings(node, items))
@@ -89,6 +93,18 @@ async def prepare_batch(
     grouped = await slicer.run(group_jobs(items, node.clock.now_ms(), node.settings))
     admission_problems = await slicer.run(_refuse_overflow(node, grouped))
     return PreparedBatch(len(items), grouped, key, admission_problems, warnings)
+
+
+def _refused_for_types(job: JobRequest | ProblemError) -> JobRequest | ProblemError:
+    """The proposer would refuse the whole batch, in which the SDK merges unrelated submissions."""
+    if isinstance(job, ProblemError) or not job.payload_types:
+        return job
+    return ProblemError(
+        "feature_level",
+        "An argument needs its Python type, which a cluster stores from feature level 19 on. Name "
+        "the type in the parameter's annotation, or run `quorate cluster upgrade`.",
+        pointer="/payload_types",
+    )
 
 
 async def _within_shard(

@@ -13,12 +13,15 @@ from typing import Any, NamedTuple, Protocol
 from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import asdict
 
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import PRIORITY_DEFAULT, JobChanges, JobSpec, RetrySpec
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.services.base.decoding import encode_json
+from cluster.services.base.errors import require_level
 from cluster.services.base.name_validation import check_label, validation_error
 from cluster.services.base.times import to_ms
 from cluster.services.jobs.own_retries import OwnRetries
@@ -150,6 +153,13 @@ def checked_types(types: str, pointer: str) -> str:
     if types and (problem := problem_with_types(types)):
         raise validation_error(pointer, problem)
     return types
+
+
+def require_level_for_types(level: int, definition: object) -> None:
+    """Raises ProblemError if a definition that is stored as JSON has the types of a payload, which
+    a node of the last release could not read."""
+    if level < LEVEL_19 and b'"payload_types":' in encode_json(definition):
+        require_level(level, LEVEL_19, "the types of a payload need")
 
 
 def job_changes_of(request: Struct, payload: bytes | None) -> JobChanges:

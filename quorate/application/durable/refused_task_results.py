@@ -80,7 +80,13 @@ def for_size(context: Context, output: bytes, error: QuorateError, *, is_saved: 
         f"The task {context.name!r} has run, but the cluster has not taken its saved result as "
         f"the output: {error}. Start the worker with --large-outputs, and the job continues."
     )
-    refusal = RefusedResult(TASK_RESULT, problem, result=output.decode(), is_too_large=True)
+    refusal = RefusedResult(
+        TASK_RESULT,
+        problem,
+        result=output.decode(),
+        is_too_large=True,
+        result_types=context._output_types,
+    )
     return _halt(context.function(), refusal) if is_saved else ResultRefused(refusal)
 
 
@@ -161,6 +167,7 @@ async def saved_result(function: Function, task: Task[Any]) -> bytes:
         if codec.kind in (None, NoneType) and len(text) > SMALL_OUTPUT_BYTES:
             return b"null"
         if refusal.is_too_large:
+            function.context._output_types = refusal.result_types
             return text  # The worker checks its size again.
         if refused_results.is_usable(refusal, codec, text):
             return text

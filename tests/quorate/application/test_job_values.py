@@ -17,6 +17,7 @@ from typed_values import PARIS, STANDARD, Box, Colour, Model, Status, exact
 from quorate import (
     Batch,
     BeginAgain,
+    Client,
     Context,
     EndedJob,
     JobFailed,
@@ -24,9 +25,14 @@ from quorate import (
     PayloadInvalid,
     QuorateError,
     Scheduler,
+    ValidationError,
     Worker,
 )
+from quorate.clients.values import value_types
 from quorate.testing import eager, local_node, run_task, survives_interruptions
+from quorate.wire.frames import TYPES
+from quorate.wire.parsing import value_types as wire_types
+from quorate.worker import frame_decoding
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -369,6 +375,162 @@ async def test_large_values_keep_their_types(tmp_path) -> None:
     assert any(tmp_path.iterdir())
 
 
+@asynccontextmanager
+async def old_worker(app: Scheduler, **options: Any) -> AsyncIterator[None]:
+    """Runs a worker that, like those of 0.8.0, does not list the capability."""
+    frame_decoding.CAPABILITIES.remove(TYPES)
+    try:
+        async with Worker(app, **options) as worker:
+            await worker.registered.wait()
+            frame_decoding.CAPABILITIES.append(TYPES)
+            yield
+    finally:
+        if TYPES not in frame_decoding.CAPABILITIES:
+            frame_decoding.CAPABILITIES.append(TYPES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_caller_new", [True, False])
+async def test_a_caller_reads_the_same_result_on_every_worker(is_caller_new: bool) -> None:
+    app, seen, may_return = Scheduler(name="shop"), [], asyncio.Event()
+
+    @app.task(queue="prices")
+    async def price():
+        await may_return.wait()
+        return PRICE
+
+    @app.task()
+    async def caller(ctx: Context) -> None:
+        async def call() -> None:
+            seen.append(await ctx.call("price", price))
+
+        async def stay_on_the_next_worker() -> None:
+            await ctx.sleep("rest", 20)
+            await ctx.run("work", asyncio.sleep, 8)
+
+        await asyncio.gather(call(), stay_on_the_next_worker())
+
+    async with local_node() as url:
+        app.use_nodes([url])
+        async with app.client, Worker(app, queues=["prices"]):
+            async with (Worker if is_caller_new else old_worker)(app, queues=["default"]):
+                job = await caller.submit()
+                await asyncio.sleep(0.2)
+            async with old_worker(app, queues=["default"]):
+                await asyncio.sleep(22)
+                assert await job.status() == "running"
+                may_return.set()
+                await asyncio.sleep(10)
+                assert seen == []
+                wanted = "Upgrade a Python worker" if is_caller_new else "has stopped"
+                assert wanted in str(await job.why())
+            async with Worker(app, queues=["default"]):
+                await asyncio.sleep(10)
+    assert exact(seen) == exact([PRICE] if is_caller_new else [])
+
+
+async def test_a_cached_result_keeps_its_types_for_callers_and_handles() -> None:
+    app, runs = Scheduler(name="shop"), []
+
+    @app.task(cache="1h")
+    async def price(names):
+        runs.append(names)
+        return PRICE
+
+    @app.task()
+    async def caller(ctx: Context):
+        return await ctx.call("price", price, {"b", "a"}) * 2
+
+    async with serving(app, "stream"):
+        for _ in range(2):
+            assert await (await price.submit({"a", "b"})).result() == PRICE
+        assert await (await caller.submit()).result() == PRICE * 2
+    assert runs == [{"a", "b"}]
+
+
+@pytest.mark.slow
+async def test_an_encrypted_tenant_keeps_types_through_an_edit_and_a_restart(tmp_path) -> None:
+    value = {"planted": PRICE}
+    settings = {"encryption_key": f"red={'ab' * 32}"}
+    async with local_node(tmp_path, **settings) as url:
+        async with Client(url) as anybody:
+            first = await anybody.access.init()
+        async with Client(url, key=first.key) as admin:
+            await admin.access.encrypt("red")
+            shop = Shop(key=(await admin.access.create("lead", "admin", tenant="red")).key)
+        shop.app.use_nodes([url])
+        async with shop.app.client, Worker(shop.app):
+            await check_route(shop, "caller", value)
+            done = await shop.tasks["one"].submit(value)
+            await done.wait()
+            job = await shop.tasks["two"].submit(1, value, delay="1m")
+            edited = {**(await job.job()).payload, "number": 2}
+            await shop.app.client.jobs.change(job.id, payload=edited)
+    async with local_node(tmp_path, **settings) as url:
+        shop.app.use_nodes([url])
+        async with shop.app.client, Worker(shop.app):
+            assert await shop.app.handle(done.id).result() == value
+            assert await shop.app.handle(job.id).result() == value
+    assert not any(
+        b"planted" in each.read_bytes() for each in tmp_path.rglob("*.*") if each.is_file()
+    )
+
+
+@pytest.mark.parametrize(
+    "types",
+    [
+        "not JSON",
+        '["os.system"]',
+        '["class","this:X",{},[]]',
+        '["map",[["class","this:X",{},[]]],[null]]',
+        '["list",[-1,0]]',
+        '["list",[' * 1_000 + "null" + "]]" * 1_000,
+        '["list",[' + "null," * 4_000 + "null]]",
+    ],
+    ids=lambda types: types[:16],
+)
+async def test_malformed_or_huge_types_are_refused(types: str) -> None:
+    async with local_node() as url, Client(url) as client:
+        with pytest.raises(ValidationError) as refusal:
+            await client.transport.json("POST", "/v1/jobs", {"name": "t", "payload_types": types})
+    assert refusal.value.pointer == "/payload_types"
+
+
+@pytest.mark.parametrize("types", ['["zone","../this",0]', '["UUID"]', '["tuple",[7,7]]'])
+async def test_types_that_do_not_fit_their_payload_fail_the_job(types: str) -> None:
+    shop = Shop()
+    async with serving(shop.app, "stream"):
+        job = {"name": "one", "payload": PARIS, "payload_types": types}
+        view = await shop.app.client.transport.json("POST", "/v1/jobs", job)
+        with pytest.raises(JobFailed, match="the argument `item` cannot be read"):
+            await shop.app.handle(view["id"]).result()
+    assert shop.arrived == []
+
+
+def test_the_node_knows_every_type_that_the_sdk_describes() -> None:
+    assert {*wire_types.LEAVES} == value_types.LEAVES.keys()
+
+
+processes = Scheduler(name="shop")
+
+
+@processes.task(kind="process")
+def in_process(ctx: Context, item, is_first: bool = True):
+    if is_first:
+        raise BeginAgain({"item": [item, PRICE], "is_first": False})
+    return item
+
+
+@pytest.mark.real
+@pytest.mark.slow
+async def test_a_pool_process_gets_and_returns_types() -> None:
+    async with local_node() as url:
+        processes.use_nodes([url])
+        async with processes.client, Worker(processes, processes=1):
+            job = await in_process.submit({7: PARIS})
+            assert exact(await job.result(90)) == exact([{7: PARIS}, PRICE])
+
+
 async def test_below_level_19_values_are_treated_as_before() -> None:
     app = Scheduler(name="shop")
 
@@ -385,7 +547,14 @@ async def test_below_level_19_values_are_treated_as_before() -> None:
             await price.submit(PRICE)
         with pytest.raises(QuorateError, match="level 19"):
             await price.submit_many([PRICE] * 20)
-        assert await (await price.submit()).result() == "19.90"
+        plain, typed, _ = await asyncio.gather(
+            price.submit(), price.submit(PRICE), price.submit(), return_exceptions=True
+        )
+        assert "parameter's annotation" in str(typed)
+        assert await plain.result() == "19.90"
+        rule = {"event": "e", "job": {"name": "t", "on_failure": price.job({"a": PRICE})}}
+        with pytest.raises(QuorateError, match="level 19"):
+            await app.client.transport.json("PUT", "/v1/rules/r", rule)
         with pytest.raises(JobFailed, match="instead of its time zone"):
             await (await time.submit()).result()
 

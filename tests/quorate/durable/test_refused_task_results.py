@@ -387,6 +387,23 @@ async def test_a_large_result_that_the_cluster_takes_does_not_stop(shop: Shop) -
     assert await status_of(shop, run) == "completed"
 
 
+async def test_a_saved_large_result_keeps_its_types(shop: Shop, tmp_path: Path) -> None:
+    def release() -> Scheduler:
+        app = new_app(shop)
+
+        @app.task()
+        async def order(ctx: Context):
+            await shop.step("reserve", "release")
+            return [NOON, LARGE]
+
+        return app
+
+    await begin(shop, release())
+    await stopped(shop, "order")
+    await deploy(shop, release(), large_outputs=tmp_path.as_uri())
+    assert (await shop.job.wait(timeout=60)).output_types == '["list",[["datetime"],null]]'
+
+
 async def test_a_large_result_that_nothing_needs_is_dropped(shop: Shop) -> None:
     await begin(shop, caller(shop, [NOON, LARGE]))
     await deploy(shop, caller(shop, [NOON, LARGE], list[str]))
