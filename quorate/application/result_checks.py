@@ -1,13 +1,13 @@
 """Decides whether a task's result arrives unchanged, and which types it needs for that.
 
 A result that the cluster puts into another job's payload has only its JSON, so it must not change.
-Any other result has its types beside it, and its tuples arrive as lists. If no job calls the task,
-a part that has neither an annotation nor a standard type arrives as its JSON.
+Any other result has its types beside it. In both, a tuple arrives as a list. If no job gets the
+result, a part that has neither an annotation nor a standard type arrives as its JSON.
 """
 
 from typing import Any
 
-from ..clients.values.codec import Codec, Delivery
+from ..clients.values.codec import Codec, Delivery, types_of
 from ..errors import PayloadInvalid
 from ..wire.parsing.value_types import OUTPUT_TYPES_MAX
 lazy from .context import GetContext
@@ -25,7 +25,7 @@ def checked_result(
     context = get_context()
     if context._feeds_job:
         delivery = Delivery(marked, lost)
-        if context._feeds_with_types:
+        if context._feeds_with_types or types_of(value, with_tuples=False) is None:
             delivery = codec.deliver_with_types(value, text)
         marked = delivery.text
         if delivery.lost is not None:

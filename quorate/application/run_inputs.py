@@ -45,7 +45,7 @@ class RunInput:
     def fields(self, roots: Iterable[Task[Any]]) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for task in roots:
-            found |= arguments_in(task.signature(), self.of(task))
+            found |= _arguments_in(task.signature(), self.of(task))
         return found | dict(self.keywords)
 
     def event_name(self, name_of: Callable[..., str], fields: Mapping[str, Any]) -> str:
@@ -155,7 +155,7 @@ def _named_by(signature: Signature, keywords: Mapping[str, Any]) -> dict[str, An
     }
 
 
-def arguments_in(signature: Signature, payload: Any) -> dict[str, Any]:
+def _arguments_in(signature: Signature, payload: Any) -> dict[str, Any]:
     """Returns the arguments in a root step's payload, by name."""
     if payload is UNSET or isinstance(payload, Raw):
         return {}

@@ -9,9 +9,8 @@ from ..clients.job_request_builder import job_request
 from ..clients.payloads import encode_payload, with_items
 from ..errors import PayloadInvalid
 from ..wire.schedule_logical_time import PLACEHOLDER
-from .arguments.step_notes import InputNote, SourceNote, noted_payload
 from .computed_limit_keys import options_for_later
-from .run_inputs import arguments_in, check_field, encoded_field, parameter_names
+from .run_inputs import check_field, parameter_names
 from .step_inputs import Place
 from .workflow_steps import BuiltInStep, SubWorkflowStep, TaskStep, WaitStep
 lazy from .run_inputs import RunInput
@@ -102,8 +101,7 @@ class Definition:
                     "out, or add a parameter of that name to a step"
                 )
         for task in self._roots:
-            payload = self._input.of(task)
-            task.request(self._with_types(task, payload) or payload, {})
+            task.request(self._input.of(task), {})
         for place in places:
             if place.task is None or (binding := place.binding) is None:
                 continue
@@ -171,7 +169,6 @@ class Definition:
             payload = binding.payload(task, self._fields)
         elif place.task is not None:
             payload = self._input.of(task)
-            payload = self._with_types(task, payload) or payload
         elif payload is UNSET:
             payload = None
         has_dependencies = step.fields["after"] or step.fields["each"] is not None
@@ -181,20 +178,6 @@ class Definition:
             return payload, ""
         payload, types = task._payload_and_types(payload)
         return payload if has_dependencies else task.signature().given(payload), types
-
-    def _with_types(self, task: Task[Any], payload: Any) -> Raw | None:
-        """Returns a root step's payload with a note, if its JSON would lose a type."""
-        signature = task.signature()
-        arguments = arguments_in(signature, payload)
-        takes_notes = task.batch is None and task.framework_call is None and not signature.extra
-        if not takes_notes or signature.arguments.is_safe(payload):
-            return None
-        if not arguments.keys() <= {*signature.names}:
-            return None
-        encoded = {name: encoded_field(task, name, value) for name, value in arguments.items()}
-        note = InputNote({name: types for name, (_, types) in encoded.items() if types})
-        texts = {name: text for name, (text, _) in encoded.items()}
-        return noted_payload(texts, SourceNote(), note) if note.values else None
 
 
 def _is_open_built_in(place: Place) -> bool:

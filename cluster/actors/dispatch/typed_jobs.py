@@ -4,12 +4,16 @@ Another worker would silently read such a job's values as plain JSON. The leader
 is about to send a job to such a worker, and then makes the job require `TYPES_LABEL`.
 """
 
+from contextlib import suppress
+
 from msgspec import DecodeError, Raw, json
 
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.workers import CHECKPOINT_TYPES
+from quorate.wire.workflow_graphs import NOTE_PREFIX
 
 
 def needs_types(state: State, job: Job, data_keys: DataKeys) -> bool:
@@ -20,7 +24,18 @@ def needs_types(state: State, job: Job, data_keys: DataKeys) -> bool:
         or _has_typed_call(state, job.id)
         or _has_typed_message(state, job.id)
         or _has_typed_checkpoint(state, job.id, data_keys)
+        or _has_step_note(state, job.id, data_keys)
     )
+
+
+def _has_step_note(state: State, job_id: int, data_keys: DataKeys) -> bool:
+    """The notes of a workflow's step come before its first reference."""
+    for watcher in state.tables.watched.of(job_id):
+        if watcher.kind == WORKFLOWS and watcher.place >= 0:
+            text = state.tables.workflows.by_id[watcher.id].plans[watcher.place].texts[0]
+            with suppress(DataKeyMissing):
+                return NOTE_PREFIX in (data_keys.decrypt(text) if data_keys.is_on else text)
+    return False
 
 
 def _has_typed_step(state: State, job_id: int) -> bool:

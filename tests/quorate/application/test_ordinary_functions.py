@@ -327,7 +327,7 @@ def test_a_result_without_a_type_keeps_its_standard_types(
     assert run(nested) == {"part": expected}
 
 
-@pytest.mark.parametrize("value", [{7: 20}, PRICE, b"a", (1, 2), Point(1)])
+@pytest.mark.parametrize("value", [{7: 20}, PRICE, b"a", (1, PRICE), Point(1)])
 def test_eager_stops_for_a_changed_result_that_feeds_another_job(value: Any) -> None:
     first = task_of(lambda: value)
     app = first.app

@@ -437,6 +437,23 @@ async def test_listed_items_keep_their_types(shop: Shop) -> None:
     assert await shop.run() == [repr((date.min, 1)), repr((date.max, 2))]
 
 
+async def test_unannotated_pairs_are_items(shop: Shop) -> None:
+    @shop.flow.task
+    async def ranges():
+        return [(0, 5), (5, 9)]
+
+    @shop.flow.task(each=ranges)
+    async def size(pair):
+        start, end = pair
+        return end - start
+
+    @shop.flow.task
+    async def total(size):
+        return sum(size)
+
+    assert await shop.run() == 9
+
+
 async def test_the_links_of_a_chain_take_the_annotations_of_their_sources(shop: Shop) -> None:
     app = shop.app
 

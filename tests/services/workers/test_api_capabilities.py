@@ -71,6 +71,18 @@ async def test_a_job_that_needs_types_waits_for_a_worker_that_restores_them(api,
     assert assignment[4] == b'"1.5"'
 
 
+async def test_a_step_with_a_note_waits_for_a_worker_that_restores_types(api):
+    payload = {"$quorate_step_sources": {"annotations": {"price": "Decimal"}}, "price": "1.5"}
+    steps = [{"id": "show", "name": "t", "payload": payload}]
+    await api("POST", "/v1/workflows", {"name": "prices", "steps": steps})
+    async with linked(api) as old:
+        await old.register(speaks=["columns"])
+        await old.send("credit", 1)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(old.next(), 1)
+        assert "Upgrade a Python worker" in json.dumps(await api.get("/v1/jobs/2/why"))
+
+
 @pytest.mark.parametrize("labels", STORED_LABELS)
 async def test_a_worker_that_was_stored_without_speaks_only_finishes_its_jobs(api, labels):
     spec = WorkerSpec(
