@@ -218,3 +218,24 @@ async def test_the_feature_level_decides_what_a_lone_body_gets(level: int) -> No
         await asyncio.sleep(1)
         await site.stop(worker)
         assert site.ran == [5 if level == 19 else {"event": "paid", "body": 5}]
+
+
+async def test_a_stored_run_enters_an_included_workflow_without_a_note(site: Site) -> None:
+    app = site.app()
+    flow, inner = app.workflow("outer"), app.workflow("inner")
+
+    @flow.task
+    async def price() -> Decimal:
+        return Decimal("1.5")
+
+    @inner.task
+    async def show(value):
+        return repr(value)
+
+    flow.include(inner, after=price)
+    steps = flow.definition()
+    del steps[1]["workflow"][0]["payload"]
+    stored = await site.client.workflows.submit("outer", steps)
+    await site.start(app)
+    assert await Run(site.client.workflows, stored.id).result(60) == "'1.5'"
+    assert await (await flow.submit()).result(60) == "Decimal('1.5')"
