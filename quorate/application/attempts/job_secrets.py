@@ -71,9 +71,8 @@ def _refuse_masked(mask: SecretMask, text: bytes, noun: str, refusal: type[NonRe
     if (masked_text := mask.json(text)) != text:
         path = _path_of_difference(json.decode(text), json.decode(masked_text))
         raise refusal(
-            f"the {noun} contains a secret of this job at `${path}`, so it is not stored: "
-            "leave out the secret and the passwords and keys in it, and pass a `Secret` to "
-            "each job that needs the value"
+            f"the {noun} contains a secret of this job at `${path}`, so it is not stored. Leave "
+            "out the secret and its parts, and pass a `Secret` to each job that needs it"
         )
 
 

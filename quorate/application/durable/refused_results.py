@@ -42,8 +42,8 @@ ANNOTATION_CHARS_MAX = 300
 COLLECTIONS = (list, tuple, set, frozenset)
 ACCEPT = "`quorate jobs retry ID --accept-changes`"
 DUMP_ADVICE = (
-    '. If no annotation fits a pydantic model, return its `.model_dump(mode="json")` and annotate '
-    "`dict[str, Any]`"
+    '. If no annotation fits a pydantic model, return its `.model_dump(mode="json")`, annotate '
+    f"`dict[str, Any]`, and continue this job with {ACCEPT}"
 )
 EXCLUDED_ADVICE = (
     "pydantic leaves the field `{}` out of the JSON and out of `.model_dump()`, so the saved "
@@ -108,12 +108,10 @@ def refusal_of(
         )
     if not (layout or excluded) and _has_model(value):
         advice += DUMP_ADVICE
-    if allows_json or _has_model(value):
-        advice += ". An annotation with `Any` does not continue the job by itself"
     place = f" at `${lost.path}`" if lost.path else ""
     problem = (
         f"The {producer.noun} {producer.name!r} has run, but its result{place} {lost.problem}. "
-        f"{advice}. To continue with what the annotation makes of the saved JSON, use {ACCEPT}."
+        f"{advice}."
     )
     of = json.decode(producer.key)
     return RefusedResult(of, problem, layout=layout, allows_json=allows_json), text
@@ -123,10 +121,9 @@ def lost_result(producer: Producer, error: QuorateError) -> RefusedResult:
     """Returns the record for a value of which nothing can be saved."""
     key, noun, name = producer
     problem = (
-        f"The {noun} {name!r} has run, but its result is lost: {str(error).rstrip('.')}. If "
-        f"nothing needs the result, annotate the {noun}'s function with `-> None`, and the job "
-        f"continues. Otherwise fix the {noun}, and use {ACCEPT} to run it again with the same "
-        "idempotency key."
+        f"The {noun} {name!r} has run, but its result is lost: {str(error).rstrip('.')}. Fix the "
+        f"{noun}, and run it again with {ACCEPT}. If nothing needs the result, annotate `-> None` "
+        "instead."
     )
     return RefusedResult(json.decode(key), problem, is_lost=True)
 

@@ -119,7 +119,7 @@ def test_a_model_that_no_annotation_restores_gets_the_advice_to_dump_it():
 def test_the_message_says_that_an_annotation_with_any_does_not_continue_the_job():
     record, text = refusal(Message.model_construct(reason="new"), Message)
     assert not is_usable(record, Codec(dict[str, Any]), text)
-    assert "An annotation with `Any` does not continue the job by itself" in record.problem
+    assert "`dict[str, Any]`, and continue this job with `quorate jobs retry" in record.problem
 
 
 def test_a_long_annotation_is_not_advised_in_part():

@@ -206,7 +206,7 @@ async def test_only_an_operator_accepts_a_changed_result(shop: Shop) -> None:
     returns = dict
     await shop.begin(trip(shop, value))
     await shop.deploy(trip(shop, value, returns))
-    assert "--accept-changes" in await stop_reason(shop)
+    assert "--accept-changes" in await shop.why()
     await shop.retry(accept_changes=True)
     await shop.deploy(trip(shop, value, returns))
     assert await finish(shop) == "{'at': '10.0.0.1'}"
