@@ -312,6 +312,15 @@ def test_a_class_without_an_annotation_is_refused(value: Any) -> None:
         Shop().tasks["one"].job(value)
 
 
+def test_types_that_the_worker_could_not_apply_are_refused_by_the_sender() -> None:
+    @Scheduler(name="shop").task()
+    async def send(address: str):
+        pass
+
+    with pytest.raises(PayloadInvalid, match="is sent as bytes"):
+        send.job(b"ann@example.org")
+
+
 def test_an_argument_with_too_many_types_is_refused() -> None:
     with pytest.raises(PayloadInvalid, match="Decimal in the type annotation"):
         Shop().tasks["one"].job([PRICE, 1] * 10_000)
