@@ -175,6 +175,7 @@ class Run:
         self._runner: EagerRunner | None = None
         self._is_dead_letter = False
         self.shard_fault: ShardFault | None = None  # It is set if the application has shards.
+        self.callers: list[Run] = []  # The functions that wait for this job.
         self.error: BaseException | None = None  # of the latest attempt
         self.mask = SecretMask()
         self.is_away = False  # The function is suspended until an event or an answer arrives.
@@ -190,6 +191,15 @@ class Run:
     def used(self) -> Mapping[str, int]:
         """What the latest attempt has reported with `ctx.used`."""
         return {} if self._context is None else self._context.used_costs
+
+    def _starts_undos_above(self) -> bool:
+        """Returns whether the job's failure would undo the work of a caller or a workflow."""
+        fit = self.assignment.fit
+        return (fit is not None and fit.starts_undos) or any(map(Run._starts_undos, self.callers))
+
+    def _starts_undos(self) -> bool:
+        assert self._context is not None
+        return self._context.function().undos.are_pending or self._starts_undos_above()
 
     async def attempt(self, payload: bytes, variables: Variables, loop: EagerLoop) -> EagerOutcome:
         """Runs one attempt. `payload` is the job's payload with its secrets filled in, and
@@ -295,6 +305,7 @@ class Run:
         self.stream.attempt = job.attempt
         context.recorder.non_retryable = self._task.non_retryable
         self._store.mailbox = self._mailbox
+        self._store.starts_undos = self._starts_undos_above
         self._store.shard_fault = self.shard_fault
         context.recorder.store, self._store.run_call = self._store, self._run_call
         while self._early_events:

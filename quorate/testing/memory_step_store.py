@@ -58,6 +58,7 @@ class MemoryStepStore(Store):
         self.away_until: float | None = None  # When the suspended function is due again.
         self.restarts = 0
         self.holds = False  # Whether the job holds resources that other jobs may need.
+        self.starts_undos: Callable[[], bool] = lambda: False  # See `StepsAnswer`.
         self.logged: list[int] = []  # The attempts whose log is kept.
         self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
         self.moves: list[DurableRequest] = []  # Every operation, for tests to inspect.
@@ -164,6 +165,7 @@ class MemoryStepStore(Store):
             restarts=self.restarts,
             holds=self.holds,
             logged=self.logged,
+            starts_undos=self.starts_undos(),
         )
 
     def _current_view(self, item: StepView) -> StepView:

@@ -66,6 +66,7 @@ from cluster.services.durable.child_job_submission import (
 from cluster.services.durable.failed_step_tries import answer_failed_try, with_waiting_steps
 from cluster.services.durable.step_outages import StepOutages, step_error, with_free_try
 from cluster.services.durable.step_tokens import answer_token_moves, needs_tokens
+from cluster.services.durable.undos_at_stake import starts_undos
 from cluster.services.durable.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.services.jobs.job_options import checked_types
 from cluster.services.jobs.lookup_and_listing import find_job, parse_worker_id
@@ -514,6 +515,7 @@ def _steps_view(
         needs_tokens=job is not None and bool(step_rates(state, job)),
         has_stopping_calls=bool(tables.callers.stopping_calls(view.id)),
         must_suspend=must_suspend(state, view.id),
+        starts_undos=None if query.news else starts_undos(node, view.id),
         release=None if declaration is None else declaration.release,
         release_since=None if declaration is None else declaration.release_since,
         was_interrupted=interruption is not None,

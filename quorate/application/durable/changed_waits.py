@@ -29,6 +29,7 @@ class ChangedWaits:
 
     def __init__(self, function: Function) -> None:
         self._function, self._journal = function, function.journal
+        self.follows_timeouts = True  # The check of a release ignores them: no job stops for one.
 
     # -- waits that the code has reached ---------------------------------------------------------
 
@@ -54,6 +55,8 @@ class ChangedWaits:
                 return True
             if _split(record.event or "") != _split(", ".join(wanted.events)):
                 return True
+            if not self.follows_timeouts:
+                return False
             actual = self._deadline_of(record)
             change = self._wanted_deadline(key, record, wanted.seconds) - actual
             # A question that is asked again gets another link, so it is kept if possible.
