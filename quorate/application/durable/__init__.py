@@ -23,7 +23,7 @@ The code can cancel a call in any state. That is saved as a *decision*, as is an
 
 Invariants:
 
-* Calls are identified by name, never by position.
+* Calls are identified by name. Only equal calls may share one (repeated_names.py).
 * A result is saved before the code receives it, and the code always receives the decoded copy.
 * The code gets one input at a time and in journal order, so a race always has the same winner.
 * New work starts only when no saved input can be delivered and all decisions are saved. If it would

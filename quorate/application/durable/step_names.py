@@ -3,12 +3,16 @@
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from datetime import date
+from enum import Enum
+from uuid import UUID
 
 import msgspec
 
 from ...errors import NonRetryable
 from ...wire.durable import NAME_BYTES_MAX, name_text
-from ...wire.durable import Name as Name  # noqa: PLC0414
+
+Name = str | int | UUID | date | Enum | tuple["Name", ...]  # As code gives it.
 
 _PARTS: ContextVar[tuple[Name, ...]] = ContextVar("quorate_parts", default=())
 _KINDS = {
@@ -77,10 +81,7 @@ def key_of(name: Name) -> bytes:
     if parts := _PARTS.get():
         full_name = (*parts, *(name if isinstance(name, tuple) else (name,)))
     if type(full_name) is not int and not _is_name(full_name):
-        raise StepNameError(
-            "a step's name must be a non-empty string, an integer or a tuple of them, "
-            f"not {name!r}. Name the step after the item that it processes"
-        )
+        full_name = _as_json(full_name)
     key = msgspec.json.encode(full_name)
     if len(key) > NAME_BYTES_MAX:
         raise StepNameError(
@@ -97,6 +98,24 @@ def _is_name(name: object) -> bool:
         if not (is_simple or _is_name(part)):
             return False
     return name != ()
+
+
+def _as_json(name: object) -> Name:
+    """Returns a name of strings and integers. Raises StepNameError for any other kind of part."""
+    if isinstance(name, Enum):
+        return _as_json(name.value if _is_name(name.value) else name.name)
+    if isinstance(name, tuple) and name:
+        return tuple(map(_as_json, name))
+    if isinstance(name, date):
+        return name.isoformat()
+    if isinstance(name, UUID):
+        return str(name)
+    if isinstance(name, str | int) and _is_name(name):
+        return name
+    raise StepNameError(
+        f"{name!r:.100} cannot be in the name of a step. Use a non-empty string, an integer, a "
+        "UUID, a date or an enum member, or a tuple of them"
+    )
 
 
 def format_key(key: bytes) -> str:
