@@ -166,6 +166,8 @@ class Run:
         self._payload = b""
         self._run_call = partial(run_call, self)
         self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
+        self.called_ids: list[int] = []
+        self.has_effects_outside_steps = False  # It has read its public id, or begun again.
         self._postponements = 0
         self.has_replayed = False  # The latest attempt began with saved steps.
         self.stop_message = ""  # Why the latest postponed attempt has stopped its job.
@@ -191,6 +193,10 @@ class Run:
     def used(self) -> Mapping[str, int]:
         """What the latest attempt has reported with `ctx.used`."""
         return {} if self._context is None else self._context.used_costs
+
+    @property
+    def moves(self) -> list[DurableRequest]:
+        return self._store.moves
 
     def _starts_undos_above(self) -> bool:
         """Returns whether the job's failure would undo the work of a caller or a workflow."""
@@ -220,6 +226,7 @@ class Run:
             await runner.wait_idle()
         finally:
             self._runner, self.error = None, runner.error
+            self.has_effects_outside_steps |= self._context._has_read_public_id
             await runner.close()
         return self._outcome(runner)
 
@@ -270,6 +277,7 @@ class Run:
             return FailedAttempt(SPANS_SHARDS, fault, False, context.log_text())
         self._payload = text
         self._store, self.undos = EagerStepStore.after(self._store), []
+        self.has_effects_outside_steps = True
         self._mailbox.begin_again()
         message, log = exception_message(error), context.log_text()
         return self._postponed(FailedAttempt("retry_later", message, True, log, None, True))

@@ -12,6 +12,7 @@ import asyncio
 import tempfile
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from pathlib import Path
 from typing import Any, cast
 from urllib.parse import urlencode
@@ -63,6 +64,7 @@ from ..wire.contracts import FitCheck
 from ..wire.durable import REPLAY_DIVERGED, Move
 from ..wire.frames.from_node import Assignment
 from ..wire.shards import BUCKETS
+from .dead_letter_journals import DeadLetterJournals
 from .hidden_mocks import mocks_hidden, wall_time
 from .history_without_file import HistoryWithoutFile
 from .node_without_raft import SingleNode
@@ -304,6 +306,10 @@ class MemoryNode(SingleNode):
                 if self.inbox.jobs:
                     break
         return self.inbox.jobs.pop(0) if self.inbox.jobs else None
+
+    @cached_property
+    def journals(self) -> DeadLetterJournals:
+        return DeadLetterJournals(self.state)
 
     def mark_undo(self, job_id: int) -> None:
         """Exempts a job from budgets, because the kit submits undos as ordinary jobs."""

@@ -111,7 +111,8 @@ class StepOutbox:
             job_id, attempt = store.key
             while store.waiting:
                 move = store.waiting[0][0]
-                if move.kind != "completed" or move.is_shown or not isinstance(move.value, Raw):
+                needs_http = move.kind != "completed" or move.is_shown or move.events
+                if needs_http or not isinstance(move.value, Raw):
                     break  # This move goes by HTTP.
                 result = bytes(move.value)
                 if (result_size := len(result)) > RESULT_BYTES_MAX:

@@ -58,6 +58,7 @@ UNDO_MARK, ENDING_MARK, KEY_MARK, LASTING_MARK, RANDOM_MARK = 3, 4, 5, 6, 7
 NOTE_MARKS = (ENDING_MARK, KEY_MARK, LASTING_MARK)
 # From level 15 on: a step with an undo has completed after a random value, without reading its key.
 KEYLESS_MARK = 8
+UNDONE_MARK = 2  # A call was undone when its caller failed for good.
 UNDOABLE_MARK = 9  # From level 15 on: a call with an undo has completed.
 # From level 15 on: an undo has completed. Its step followed a random value, but had no undo then,
 # and so could not get KEYLESS_MARK.
@@ -95,6 +96,7 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     """A journal entry for a step, sleep, call or wait. `began` is the number of records that
     existed when the operation began. `event_number` is the sequence number of the received `event`.
     From level 19 on, `types` describes the `value` of a step or message. It holds none of the data.
+    From level 19 on, the `event` of a step may be one of `RECORD_FACTS`.
 
     In a node's state, `value` may be on disk. The API reads it through `spilling.load_spilled`.
     """

@@ -26,6 +26,7 @@ from cluster.machine.durable.step_journal import (
     RESULT_MARKS,
     TRIED,
     UNDO_MARKS,
+    UNDONE_MARK,
     Begin,
     Function,
     Record,
@@ -49,8 +50,6 @@ REFUSE, REPEAT, KEEP = range(3)
 # The `event_number` of the record of a call that failed, was followed by steps, and has completed
 # since.
 REPAIRED_MARK = 1
-# The `event_number` of the record of a call that was undone when its caller failed for good.
-UNDONE_MARK = 2
 REPEATED_MAX = 50  # A retry of more steps leaves all later records unchecked.
 
 
@@ -601,7 +600,8 @@ def _rewound_positions(row: Function, keep_mask: Sequence[bool]) -> dict[str, in
     """Rewind the function's event positions, so that events in dropped records arrive again."""
     positions = dict(row.event_positions or {})
     for record, is_kept in zip(row.records, keep_mask, strict=True):
-        is_event = record.kind != CANCELLED and not record.event.startswith(TOPIC_PREFIX)
+        has_name = record.kind not in (CANCELLED, COMPLETED, FAILED)
+        is_event = has_name and not record.event.startswith(TOPIC_PREFIX)
         if record.event and not is_kept and is_event:
             positions[record.event] = min(positions.get(record.event, 0), record.event_number - 1)
     return positions or None

@@ -90,6 +90,7 @@ from quorate.wire.durable_values import (
     NO_KEY_READ,
     PUBLIC_ID_READ,
     RANDOM_RESULT,
+    RECORD_FACTS,
     RENAMED,
     SKIPPED,
     TIME_RESULT,
@@ -392,8 +393,13 @@ def _operation_of(
     mark = mark_of(name, known)
     if move.kind == "tried" and not mark and node.raft.state.level >= LEVEL_19:
         mark = records.POSTPONED_MARK if step_error(move).is_postponed else 0
-    record = replace(record, event_number=mark, types=move.types)
+    fact = fact_of(move.events) if node.raft.state.level >= LEVEL_19 else ""
+    record = replace(record, event=fact, event_number=mark, types=move.types)
     return Save(*move_identity, record), pause_ms
+
+
+def fact_of(events: Sequence[str]) -> str:
+    return next((each for each in events if each in RECORD_FACTS), "")
 
 
 def mark_of(name: bytes, known: int) -> int:

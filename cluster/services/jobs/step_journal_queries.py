@@ -27,6 +27,7 @@ from cluster.machine.durable.step_journal import (
     SLEPT,
     TRIED,
     UNDOABLE_MARK,
+    UNDONE_MARK,
     AdvanceFunctions,
     Begin,
     Function,
@@ -34,7 +35,6 @@ from cluster.machine.durable.step_journal import (
     UnusedUndo,
 )
 from cluster.machine.durable.steps_kept_on_retry import (
-    UNDONE_MARK,
     has_unfinished_undo,
     is_completed_undo,
     is_key_use,

@@ -61,7 +61,7 @@ class Fingerprint:
         return tokens
 
 
-def _split(value: Any, is_attribute: bool) -> tuple[Any, Any]:  # noqa: PLR0911
+def _split(value: Any, is_attribute: bool) -> tuple[Any, Any]:
     """Returns what identifies the value itself, and the values that it contains. Raises TypeError
     for a value that cannot be compared. It avoids `isinstance`, which would load a lazy proxy."""
     kind = type(value)

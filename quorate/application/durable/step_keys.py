@@ -9,7 +9,7 @@ from hashlib import blake2b
 
 import msgspec
 
-from ...wire.durable_values import KEY_USED
+from ...wire.durable_values import KEY_USED, OF_CALL
 from .recorded_cancels_and_timeouts import KeyParts, SavedInterruption
 from .step_journal import UNDO_END, undo_key
 lazy from .step_journal import StepJournal
@@ -47,4 +47,4 @@ def note_use(
     use.key_name = msgspec.json.decode(journal.key_name(key))
     use.source = [*map(msgspec.json.decode, sorted(journal.taken_patches))] or None
     journal.key_uses[key] = use
-    return use.as_move()
+    return msgspec.structs.replace(use.as_move(), events=(OF_CALL,) if is_call else ())

@@ -12,11 +12,13 @@ from msgspec.structs import replace
 
 from ...wire.durable import STEPS_MAX, StepView
 from ...wire.durable_values import (
+    DECLINED,
     KEY_READ,
     KEYLESS_RESULT,
     NO_KEY_READ,
     PUBLIC_ID_READ,
     RANDOM_RESULT,
+    SETTLES_KEY,
     TIME_RESULT,
     RefusedResult,
 )
@@ -66,6 +68,7 @@ class StepRunner:
             call = _no_result
         began = known = journal.seen + journal.own
         tries = StepRetries(self._context, key, options)
+        is_first_try = record is None
         if record is not None or key in journal.first_names or key in self._cancelled_steps:
             await self._resume_step(step, tries, record)
             known = function.known
@@ -103,8 +106,13 @@ class StepRunner:
                         raise
                     await threads.stop()  # Its time is up, but its thread may still run.
                     threads.has_read_key |= step.has_undo and self.random_values > 0
+                    is_declined = move.kind == "failed" and not move.known and is_first_try
+                    is_declined = is_declined and not self._may_have_been_cut_off(key)
+                    is_first_try = False
                     if (use := self._key_use(threads, began)) is not None:
                         await function.send_move(use)
+                    if is_declined and not options.is_undo:
+                        move = replace(move, events=(DECLINED if use is None else SETTLES_KEY,))
                     step.is_shielded |= step.has_undo and threads.has_read_key  # See `Undos`.
                     await self._save_failure(step, move, error, tries)
                     known = function.known
@@ -131,6 +139,8 @@ class StepRunner:
                         move = replace(move, is_shown=True)
                         if key in function.undos.keyless:
                             move = replace(move, known=KEYLESS_RESULT)
+                        if key in function.undos.settling:
+                            move = replace(move, events=(SETTLES_KEY,))
                     elif options.is_random:
                         move = replace(move, known=RANDOM_RESULT)
                     if step.kind == "value" or not self._context.max_retries:
@@ -164,6 +174,11 @@ class StepRunner:
         function.keep_in_background(key, saving)
         step.state = "held"
         return await function.stop_after_running_steps(refused[0].problem)
+
+    def _may_have_been_cut_off(self, key: bytes) -> bool:
+        """Whether an earlier try may have ended without an outcome."""
+        journal = self._journal
+        return key in self._cancelled_steps or key in journal.key_uses or journal.was_interrupted
 
     def _postpone_deadline(self, key: bytes) -> None:
         self._running_with_undo.add(key)

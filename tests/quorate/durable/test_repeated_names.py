@@ -127,12 +127,29 @@ def use(*values: Any, **named: Any) -> int:
 
 @pytest.mark.parametrize(
     "difference",
-    "argument keyword type cell default partial dict dataclass attribute self undo function "
-    "duration topic question event long".split(),
+    [
+        "argument",
+        "keyword",
+        "type",
+        "cell",
+        "default",
+        "partial",
+        "dict",
+        "dataclass",
+        "attribute",
+        "self",
+        "undo",
+        "function",
+        "duration",
+        "topic",
+        "question",
+        "event",
+        "long",
+    ],
 )
 @pytest.mark.parametrize("has_step_between", [False, True])
 async def test_different_calls_are_refused(difference: str, has_step_between: bool) -> None:
-    async def order(ctx: Context) -> None:
+    async def order(ctx: Context) -> None:  # noqa: PLR0912
         fields: dict[str, Any] = {"filter": {}}
         request, mailer, mailers = Request(), Mailer(), [Mailer(), Mailer()]
         for item in (0, 1):

@@ -6,9 +6,12 @@ is made at each use of the key, and so follows a purge of the dead letter and th
 
 from typing import TYPE_CHECKING
 
+from cluster.machine.base.feature_levels import LEVEL_19
+from cluster.machine.durable.undone_work import failed_calls, is_wholly_undone
 from cluster.machine.jobs import lifecycle
 
 if TYPE_CHECKING:
+    from cluster.machine.durable.step_journal import Function
     from cluster.machine.jobs.dead_letters import DeadJob
     from cluster.machine.jobs.keys.key_table import UniqueRecord
     from cluster.machine.state import State
@@ -32,11 +35,24 @@ def awaits_repair(state: State, record: UniqueRecord) -> bool:
 def may_have_had_effects(state: State, job_id: int) -> bool:
     """Return whether the job is a dead letter whose work a retry continues, but a new job would
     repeat or lose."""
+    job_ids = [job_id]
+    seen = {job_id}
+    for each in job_ids:
+        if _has_own_effects(state, each):
+            return True
+        if state.level >= LEVEL_19 and each in state.tables.dead:
+            calls = [call for call in failed_calls(state, each) if call not in seen]
+            seen.update(calls)
+            job_ids += calls
+    return False
+
+
+def _has_own_effects(state: State, job_id: int) -> bool:
     tables = state.tables
     if (letter := tables.dead.get(job_id)) is None:
         return False
     function = tables.functions.find(job_id)
-    if function is not None and function.has_done_work():
+    if function is not None and _has_work_left(state, function):
         return True
     mailbox = tables.mailboxes.by_job.get(job_id)
     if mailbox is not None and (mailbox.unread or mailbox.received):
@@ -44,6 +60,12 @@ def may_have_had_effects(state: State, job_id: int) -> bool:
     if any(use.read_public_id for use in tables.spending.of(job_id).uses):
         return True
     return _has_unknown_outcome(letter)
+
+
+def _has_work_left(state: State, function: Function) -> bool:
+    if not function.has_done_work():
+        return False
+    return state.level < LEVEL_19 or not is_wholly_undone(state, function)
 
 
 def _has_unknown_outcome(letter: DeadJob) -> bool:
