@@ -337,8 +337,8 @@ class NonRetryable(QuorateError):
 
 class ReplayDiverged(QuorateError):
     """A durable function was stopped because its code does not match its saved steps, or has raised
-    an unexpected exception between them. The job keeps its steps and waits, uses up no retry, and
-    continues when the code is fixed."""
+    an unexpected exception between them while an undo was at stake. The job keeps its steps and
+    waits, uses up no retry, and continues when the code is fixed."""
 
     code = "replay_diverged"
 

@@ -11,7 +11,7 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, overload
 from weakref import WeakKeyDictionary
 lazy from uuid import UUID
-from ...clients.durations import Duration, to_seconds
+from ...clients.durations import Duration, signed_seconds, to_seconds
 from ...clients.payloads import is_decodable
 from ...clients.values.codec import Unusable
 from ...clients.values.type_hints import return_type_of, signature_of

@@ -300,19 +300,6 @@ async def test_a_bug_after_a_wait_refunds_nothing_and_is_listed_at_once(shop: Sh
     assert (shop.done, await problems(shop)) == (["charge", "ship"], [])
 
 
-async def test_a_bug_after_a_call_stops_the_function(shop: Shop) -> None:
-    async def order(ctx: Context) -> None:
-        await ctx.call("charge", "pay")
-        raise KeyError("typo")
-
-    app = shop.app(order)
-    app.task(name="pay")(lambda: None)
-    await shop.site.start(app, release="1")
-    shop.job = await app.submit("order")
-    await asyncio.sleep(2)
-    assert await is_stopped(shop)
-
-
 async def test_an_error_before_the_first_step_fails_the_job(shop: Shop) -> None:
     async def order(ctx: Context) -> None:
         await ctx.uuid()
@@ -434,7 +421,7 @@ async def test_deliberate_failures_still_run_the_undos(shop: Shop, cause: str) -
 
 async def test_the_test_kit_names_the_bug() -> None:
     async def order(ctx: Context) -> None:
-        await ctx.run("charge", int)
+        await ctx.with_options(undo=str).run("charge", int)
         raise KeyError("typo")
 
     app = Scheduler(name="kit")
