@@ -64,7 +64,7 @@ class Fingerprint:
 def _split(value: Any, is_attribute: bool) -> tuple[Any, Any]:
     """Returns what identifies the value itself, and the values that it contains. Raises TypeError
     for a value that cannot be compared. It avoids `isinstance`, which would load a lazy proxy."""
-    kind = type(value)
+    kind: Any = type(value)
     if issubclass(kind, tuple | list | deque):
         return len(value), value
     if kind is FunctionType:

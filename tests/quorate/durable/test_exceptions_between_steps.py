@@ -116,6 +116,41 @@ async def test_a_translated_error_of_a_step_undoes(place: str, form: str, how: s
 
 
 @PLACES
+@FORMS
+@pytest.mark.parametrize("handler", ["raise", "typo", "assert", "raise later"])
+async def test_only_a_raise_in_the_handler_translates_without_from(
+    place: str, form: str, handler: str
+) -> None:
+    released: list[int] = []
+    reasons = {} if handler == "typo" else {"card": "declined"}
+
+    async def order(ctx: Context) -> None:
+        await ctx.with_options(undo=released.append).run("reserve", int, 7)
+        try:
+            await ctx.run("charge", decline)
+        except Declined:
+            assert handler != "assert"
+            if handler != "raise later":
+                raise OrderFailed(reasons["card"])  # noqa: B904
+        raise OrderFailed
+
+    def plain(ctx: SyncContext) -> None:
+        ctx.with_options(undo=released.append).run("reserve", int, 7)
+        try:
+            ctx.run("charge", decline)
+        except Declined:
+            assert handler != "assert"
+            if handler != "raise later":
+                raise OrderFailed(reasons["card"])  # noqa: B904
+        raise OrderFailed
+
+    function = plain if form == "plain" else order
+    async with running(place, lambda app: app.task(name="order")(function)) as app:
+        ended = await outcome(app, await app.submit("order"))
+    assert (ended, released) == (("OrderFailed", [7]) if handler == "raise" else ("stopped", []))
+
+
+@PLACES
 async def test_a_translated_timeout_of_a_wait_undoes(place: str) -> None:
     released: list[int] = []
 
