@@ -36,10 +36,15 @@ class Shop:
         async def work(ctx: Context, what: str = "") -> str:
             if what == "public_id":
                 ledger.append(ctx.public_id)
+
+            def time_out_if_broken() -> None:
+                if ctx.step_key and self.is_broken:
+                    raise TimeoutError
+
             if what == "step":
                 await ctx.run("charge", lambda: ledger.append("charged"))
             if what == "step_key":
-                await ctx.run("charge", lambda: fail_if_broken() if ctx.step_key else None)
+                await ctx.with_options(max_retries=0).run("charge", time_out_if_broken)
             if what == "keyless_step":
                 await ctx.run("charge", fail_if_broken)
             if what == "lost" and self.is_broken:

@@ -110,7 +110,7 @@ async def test_a_stopped_function_refuses_submissions_of_its_key(site: Site) -> 
     async def fetch() -> dict[str, str]:
         return {}
 
-    @app.task()
+    @app.task(on_error="stop")
     async def notify(ctx: Context) -> str:
         return (await ctx.run("fetch", fetch))["mail"]
 

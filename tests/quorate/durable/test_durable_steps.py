@@ -148,10 +148,10 @@ async def test_invalid_step_names_are_refused(name: Any) -> None:
     assert said is not None and said[0] == "dead" and "name" in said[1]
 
 
-async def test_a_name_is_used_once() -> None:
+async def test_different_calls_share_no_name() -> None:
     async def function(ctx: Context) -> None:
-        for _ in range(2):
-            await ctx.run("mail", int)
+        for number in range(2):
+            await ctx.run("mail", int, number)
 
     said = await Attempts(function).attempt()
     assert said is not None and said[0] == "dead" and "two steps are named 'mail'" in said[1]
