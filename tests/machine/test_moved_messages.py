@@ -8,7 +8,17 @@ from msgspec.structs import replace
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.durable.step_journal import AdvanceFunctions, Await, GiveBack, Wait
+from cluster.machine.durable.step_journal import (
+    COMPLETED,
+    AdvanceFunctions,
+    Await,
+    GiveBack,
+    Publish,
+    Record,
+    Reply,
+    Save,
+    Wait,
+)
 from cluster.machine.feature_level_support import level_needed
 from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
@@ -131,3 +141,40 @@ def test_an_import_delivers_each_moved_message_once(
             (result,) = tell(state, part)
             assert all(isinstance(each, int) for each in result.outcomes), result
         assert live(state) == [expected]
+
+
+DECIMAL = '["Decimal"]'
+
+
+def send_typed(text: bytes, options: LinkedGroup = GROUP) -> SendMessage:
+    return replace(send(text, options), payload_types=DECIMAL)
+
+
+def test_an_import_keeps_the_types_of_steps_messages_replies_and_state() -> None:
+    state = begun()
+    tail = Tail(copy_of(state))
+    moves = [
+        Save(1, 1, 2, Record(b'"s"', COMPLETED, b'"1"', types=DECIMAL)),
+        Reply(1, 1, 3, 2, b'"1"', types=DECIMAL),
+        Publish(1, 1, 4, "price", b'"1"', DECIMAL),
+    ]
+    commands: list[c.Command] = [send_typed(b'"1"'), send_typed(b'"2"'), c.AssignJobs(1, [1])]
+    for command in *commands, receive(1), AdvanceFunctions(1, [*moves]):
+        tail.apply(c.Batch(state.epoch, tail.state.now_ms + 1, [command]))
+    tell(state, failover_command(state, 0), later_ms=100)
+    tell(state, *import_commands(tail, stored_items(tail, with_finished=False)))
+    mailbox = state.tables.mailboxes.by_job[1]
+    assert [each.types for each in state.tables.functions.by_job[1].records] == [DECIMAL] * 2
+    assert mailbox.unread[3].payload_types == DECIMAL
+    assert mailbox.received[2].reply_types == DECIMAL
+    assert mailbox.published["price"].payload_types == DECIMAL
+
+
+def test_a_typed_message_is_not_handed_to_a_job_that_runs_on_an_old_worker() -> None:
+    other = replace(GROUP, unique_keys=["bob"])
+    for_other_key = replace(send_typed(b'"2"'), senders_job=SendersJob(other, b"2"))
+    state = begun()
+    tell(state, send(b"1"), for_other_key, send(b"3", other), c.AssignJobs(1, [1, 4]))
+    tell(state, receive(1), complete(1))
+    assert live(state) == [(b"3", [b"3"])]
+    assert [*state.tables.mailboxes.by_job[1].unread] == [3]
