@@ -6,6 +6,7 @@ import enum
 import json
 import uuid
 from collections.abc import Callable
+from contextlib import closing
 from decimal import Decimal
 from ipaddress import IPv4Address, ip_address
 from pathlib import Path, PurePosixPath
@@ -254,3 +255,16 @@ async def test_a_context_may_be_optional() -> None:
     assert await run_task(attempt, 7) == 1
     assert attempt(7) is None  # A direct call gets no context.
     assert json.loads(bytes(attempt.job(7).payload)) == 7  # type: ignore[arg-type]
+
+
+def test_a_task_or_a_coroutine_as_an_argument_gets_its_own_advice() -> None:
+    @Scheduler(name="shop").task
+    async def send(value: Any) -> None: ...
+
+    with pytest.raises(PayloadInvalid, match=r"a task is not data: pass its `\.name`"):
+        send.job(send)
+    with (
+        closing(send.function(1)) as coroutine,
+        pytest.raises(PayloadInvalid, match="write `await` before"),
+    ):
+        send.job(coroutine)
