@@ -21,7 +21,7 @@ OUTCOMES = {
     "review_call": ["apologise", "completed"],
     "refund": ["refund", "failed"],
     "unlock": ["cancelled"],
-    "price": ["stopped"],  # An unannotated step returns a Decimal.
+    "price": ["Decimal('1.50')", "completed"],
     "load_flow": ["page", "undo", "failed"],
     "scale_flow": ["30", "completed"],
     "verdict_flow": ["Declined", "completed"],
@@ -32,7 +32,7 @@ DIFFERENCES = {
     "0.3.0": {"review": ["apologise", "completed"]},  # It has saved the result's class.
     "0.4.0": {
         "load_flow": ["page", "completed"],  # The run has the failure rule `implicit`.
-        "scale_flow": ["failed"],  # The run does not pass `factor`, so the code does not fit it.
+        "scale_flow": ["3", "completed"],  # The run does not pass `factor`, and keeps that binding.
     },
 }
 
