@@ -472,6 +472,7 @@ class ItemResult(Answer):
     index: int
     job_id: str
     output: JsonValue = None
+    output_types: OutputTypes | UnsetType = UNSET
 
 
 class ClearedRun(Answer):

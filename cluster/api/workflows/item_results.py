@@ -15,8 +15,9 @@ routes = Routes("workflows")
     "/v1/workflows/{workflow_id}/results",
     "List the results of a step's completed items, in item order",
     need=READ_QUEUE,
-    problems=("conflict",),
+    problems=("conflict", "unknown_job"),
 )
 async def list_results(call: ApiRequest[None, ResultsQuery]) -> Page[wire.ItemResult]:
-    """A workflow keeps these results if a later step receives them or fans out over them."""
+    """A workflow keeps these results if a later step receives them or fans out over them.
+    Otherwise they come from the job history, and the response is 404 if it has lost one."""
     return await service.list_results(call.node, call.path("workflow_id"), call.query)

@@ -16,7 +16,7 @@ from cluster.machine.base.cold_values import (
     push_values,
     take_last,
 )
-from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14, LEVEL_18, LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.repair_decisions import Decision
@@ -311,7 +311,9 @@ def _start_step(
             detail = f"the steps that begin with it are given over {START_PAYLOAD_BYTES_MAX} bytes"
             raise StepStartError(f"{detail}: return references to large results")
         if plan.is_group:
-            step.keeps_items = state.level >= LEVEL_13 and is_outcome_read(state, flow, step_index)
+            step.keeps_items = state.level >= LEVEL_19 or (
+                state.level >= LEVEL_13 and is_outcome_read(state, flow, step_index)
+            )
             size = yield from prepare_map_items(state, flow, step_index)
             yield from create_item_jobs(state, flow, step_index, effects)
             if not step.total:

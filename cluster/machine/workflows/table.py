@@ -90,7 +90,8 @@ class Step(Struct, array_like=True, gc=False):
     cuts: list[int] = []
     frame: tuple[ColdBytes, ...] = ()
     marked: bool = False  # A user set the state by hand; from level 12 on.
-    # From level 13 on, for a map step that a later step reads: see `item_results`.
+    # From level 13 on, for a map step that a later step reads, and from level 19 on for every map
+    # step: see `item_results`.
     keeps_items: bool = False
     output_bytes: int = 0  # of the items' outputs; 0 if only the ids of their jobs are kept
     next_index: int = 0  # of the first item that has never had a job

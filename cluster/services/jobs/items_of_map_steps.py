@@ -1,6 +1,7 @@
 """Lists the jobs of a map step's items, in the order of the items."""
 
 import asyncio
+from collections.abc import Iterable
 
 from cluster.actors.history.cluster_reads import HistoryRead, read_history
 from cluster.actors.node_parts import NodeParts
@@ -44,15 +45,21 @@ def _position(text: bytes) -> tuple[int, int]:
     return reruns, start
 
 
+def first_item(flow: Workflow, index: int, query: PageQuery) -> int:
+    """Returns the index of the item at which a page starts."""
+    if not query.cursor:
+        return 0
+    reruns, start = pagination.parse_cursor(query.cursor, b"r", _position)
+    if reruns != flow.reruns.get(index, 0):
+        raise was_rerun(flow, index)
+    return start
+
+
 async def read_items(
     node: NodeParts, flow: Workflow, index: int, query: PageQuery
 ) -> tuple[list[ItemResult], bool]:
     """Returns the results of one page, and whether more may follow."""
-    start = 0
-    if query.cursor:
-        reruns, start = pagination.parse_cursor(query.cursor, b"r", _position)
-        if reruns != flow.reruns.get(index, 0):
-            raise was_rerun(flow, index)
+    start = first_item(flow, index, query)
     stored = node.raft.state.tables.workflows.results.blocks(flow.id, flow.plans[index].id)
     blocks = [stored[n] for n in sorted(stored) if n >= start // BLOCK_ITEMS]
     results, size = list[ItemResult](), 0
@@ -111,7 +118,20 @@ async def jobs_in_item_order(
         return None
     await node.raft.between_entries()
     results, has_more = await read_items(node, flow, index, query)
-    ids = [job_id for _, job_id, _ in results]
+    jobs = await read_completed(node, tag, [job_id for _, job_id, _ in results], query.preview)
+    if jobs is None:
+        raise _incomplete(flow, step_id)
+    count = lookup_and_listing.count_fitting_page(jobs)
+    has_more = has_more or count < len(results)
+    cursor = cursor_after(results[count - 1], reruns) if has_more else None
+    return Page([lookup_and_listing.describe_job(node, job) for job in jobs[:count]], cursor)
+
+
+async def read_completed(
+    node: NodeParts, tag: str, job_ids: Iterable[int], preview: int = 0
+) -> list[JobView] | None:
+    """Reads as many of these jobs from the history as fit a page. Returns None if one is lost."""
+    ids = [*job_ids]
     rows: dict[int, JobView] = {}
     while missing := [each for each in ids if each not in rows]:  # Retried items have later ids.
         read = HistoryRead(
@@ -124,18 +144,14 @@ async def jobs_in_item_order(
         for row in (await read_history(node, read)).rows:
             if row.job_id in missing:
                 rows[row.job_id] = lookup_and_listing.finished_view(row)
-                lookup_and_listing.cut_to_preview(node, [rows[row.job_id]], query.preview)
+                lookup_and_listing.cut_to_preview(node, [rows[row.job_id]], preview)
         if max(missing) not in rows:
-            raise _incomplete(flow, step_id)
+            return None
         size = sum(map(lookup_and_listing.view_bytes, rows.values()))
         while size > pagination.PAGE_BYTES_MAX and len(ids) > 1:  # A later page has the last items.
-            has_more = True
             if (dropped := rows.pop(ids.pop(), None)) is not None:
                 size -= lookup_and_listing.view_bytes(dropped)
-    jobs = [rows[each] for each in ids]
-    count = lookup_and_listing.count_fitting_page(jobs)
-    cursor = cursor_after(results[count - 1], reruns) if has_more or count < len(jobs) else None
-    return Page([lookup_and_listing.describe_job(node, job) for job in jobs[:count]], cursor)
+    return [rows[each] for each in ids]
 
 
 async def require_all_items(node: NodeParts, job_filter: JobFilter) -> None:
@@ -148,16 +164,21 @@ async def require_all_items(node: NodeParts, job_filter: JobFilter) -> None:
     least = step.completed
     if step.marked and step.state == COMPLETED and not least:
         raise ProblemError("conflict", why_outputs_are_lost(node.raft.state, flow, index))
-    if not least <= await count_results(node, job_filter.tag, plan.spec.name) <= step.completed:
+    if (
+        not least
+        <= len(await completed_ids(node, job_filter.tag, plan.spec.name))
+        <= step.completed
+    ):
         raise _incomplete(flow, plan.id)
 
 
-async def count_results(node: NodeParts, tag: str, task: str) -> int:
-    """Counts a task's completed jobs with this tag in the history."""
+async def completed_ids(node: NodeParts, tag: str, task: str) -> list[int]:
+    """Returns the ids of a task's completed jobs with this tag in the history, newest first."""
     await node.raft.between_entries()
-    query, before, count = HistoryQuery("completed", name=task, tag=tag), 0, 0
+    query = HistoryQuery("completed", name=task, tag=tag)
+    ids: list[int] = []
     while True:
-        read = HistoryRead("list", query=query, before=before, limit=JOBS_PER_READ)
+        read = HistoryRead("list", query=query, before=ids[-1] if ids else 0, limit=JOBS_PER_READ)
         if not (rows := (await read_history(node, read)).rows):
-            return count
-        count, before = count + len(rows), rows[-1].job_id
+            return ids
+        ids += [row.job_id for row in rows]

@@ -40,7 +40,7 @@ from cluster.services.base.name_validation import validation_error
 from cluster.services.base.times import time_field
 from cluster.services.jobs.admission import reserve_job_quota
 from cluster.services.jobs.declared_task_defaults import with_defaults
-from cluster.services.jobs.items_of_map_steps import count_results
+from cluster.services.jobs.items_of_map_steps import completed_ids
 from cluster.services.jobs.shard_placement import require_unsharded
 from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.step_selection import steps_of_rerun
@@ -546,7 +546,7 @@ async def _lost_results(node: NodeParts, workflow: Workflow, cleared: set[int]) 
         if not step.completed:
             continue
         tag = results_tag(workflow, plan)
-        if await count_results(node, tag, plan.spec.name) < step.completed:
+        if len(await completed_ids(node, tag, plan.spec.name)) < step.completed:
             return (
                 f"The job history no longer has the item results of step {plan.id} in workflow "
                 f"{workflow.id}, which a cleared step may read."

@@ -391,8 +391,9 @@ async def _wait_for_outcome(handle: Handle[Any] | Run) -> tuple[str, Any, str | 
         job = await handle.wait()
         return job.status, job.output, None if job.status == "completed" else job.error_message
     run = await handle.wait()
-    is_done = run.status == "completed"
-    return run.status, await handle.result() if is_done else None, None if is_done else run.reason
+    if run.status != "completed":
+        return run.status, None, run.reason
+    return run.status, await handle._with_summaries().result(), None
 
 
 async def _version(client: Client, args: argparse.Namespace) -> TemplateView:
