@@ -27,7 +27,7 @@ import time
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -157,8 +157,9 @@ class HistoryDatabase:
         except sqlite3.Error as error:
             raise to_history_error(self._path, "read", error) from error
         finally:
-            if self._db.in_transaction:
-                self._db.execute("ROLLBACK")
+            with suppress(sqlite3.ProgrammingError):  # A reader may end after `close`.
+                if self._db.in_transaction:
+                    self._db.execute("ROLLBACK")
 
     def index_last(self) -> int:
         """Returns the highest Raft index whose rows are in the file."""

@@ -272,7 +272,7 @@ def test_a_history_row_converts_to_a_finished_job_and_back() -> None:
         unique_key="u", expires_at_ms=8, deadline_ms=12, attempts=(past,),
         spec=spec_bytes(JobSpec("task", "q", 7, tags=("a",))),
         needs=needs_bytes(Needs(("l",))), notes=b"n", paid=13, wasted=14, off_peak=15,
-        preemptible=16, repeats=1,
+        preemptible=16, repeats=1, output_types='["Decimal"]',
     )  # fmt: skip
     assert to_history_record(from_history_record(row), 70) == row
     assert set(msgspec.structs.asdict(row).values()).isdisjoint({0, "", None})

@@ -70,8 +70,8 @@ def test_every_field_survives_a_death_a_trigger_and_a_snapshot() -> None:
 def test_a_change_leaves_all_other_fields_alone() -> None:
     """Retries, clones and manually triggered runs apply such changes."""
     changed = changed_spec(SPEC, c.JobChanges(b"payload", "q", None, 99), LEVEL_17)
-    assert changed == msgspec.structs.replace(SPEC, queue="q", max_retries=99)
-    assert changed_spec(SPEC, c.JobChanges(b"payload"), LEVEL_17) is SPEC
+    assert changed == msgspec.structs.replace(SPEC, queue="q", max_retries=99, payload_types="")
+    assert changed_spec(changed, c.JobChanges(b"payload"), LEVEL_17) is changed
 
 
 def test_every_field_survives_the_history_and_a_restore() -> None:

@@ -53,7 +53,8 @@ def _awaited_calls(state: State, job: Job, since_ms: int) -> list[int] | None:
     called_ids = [wait.awaited_job for wait in function.waits if wait.awaited_job]
     if (backs_off or is_due) and has_open_breaker(state.tables, job):
         return called_ids
-    if backs_off or (is_due and functions.is_woken(job.id, function.left_ms)):
+    has_work = function.only_listens or functions.is_woken(job.id, function.left_ms)
+    if backs_off or (is_due and has_work):
         return None
     sleeps = [each for each in timed if each.kind == SLEPT]
     if not all(_is_long(function, each, since_ms) for each in sleeps):

@@ -7,7 +7,16 @@ from typing import Any
 
 import pytest
 
-from quorate import Conflict, Context, Deadlock, JobCancelled, Retry, RetryLater, SyncContext
+from quorate import (
+    Conflict,
+    Context,
+    Deadlock,
+    EndedJob,
+    JobCancelled,
+    Retry,
+    RetryLater,
+    SyncContext,
+)
 from quorate.testing import simulated
 from tests.nightly import first
 from tests.quorate.durable.locked_bank import Bank, Refused, check_state
@@ -46,7 +55,7 @@ async def test_a_wait_loses_no_update(bank: Bank, wait: str, locks: list[str]) -
 
 
 @pytest.mark.parametrize("is_called", [False, True])
-@pytest.mark.parametrize("wait", ["call", "parallel calls", "sleep", "question"])
+@pytest.mark.parametrize("wait", ["call", "parallel calls", "sleep", "parallel sleeps", "question"])
 async def test_a_background_listener_releases_no_lock(
     bank: Bank, wait: str, is_called: bool
 ) -> None:
@@ -58,6 +67,8 @@ async def test_a_background_listener_releases_no_lock(
             await ctx.call("check", bank.check, 60)
         elif wait == "parallel calls":
             await asyncio.gather(*(ctx.call(name, bank.check, 60) for name in "ab"))
+        elif wait == "parallel sleeps":
+            await asyncio.gather(*(ctx.sleep(name, "2h") for name in "ab"))
         elif wait == "sleep":
             await ctx.sleep("pause", "2h")
         else:
@@ -76,6 +87,33 @@ async def test_a_background_listener_releases_no_lock(
         check_state(world)
         await world.settle("1d")
     assert bank.balance == 30
+
+
+async def test_a_cancelled_call_with_a_listener_is_undone_after_its_sleep(bank: Bank) -> None:
+    @bank.app.task(queue="payments")
+    async def pay(ctx: Context) -> None:
+        listener = asyncio.create_task(ctx.receive("note", timeout="1d"))
+        await ctx.run("charge", bank.write, -30)
+        await ctx.sleep("settle", 600)
+        listener.cancel()
+
+    @pay.undo()
+    async def refund(job: EndedJob) -> None:
+        bank.balance = 0
+
+    @bank.app.task()
+    async def order(ctx: Context) -> None:
+        await ctx.call("pay", pay)
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        job = await order.submit()
+        await world.run(200)
+        await job.cancel()
+        await bank.app.client.queues.pause("payments")  # No worker resumes it when it is due.
+        await world.run(900)
+        await bank.app.client.queues.resume("payments")
+        await world.settle("1h")
+    assert bank.balance == 0
 
 
 async def test_a_plain_function_keeps_its_lock_through_a_call(bank: Bank) -> None:
@@ -111,7 +149,18 @@ async def test_a_first_call_runs_under_the_lock(bank: Bank) -> None:
     assert bank.balance == 30
 
 
-@pytest.mark.parametrize("wait", ["event", "message", "race", "postponed step", "first sleep"])
+@pytest.mark.parametrize(
+    "wait",
+    [
+        "event",
+        "message",
+        "race",
+        "race with a call",
+        "beside a call",
+        "postponed step",
+        "first sleep",
+    ],
+)
 async def test_other_waits_release_the_lock(bank: Bank, wait: str) -> None:
     async def poll() -> None:
         raise RetryLater(600)
@@ -125,8 +174,13 @@ async def test_other_waits_release_the_lock(bank: Bank, wait: str) -> None:
             await ctx.event("paid", timeout="1h")
         elif wait == "message":
             await ctx.receive("paid", timeout="1h")
-        elif wait == "race":
-            waits = ctx.sleep("limit", "1h"), ctx.event("paid", timeout="1d")
+        elif wait == "beside a call":
+            check = asyncio.create_task(ctx.call("check", bank.check, 600))
+            await ctx.receive("paid", timeout="1h")
+            await check
+        elif wait.startswith("race"):
+            limit = ctx.sleep("limit", "1h") if wait == "race" else ctx.call("c", bank.check, 600)
+            waits = limit, ctx.event("paid", timeout="1d")
             await asyncio.wait(map(asyncio.create_task, waits), return_when="FIRST_COMPLETED")
         else:
             await ctx.run("poll", poll)
