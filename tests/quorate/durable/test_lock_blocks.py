@@ -175,3 +175,18 @@ async def test_an_interrupted_block_does_not_keep_its_lock_for_ever(end: str, se
             await job.cancel(clean_up=False)
         async with bank.app.lock("account", wait=seconds):
             check_state(world)
+
+
+async def test_a_long_sleep_that_loses_a_race_stops_nothing() -> None:
+    bank = Bank()
+
+    @bank.app.task(timeout=30)
+    async def deposit(ctx: Context) -> None:
+        async with bank.app.lock("account"):
+            limit = asyncio.create_task(ctx.sleep("limit", "1h"))
+            check = asyncio.create_task(ctx.call("check", bank.check, 8))
+            await asyncio.wait([limit, check], return_when="FIRST_COMPLETED")
+            limit.cancel()
+
+    async with simulated(bank.app, nodes=1, workers=1):
+        await (await deposit.submit()).result(timeout=20)

@@ -89,6 +89,29 @@ async def test_a_background_listener_releases_no_lock(
     assert bank.balance == 30
 
 
+@pytest.mark.parametrize("start", ["group", "gather"])
+@pytest.mark.parametrize("wait", ["gather", "task"])
+async def test_a_nested_listener_releases_no_lock(bank: Bank, start: str, wait: str) -> None:
+    @bank.app.task(locks=["account"])
+    async def deposit(ctx: Context) -> None:
+        async def listen() -> None:
+            await asyncio.gather(*(ctx.receive(topic, timeout="1d") for topic in "xy"))
+
+        async with asyncio.TaskGroup() as group:
+            listener = (group if start == "group" else asyncio).create_task(listen())
+            balance = await ctx.run("read", bank.read)
+            sleep = asyncio.create_task(ctx.sleep("pause", "2h"))
+            await (asyncio.gather(sleep) if wait == "gather" else sleep)
+            await ctx.run("write", bank.write, balance + 10)
+            listener.cancel()
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        for _ in range(3):
+            await deposit.submit()
+        await world.settle("1d")
+    assert bank.balance == 30
+
+
 async def test_a_cancelled_call_with_a_listener_is_undone_after_its_sleep(bank: Bank) -> None:
     @bank.app.task(queue="payments")
     async def pay(ctx: Context) -> None:
