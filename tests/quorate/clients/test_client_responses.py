@@ -546,7 +546,7 @@ async def test_a_workflows_result_is_the_output_of_its_last_completed_steps(
         step("d", "b", teardown_of=["a"]),
     ]
     views = [
-        {"id": "7", "status": "completed", "steps": each}
+        {"id": "7", "status": "completed", "created_at": "2026-01-01T00:00:00Z", "steps": each}
         for each in (steps, [*steps, step("e", "a")])
     ]
     canned.on("GET workflows/7", *views, {"id": "7", "status": "cancelled"})
