@@ -26,10 +26,12 @@ class Relay:
             self._thread.loop.call_soon_threadsafe(self._is_open.set)
 
     def close(self) -> None:
+        self._thread.run(self._stop())  # The thread cancels only the connections that exist by now.
         self._thread.stop()
 
     async def _stop(self) -> None:
         self._server.close()
+        await asyncio.sleep(0.05)  # An accepted connection needs a few turns to get its task.
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -661,8 +661,13 @@ async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
     assert {name: copy[name] for name in SAME} == {name: original[name] for name in SAME}
 
     await start_and_be_fenced(site, primary)
-    with pytest.raises(NodeStartError, match="quorate cluster lost"):
-        await Node(primary.settings).start()
+    for _ in range(100):  # The fenced node may not have released its ports yet.
+        with pytest.raises(NodeStartError) as refusal:
+            await Node(primary.settings).start()
+        if "already in use" not in str(refusal.value):
+            break
+        await asyncio.sleep(0.1)
+    assert "quorate cluster lost" in str(refusal.value)
     assert (await site.command(*lost))[1]["jobs"] == report["jobs"], "a repeat submits nothing new"
 
 

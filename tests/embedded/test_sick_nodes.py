@@ -230,8 +230,10 @@ async def test_a_leader_with_room_refuses_work_that_no_majority_has_room_for(sit
         await site.client.submit("report", delay=86_400)
         with sick(third, "disk_room"):
             await asyncio.sleep(3)
-            with pytest.raises(QuorateError) as refusal:
-                await site.client.submit("report")
+            # The deadline of a client that retries may cut its last request off.
+            async with Client(leader.settings.http, retry_seconds=0) as client:
+                with pytest.raises(QuorateError) as refusal:
+                    await client.submit("report")
             assert refusal.value.code == "disk_full"
             named = [node.raft.node_id in str(refusal.value) for node in (leader, second, third)]
             assert named == [False, True, True]
