@@ -310,3 +310,56 @@ async def test_a_lock_that_nobody_needs_outlasts_the_wait_of_a_call(bank: Accoun
         await deposit.submit()
         await world.settle("10m")
     assert bank.balance == 20
+
+
+@pytest.mark.parametrize("is_called", [False, True])
+@pytest.mark.parametrize("guard", ["wait_for", "timeout", "wait", "signal"])
+@pytest.mark.parametrize("is_sent", [False, True])
+async def test_a_wait_under_a_timer_lets_its_sender_have_the_lock(
+    bank: Accounts, guard: str, is_called: bool, is_sent: bool
+) -> None:
+    async def await_payment(ctx: Context) -> None:
+        if guard == "wait_for":
+            await asyncio.wait_for(ctx.event("paid", timeout="1d"), 600)
+            return
+        signal = asyncio.Event()
+
+        async def listen() -> None:
+            await ctx.event("paid", timeout="1d")
+            signal.set()
+
+        listener = asyncio.create_task(listen())
+        if guard != "wait":
+            async with asyncio.timeout(600):
+                await (listener if guard == "timeout" else signal.wait())
+        elif (await asyncio.wait([listener], timeout=600))[1]:
+            raise TimeoutError
+
+    @bank.app.task(locks=[] if is_called else ["order"])
+    async def pay(ctx: Context) -> str:
+        await ctx.run("reserve", bank.read)
+        try:
+            await await_payment(ctx)
+        except TimeoutError:
+            return "late"
+        return "paid"
+
+    @bank.app.task(locks=["order"])
+    async def order(ctx: Context) -> str:
+        return await ctx.call("pay", pay)
+
+    @bank.app.task(locks=["order"])
+    async def webhook() -> None:
+        await bank.app.client.events.send("paid")
+
+    async with simulated(bank.app, nodes=1, workers=1) as world:
+        job = await (order if is_called else pay).submit()
+        await world.run(5)
+        if is_sent:
+            await webhook.submit()
+            assert await job.result(timeout=130 if guard == "signal" else 5) == "paid"
+        else:
+            await world.run(590)
+            assert await job.status() != "completed"
+            assert await job.result(timeout=10) == "late"
+        check_state(world)
