@@ -238,7 +238,10 @@ def run_seed(seed: int) -> str:
         assert work_in(run.state) == work_in(twin) and cells.cell_of(run.state, MOVED) == "home"
         assert not any(replica.state.is_split_off for replica in run.new)
         return "refused"
-    assert [kind for kind in EFFECT_KINDS if getattr(effects, kind)] == ["cells_changed"]
+    kinds = {kind for kind in EFFECT_KINDS if getattr(effects, kind)}
+    assert kinds - {"limits_changed"} == {"cells_changed"}
+    # The declared limits are indexed again if the tenant has taken declarations with it.
+    assert all(each in twin.tables.limits.in_code.values() for each in effects.limits_changed)
     for stale in (in_flight, repeat):
         assert run.append(stale)[0] == [Rejected.STALE_EPOCH]
         run.fault(may_elect=False)  # A new leader extends locks, so the twin would differ.
