@@ -22,6 +22,7 @@ from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import require_queue_access
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError
+from cluster.services.base.list_search import SearchText, searched
 from cluster.services.base.pagination import CURSOR_CHARACTERS_MAX, make_cursor, parse_cursor
 from cluster.services.base.parameters import PageQuery
 from cluster.services.base.times import time_field
@@ -45,6 +46,7 @@ class QueuesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     """`cursor` is the `next_cursor` of the previous page."""
 
     cursor: Annotated[str, Meta(max_length=CURSOR_CHARACTERS_MAX)] = ""
+    search: SearchText = ""
 
 
 def _queue_view(node: NodeParts, view: QueueView, due_ms: int | None) -> wire.QueueView:
@@ -89,8 +91,14 @@ async def list_queues(node: NodeParts, query: QueuesQuery) -> Page[wire.QueueVie
     limit = query.limit
     cursor = query.cursor
     after = parse_cursor(cursor, b"n", bytes.decode) if cursor else ""
-    search = pages.known_queues(node.raft.state, after, limit + 1, *PRINCIPAL.get().visible_names())
-    names = await TimeSlicer(node.clock).run(search)
+    visible = PRINCIPAL.get().visible_names()
+    find = searched(
+        lambda start, count: pages.known_queues(node.raft.state, start, count, *visible),
+        query.search,
+        str,
+        without_tenant,
+    )
+    names = await TimeSlicer(node.clock).run(find(after, limit + 1))
     next_cursor = make_cursor(b"n" + names[limit - 1].encode()) if len(names) > limit else None
     found = [views.queue(node.raft.state, name) for name in names[:limit]]
     return Page(await _queue_views(node, found), next_cursor)

@@ -203,3 +203,4 @@ class FailureGroups(Answer):
     items: list[FailureGroup] = []
     count: int = 0
     groups: int = 0
+    next_cursor: str | None = None

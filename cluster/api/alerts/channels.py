@@ -6,8 +6,9 @@ from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates
 from cluster.services.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.services.alerts import channels as service
+from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import Query
-from quorate.wire.base import Items
+from quorate.wire.base import Page
 from quorate.wire.channels import ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.job_fields import Label
 
@@ -15,8 +16,8 @@ routes = Routes("alerts", cells=Cells.EACH)
 
 
 @routes.add("GET", "/v1/channels", "List the channels by name", need=READ_TENANT)
-async def list_channels(call: ApiRequest[None, Query]) -> Items[ChannelView]:
-    return service.list_channels(call.node)
+async def list_channels(call: ApiRequest[None, NamesQuery]) -> Page[ChannelView]:
+    return await service.list_channels(call.node, call.query)
 
 
 @routes.add(

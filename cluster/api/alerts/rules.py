@@ -9,9 +9,10 @@ from cluster.services.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.services.alerts import rules as service
 from cluster.services.alerts.rules import AlertRequest, IncidentsQuery
 from cluster.services.base.decoding import BodyDecoder
+from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.parameters import Query
 from quorate.wire.alerts import AlertView, IncidentView
-from quorate.wire.base import Items, Page
+from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
 
 routes = Routes("alerts", cells=Cells.EACH)
@@ -19,8 +20,8 @@ _fields_decoder: BodyDecoder[dict[str, Raw]] = BodyDecoder(dict[str, Raw], False
 
 
 @routes.add("GET", "/v1/alerts", "List the alerts by name", need=READ_TENANT)
-async def list_alerts(call: ApiRequest[None, Query]) -> Items[AlertView]:
-    return await service.list_alerts(call.node)
+async def list_alerts(call: ApiRequest[None, NamesQuery]) -> Page[AlertView]:
+    return await service.list_alerts(call.node, call.query)
 
 
 @routes.add(

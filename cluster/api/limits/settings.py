@@ -11,8 +11,9 @@ from cluster.machine.limits.table import (
 from cluster.services.access.role_permissions import OPERATE, READ_TENANT
 from cluster.services.access.tenant_name_prefixes import with_tenant
 from cluster.services.base.name_validation import check_label, validation_error
-from cluster.services.base.parameters import PageQuery, Query
+from cluster.services.base.parameters import Query
 from cluster.services.limits import settings as service
+from cluster.services.limits.settings import LimitsQuery
 from quorate.wire.base import Page
 from quorate.wire.limits import (
     KeyLimitChange,
@@ -41,7 +42,7 @@ def subject_from_url(call: ApiRequest[Any, Any]) -> LimitSubject:
 
 
 @routes.add("GET", "/v1/limits", "List the limits of keys", need=READ_TENANT)
-async def list_limits(call: ApiRequest[None, PageQuery]) -> Page[LimitView]:
+async def list_limits(call: ApiRequest[None, LimitsQuery]) -> Page[LimitView]:
     return await service.list_limits(call.node, call.query)
 
 

@@ -2,6 +2,7 @@
 
 import re
 import secrets
+from functools import partial
 from urllib.parse import urlsplit
 
 from cluster.actors.alerts.actor_setup import build_sender
@@ -16,6 +17,7 @@ from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetCha
 from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, ControlKind
 from cluster.machine.state import State
+from cluster.services.access.named_rows import page_of_rows
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.quota_enforcement import require_below_count_limit
@@ -23,9 +25,10 @@ from cluster.services.access.tenant_name_prefixes import with_tenant, without_te
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.named_writes import refuse_overwrite, write_lock
+from cluster.services.base.pagination import NamesQuery
 from cluster.services.base.times import time_field, time_text
 from cluster.utils.node_warning import NodeWarning
-from quorate.wire.base import Items
+from quorate.wire.base import Page
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
 from quorate.wire.webhook_signing import SECRET_NOT_BASE64, decode_webhook_secret
@@ -115,12 +118,8 @@ def _find(node: NodeParts, name: str) -> Channel:
     return row
 
 
-def list_channels(node: NodeParts) -> Items[ChannelView]:
-    rows = channels(node.raft.state).rows()
-    prefix = PRINCIPAL.get().prefix
-    return Items[ChannelView](
-        [_channel_view(node, row) for row in rows if row.name.startswith(prefix)]
-    )
+async def list_channels(node: NodeParts, query: NamesQuery) -> Page[ChannelView]:
+    return await page_of_rows(node, query, channels(node.raft.state), partial(_channel_view, node))
 
 
 async def put_channel(

@@ -32,6 +32,7 @@ from cluster.machine.alerts.table import (
 )
 from cluster.machine.checkins import checkins
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
+from cluster.services.access.named_rows import page_of_rows
 from cluster.services.access.payload_redaction import may_see_errors
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
@@ -40,15 +41,20 @@ from cluster.services.access.tenant_name_prefixes import with_tenant, without_te
 from cluster.services.base.decoding import BodyDecoder, encode_json
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.job_ids import job_id_of
+from cluster.services.base.list_search import SearchText, matches
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.named_writes import refuse_overwrite, write_lock
-from cluster.services.base.pagination import collect_in_slices, make_cursor, parse_cursor
+from cluster.services.base.pagination import (
+    NamesQuery,
+    make_cursor,
+    parse_cursor,
+)
 from cluster.services.base.parameters import PageQuery
 from cluster.services.base.times import time_field, to_ms
 from cluster.services.jobs.rendering import seconds_or_none
 from quorate.wire import alerts as wire
 from quorate.wire.alerts import AlertView, EscalationView, IncidentView
-from quorate.wire.base import Items, Page
+from quorate.wire.base import Page
 from quorate.wire.cross_field_rules import GIVEN, NULL, FieldRule, FieldRules, Schema, object_schema
 
 OPEN_SHOWN = 20
@@ -82,6 +88,7 @@ class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
 
 class IncidentsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     open: Annotated[bool, Meta(description="Leaves out the resolved incidents.")] = False
+    search: SearchText = ""
 
 
 _request_decoder: BodyDecoder[AlertRequest] = BodyDecoder(AlertRequest, False)
@@ -148,12 +155,14 @@ def _find_alert(node: NodeParts, name: str) -> Alert:
     return row
 
 
-async def list_alerts(node: NodeParts) -> Items[AlertView]:
-    rows, prefix = list(alerts(node.raft.state).rows()), PRINCIPAL.get().prefix
+async def list_alerts(node: NodeParts, query: NamesQuery) -> Page[AlertView]:
     open_incidents = _open_incidents_by_alert(node)
-    own_rows = (row for row in rows if row.name.startswith(prefix))
-    answers = (_alert_view(node, row, open_incidents.get(row.name, ())) for row in own_rows)
-    return Items[AlertView](await collect_in_slices(node, answers))
+    return await page_of_rows(
+        node,
+        query,
+        alerts(node.raft.state),
+        lambda row: _alert_view(node, row, open_incidents.get(row.name, ())),
+    )
 
 
 def get_alert(node: NodeParts, name: str) -> AlertView:
@@ -220,6 +229,7 @@ def list_incidents(node: NodeParts, query: IncidentsQuery) -> Page[IncidentView]
         if (before is None or row.id < before)
         and row.alert.startswith(prefix)
         and not (query.open and row.over_ms)
+        and matches(query.search, f"{without_tenant(row.alert)} {without_tenant(row.subject)}")
     ]
     next_cursor = make_cursor(b"i%d" % rows[limit - 1].id) if len(rows) > limit else None
     return Page[IncidentView]([_incident_view(node, row) for row in rows[:limit]], next_cursor)

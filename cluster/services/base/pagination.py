@@ -9,11 +9,11 @@ from msgspec import Meta
 
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import (
     ProblemError,
 )
+from cluster.services.base.list_search import Find, SearchText, searched
 from cluster.services.base.parameters import ReadQuery
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 
@@ -29,6 +29,7 @@ class NamesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
     limit: Annotated[int, Meta(ge=1, le=500)] | None = None
     cursor: Annotated[str, Meta(max_length=CURSOR_CHARACTERS_MAX)] = ""
+    search: SearchText = ""
 
 
 async def collect_in_slices[T](node: NodeParts, answers: Iterable[T]) -> list[T]:
@@ -43,14 +44,17 @@ async def collect_in_slices[T](node: NodeParts, answers: Iterable[T]) -> list[T]
 async def page_by_name[T, A](
     node: NodeParts,
     query: NamesQuery,
-    find: Callable[[str, int], YieldingSearch[list[T]]],
+    find: Find[str, T],
     name_of: Callable[[T], str],
     to_view: Callable[[T], A],
+    text_of: Callable[[T], str],
 ) -> tuple[list[A], str | None]:
     """Returns one page and the cursor of the next. `find(after, n)` searches for n items after a
-    name. Raises ProblemError for an invalid cursor."""
+    name, and `text_of` gives what the query's `search` reads. Raises ProblemError for an invalid
+    cursor."""
     after = parse_cursor(query.cursor, b"n", bytes.decode) if query.cursor else ""
     limit = query.limit or UNPAGED_LIMIT
+    find = searched(find, query.search, name_of, text_of)
     found = await TimeSlicer(node.clock).run(find(after, limit + 1))
     items = await items_fitting_page(node, map(to_view, found[:limit]))
     if len(items) == len(found):

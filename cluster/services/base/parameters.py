@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from cluster.services.base.list_search import SearchText
 from quorate.wire.base import WAIT_SECONDS_MAX, Cursor
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.jobs import Status
@@ -69,6 +70,7 @@ class WorkersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 500
     cursor: Cursor = ""
+    search: SearchText = ""
 
 
 PreviewBytes = Annotated[

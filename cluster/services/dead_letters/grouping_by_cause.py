@@ -1,7 +1,7 @@
 """Groups dead letters by cause, and filters them for listing, replaying and purging.
 
 Dead letters form one group if they have the same task, error type and message. Numbers and ids in
-the message are ignored.
+the message are ignored, except for an HTTP status.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable
 from functools import lru_cache
 from hashlib import blake2b
+from http import HTTPStatus
 from sys import intern
 from typing import Any, NamedTuple
 
@@ -58,6 +59,15 @@ _VARIABLE_PARTS = re.compile(
     re.IGNORECASE,
 )
 
+# Matches the status of a failed HTTP request, as the common libraries write it.
+_STATUS_PHRASES = "|".join(re.escape(f"{each} {each.phrase}") for each in HTTPStatus if each >= 400)
+_HTTP_STATUS = re.compile(
+    r"(\b(?:HTTP(?:/[\d.]+| error)?|status(?:[ _]code)?|error code|answered)[ :=]{1,3}[345]\d\d\b"
+    rf"|\b(?:{_STATUS_PHRASES}|[45]\d\d (?:client|server) error)\b"
+    r"|^[45]\d\d(?=, message=))",
+    re.IGNORECASE,
+)
+
 FailurePredicate = Callable[[Failure], bool]
 
 
@@ -87,7 +97,9 @@ class DeadLetterGroup(Struct):
 
 def normalize_message(message: str) -> str:
     """Truncates an error message and replaces its ids and numbers with `#`."""
-    return _VARIABLE_PARTS.sub("#", message[:MESSAGE_CHARACTERS_MAX]).strip()
+    parts = _HTTP_STATUS.split(message[:MESSAGE_CHARACTERS_MAX])
+    parts[::2] = [_VARIABLE_PARTS.sub("#", part) for part in parts[::2]]
+    return "".join(parts).strip()
 
 
 @lru_cache(maxsize=GROUP_ID_CACHE_SIZE)

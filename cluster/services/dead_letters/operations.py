@@ -18,7 +18,9 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import require_queue_filter
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.job_ids import unknown_job
+from cluster.services.base.list_search import SearchText, matches
 from cluster.services.base.name_validation import validation_error
+from cluster.services.base.pagination import make_cursor, parse_cursor
 from cluster.services.base.times import time_field
 from cluster.services.dead_letters import grouping_by_cause
 from cluster.services.dead_letters.grouping_by_cause import DeadLettersQuery, dead_letter_filter
@@ -60,7 +62,9 @@ from quorate.wire.dead_letters import (
 
 
 class GroupsQuery(DeadLettersQuery, forbid_unknown_fields=True, frozen=True):
-    """Selects the `limit` largest groups. There is no next page."""
+    """Lists the largest groups first. `search` reads their task, error type and message."""
+
+    search: SearchText = ""
 
 
 async def list_dead(node: NodeParts, query: DeadLettersQuery) -> Page[wire.JobView]:
@@ -101,15 +105,24 @@ async def group_dead(node: NodeParts, query: GroupsQuery) -> FailureGroups:
         lambda slicer: grouping_by_cause.dead_letter_groups(node, dead_filter, slicer),
         may_be_old=query.consistency == "stale",
     )
+    if query.search:
+        groups = [
+            each
+            for each in groups
+            if matches(query.search, f"{each.name} {each.error_type}: {each.message}")
+        ]
+    start = parse_cursor(query.cursor, b"g", int) if query.cursor else 0
+    end = start + query.limit
     items = [
         FailureGroup(
             each.id, each.name, each.error_type, each.message, each.example, str(each.newest_id),
             [*map(without_tenant, each.queues)], each.count, time_field(each.first_ms),
             time_field(each.last_ms), each.tenant or None,
         )
-        for each in groups[: query.limit]
+        for each in groups[start:end]
     ]  # fmt: skip
-    return FailureGroups(items, sum(each.count for each in groups), len(groups))
+    next_cursor = make_cursor(b"g%d" % end) if end < len(groups) else None
+    return FailureGroups(items, sum(each.count for each in groups), len(groups), next_cursor)
 
 
 def get_dead(node: NodeParts, job_id: int) -> wire.JobView:

@@ -32,6 +32,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.job_ids import job_id_of
+from cluster.services.base.list_search import SearchText, matches
 from cluster.services.base.pagination import make_cursor, parse_cursor
 from cluster.services.base.parameters import PageQuery
 from cluster.services.base.times import time_field, time_text, to_ms
@@ -112,6 +113,7 @@ def _question_view(row: Question) -> wire.QuestionView:
 class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     to: Annotated[Label | None, Meta(description="Only questions sent to this channel.")] = None
     job_id: Annotated[str | None, Meta(description="Only questions asked by this job.")] = None
+    search: SearchText = ""
 
 
 async def list_questions(node: NodeParts, query: QuestionsQuery) -> Page[wire.QuestionView]:
@@ -123,7 +125,7 @@ async def list_questions(node: NodeParts, query: QuestionsQuery) -> Page[wire.Qu
         function = state.tables.functions.find(job_id_of(query.job_id) or 0)
         ids = [] if function is None else [wait.question for wait in function.waits]
         rows = [table.open[each] for each in ids if each > after]
-        found = [row for row in rows if principal.sees(row.queue) and _is_sent_to(row, query.to)]
+        found = [row for row in rows if principal.sees(row.queue) and _is_wanted(row, query)]
         return Page(
             [_question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
         )
@@ -132,19 +134,21 @@ async def list_questions(node: NodeParts, query: QuestionsQuery) -> Page[wire.Qu
         queues = (
             [name for name in table.by_queue if principal.sees(name)] if principal.queues else None
         )
-        rows = table.page(queues, after, query.limit + 1 if query.to is None else SCANNED_MAX)
+        is_filtered = query.to is not None or query.search
+        rows = table.page(queues, after, SCANNED_MAX if is_filtered else query.limit + 1)
         if not rows:
             break
         after = rows[-1].id
-        found += [row for row in rows if _is_sent_to(row, query.to)]
+        found += [row for row in rows if _is_wanted(row, query)]
         await slicer.step()
     return Page(
         [_question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
     )
 
 
-def _is_sent_to(row: Question, to: str | None) -> bool:
-    return to is None or row.to == with_tenant(to)
+def _is_wanted(row: Question, query: QuestionsQuery) -> bool:
+    is_sent_to = query.to is None or row.to == with_tenant(query.to)
+    return is_sent_to and matches(query.search, f"{row.text} {without_tenant(row.to)} {row.job_id}")
 
 
 def _next_cursor(found: list[Question], limit: int) -> str | None:

@@ -4,6 +4,7 @@ A limit on a key applies to each of its values separately, and a limit on one va
 """
 
 from datetime import datetime
+from functools import partial
 from typing import Any, TypedDict, Unpack
 
 import msgspec
@@ -30,6 +31,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.decoding import encode_json
+from cluster.services.base.list_search import SearchText, searched
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.named_writes import refuse_overwrite, write_lock
 from cluster.services.base.pagination import make_cursor, parse_cursor
@@ -249,12 +251,28 @@ def breaker_fields(
     return limit.breaker or None, probe_ms / 1000 or None, time_field(opened_ms)
 
 
-async def list_limits(node: NodeParts, query: PageQuery) -> Page[LimitView]:
+class LimitsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
+    """`search` reads the key, the value, and the word `paused` of a paused value."""
+
+    search: SearchText = ""
+
+
+def _searched_text(limit: Limit) -> str:
+    state = "paused" if limit.paused_ms else ""
+    return f"{without_tenant(limit.name)}: {limit.value} {state}"
+
+
+async def list_limits(node: NodeParts, query: LimitsQuery) -> Page[LimitView]:
     limit = query.limit
     cursor = query.cursor
     after = parse_cursor(cursor, b"l", _decode_cursor_position) if cursor else ("", "")
-    search = pages.key_limits(node.raft.state, PRINCIPAL.get().prefix, after, limit + 1)
-    found = await TimeSlicer(node.clock).run(search)
+    find = searched(
+        partial(pages.key_limits, node.raft.state, PRINCIPAL.get().prefix),
+        query.search,
+        lambda each: (each.name, each.value),
+        _searched_text,
+    )
+    found = await TimeSlicer(node.clock).run(find(after, limit + 1))
     last = found[limit - 1] if len(found) > limit else None
     return Page[LimitView](
         [render_limit(node, each) for each in found[:limit]],

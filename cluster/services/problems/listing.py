@@ -29,7 +29,9 @@ async def page_of_problems(
             yield
         return visible
 
-    views, cursor = await page_by_name(node, query, find, position, Finding.view)
+    views, cursor = await page_by_name(
+        node, query, find, position, Finding.view, lambda each: each.view().text
+    )
     return ProblemsPage(
         items=[each for each in views if each.severity != "notice"],
         next_cursor=cursor,

@@ -86,7 +86,8 @@ def _find_calendar(node: NodeParts, name: str) -> CalendarRow:
 
 async def list_calendars(node: NodeParts, query: NamesQuery) -> Page[wire.CalendarSummary]:
     find = partial(calendars.calendars, node.raft.state)
-    return Page(*await page_by_name(node, query, find, attrgetter("name"), _calendar_summary))
+    name_of = attrgetter("name")
+    return Page(*await page_by_name(node, query, find, name_of, _calendar_summary, name_of))
 
 
 def get_calendar(node: NodeParts, name: str) -> wire.CalendarView:

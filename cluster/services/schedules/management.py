@@ -24,6 +24,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import problem_from_rejection
+from cluster.services.base.list_search import searched, yielding
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import items_fitting_page
 from cluster.services.jobs.declared_task_defaults import declared_since
@@ -112,8 +113,14 @@ def _id_of(key: str) -> str:
     return "k-" + hashlib.blake2b(key.encode(), digest_size=9).hexdigest()
 
 
+def _searched_text(view: ScheduleView) -> str:
+    return f"{without_tenant(view.id)} {view.spec.name}"
+
+
 async def list_schedules(node: NodeParts, query: SchedulesQuery) -> Page[wire.ScheduleView]:
     limit, visible_queues = query.limit, PRINCIPAL.get().visible_queues
+    if query.search and (query.late or query.order != "id"):
+        raise validation_error("/search", "`search` cannot be combined with `late` or `order`")
     if query.late:
         return await _late_pipelines(node, query)
     if query.order == "next_run":
@@ -126,7 +133,9 @@ async def list_schedules(node: NodeParts, query: SchedulesQuery) -> Page[wire.Sc
         search = views.next_schedules(node.raft.state, limit, visible_queues)
         soonest = await TimeSlicer(node.clock).run(search)
         return Page(await items_fitting_page(node, _answers(node, query, soonest)), None)
-    found = views.schedules(node.raft.state, query.cursor, limit + 1, visible_queues)
+    read = partial(views.schedules, node.raft.state, queues=visible_queues)
+    find_page = searched(yielding(read), query.search, lambda view: view.id, _searched_text)
+    found = await TimeSlicer(node.clock).run(find_page(query.cursor, limit + 1))
     items = await items_fitting_page(node, _answers(node, query, found[:limit]))
     return Page(items, found[len(items) - 1].id if len(items) < len(found) else None)
 

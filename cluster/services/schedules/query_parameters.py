@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from cluster.services.base.list_search import SearchText
 from cluster.services.base.parameters import PageQuery, PreviewBytes, Query, ReadQuery
 from quorate.wire.parsing.job_fields import Instant
 from quorate.wire.schedules import COUNT_DEFAULT, Count
@@ -14,6 +15,7 @@ class SchedulesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 
     order: Literal["id", "next_run"] = "id"
     preview: PreviewBytes = 0
+    search: SearchText = ""
     late: Annotated[
         bool,
         Meta(description="Only the pipelines that have late dates, in the order of their ids."),

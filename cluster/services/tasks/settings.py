@@ -121,7 +121,7 @@ async def list_tasks(node: NodeParts, query: TasksQuery) -> Page[wire.TaskNameVi
         also=await _limited_for_all(node, tenant) if tenant else (),
     )
     answer = partial(_render_task, node)
-    return Page(*await page_by_name(node, query, find, str, answer))
+    return Page(*await page_by_name(node, query, find, str, answer, lambda name: answer(name).name))
 
 
 def get_task(node: NodeParts, name: str) -> wire.TaskNameView:

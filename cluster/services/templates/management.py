@@ -17,6 +17,7 @@ from cluster.machine.templates import (
     TemplateVersion,
     templates,
 )
+from cluster.services.access.named_rows import visible_name
 from cluster.services.access.payload_redaction import may_see_choices, redacted_parameter
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
@@ -119,6 +120,7 @@ async def list_templates(node: NodeParts, query: NamesQuery) -> Page[wire.Templa
             lambda after, limit: usable_templates(templates(node.raft.state), after, limit),
             lambda row: row.name,
             lambda row: render_template_view(node, row, version_of(row, None)),
+            visible_name,
         )
     )
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable
+from functools import partial
 from itertools import chain
 
 from cluster.actors.node_parts import NodeParts
@@ -17,6 +18,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import may_see_worker
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError
+from cluster.services.base.list_search import searched, yielding
 from cluster.services.base.pagination import items_fitting_page
 from cluster.services.base.parameters import WorkersQuery
 from cluster.services.base.times import time_field
@@ -103,9 +105,15 @@ def find_worker(node: NodeParts, worker_id: int) -> WorkerView:
     return view
 
 
+def _searched_text(view: WorkerView) -> str:
+    return " ".join((f"w{view.id}", view.spec.name, *map(without_tenant, view.spec.queues)))
+
+
 async def list_workers(node: NodeParts, query: WorkersQuery) -> wire.WorkersAnswer:
     limit, after_id = query.limit, decode_cursor(query.cursor)
-    found = views.workers(node.raft.state, after_id, limit + 1, PRINCIPAL.get().visible_queues)
+    read = partial(views.workers, node.raft.state, queues=PRINCIPAL.get().visible_queues)
+    find = searched(yielding(read), query.search, lambda view: view.id, _searched_text)
+    found = await TimeSlicer(node.clock).run(find(after_id, limit + 1))
     answers = (render_worker(node, view) for view in found[:limit])
     items = await items_fitting_page(node, answers)
     more = len(items) < len(found)
