@@ -20,6 +20,7 @@ from cluster.machine.feature_level_support import (
     LEVEL_13,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import pack_plain_keys
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.schedules.following_runs import note_changed_schedule
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import SetPublicIdSecret
@@ -59,6 +60,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
     if old_level < LEVEL_14 <= state.level:
         _migrate_to_level_14(state)
     if old_level < LEVEL_19 <= state.level:
+        _release_notifications(state, effects)
         add_outlasting_jobs(state)
     return DONE
 
@@ -85,3 +87,12 @@ def _migrate_to_level_14(state: State) -> None:
     for schedule_id in sorted(state.tables.runs):  # A run may be stuck in a renamed queue.
         if (row := state.tables.schedules.get(schedule_id)) is not None:
             note_changed_schedule(state, row, row)
+
+
+def _release_notifications(state: State, effects: Effects) -> None:
+    """Make the dispatcher check again what the settings of the notifications' queue hold."""
+    queue = NOTIFICATION_LANE[0]
+    if (control := state.tables.controls.queues.get(queue)) is not None:
+        effects.controls_changed.append(control)
+    if (limit := state.tables.limits.queues.get(queue)) is not None:
+        effects.limits_changed.append(limit)

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 CONTROLS_MAX, CONTROLS_SHARE = 10_000, 1_000
 NAME_CHARACTERS_MAX = 200
 ALL_QUEUES = "*"  # pausing this queue pauses all queues, from level 6 on
-# The queue and task of alert notifications, which still run when everything is paused.
+# The queue and task of alert notifications, which still run when everything is paused. An
+# application may use the same queue, so from level 19 on only the task's settings apply to them.
 NOTIFICATION_LANE = ("notifications", "quorate.notify")
 
 ControlKind = Literal["queue", "task"]
@@ -92,6 +93,7 @@ class Controls(KeyedTable[tuple[str, str], Control]):
         self.paused_tasks: set[str] = set()
         self.paused_tenant_tasks: set[str] = set()  # the paused tasks that belong to a tenant
         self.knows_tenants = True  # False before LEVEL_9
+        self.spares_notifications = True  # False before LEVEL_19
         self.usage = TenantUsage()
 
     def find(self, kind: ControlKind, name: str) -> Control:
@@ -119,7 +121,15 @@ class Controls(KeyedTable[tuple[str, str], Control]):
 
     def holds(self, lane: tuple[str, str]) -> bool:
         """Return whether the lane's queue or task is paused."""
-        return lane[0] in self.paused_queues or self.is_task_paused(lane)
+        return self.is_queue_paused(lane) or self.is_task_paused(lane)
+
+    def is_queue_paused(self, lane: tuple[str, str]) -> bool:
+        """Return whether a pause of the lane's own queue applies to it."""
+        return lane[0] in self.paused_queues and not self.spares(lane)
+
+    def spares(self, lane: tuple[str, str]) -> bool:
+        """Return whether the lane is exempt from the pause and the limits of its queue."""
+        return lane == NOTIFICATION_LANE and self.spares_notifications
 
     def is_task_paused(self, lane: tuple[str, str]) -> bool:
         """Return whether the lane's task is paused, globally or for the queue's tenant."""
@@ -135,12 +145,14 @@ class Controls(KeyedTable[tuple[str, str], Control]):
 
     def pauses(self, queue: str, name: str) -> tuple[bool, bool]:
         """Return whether the queue is paused, alone or with all queues, and whether the task is."""
-        is_stopped = self.is_globally_paused((queue, name))
-        return is_stopped or queue in self.paused_queues, self.is_task_paused((queue, name))
+        lane = (queue, name)
+        is_queue_paused = self.is_globally_paused(lane) or self.is_queue_paused(lane)
+        return is_queue_paused, self.is_task_paused(lane)
 
     def pauses_holding(self, lane: tuple[str, str]) -> list[Control]:
         """Return every pause that holds the lane's jobs."""
-        rows = [self.find("queue", lane[0]), self.find("task", lane[1])]
+        rows = [self.find("queue", lane[0])] if self.is_queue_paused(lane) else []
+        rows.append(self.find("task", lane[1]))
         if self.is_globally_paused(lane):
             rows.append(self.find("queue", ALL_QUEUES))
         if self.knows_tenants:

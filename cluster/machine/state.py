@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_15, LEVEL_18, LEVEL_19
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import (
@@ -122,6 +122,7 @@ class State:
         self._level = level
         self.tables.limits.inherits_options = level >= LEVEL_7
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= LEVEL_9
+        self.tables.controls.spares_notifications = level >= LEVEL_19
         self.tables.starts.catches_up = level >= LEVEL_11
         self.tables.workflows.has_shares = level >= LEVEL_12
         self.tables.declared_limits.let_all_releases_bind(level >= LEVEL_18)

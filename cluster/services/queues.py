@@ -15,7 +15,12 @@ from cluster.machine import views
 from cluster.machine.base import pagination as pages
 from cluster.machine.commands import CancelJobs
 from cluster.machine.limits.table import Limit, LimitSubject, rate_text
-from cluster.machine.queue_and_task_controls import ALL_QUEUES, ControlKind, SetControl
+from cluster.machine.queue_and_task_controls import (
+    ALL_QUEUES,
+    NOTIFICATION_LANE,
+    ControlKind,
+    SetControl,
+)
 from cluster.machine.views import JobFilter, QueueView
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
@@ -161,7 +166,11 @@ async def purge_queue(
         )
     bounds = Bounds.of(node, request)
     selection = await live_by_filter(
-        node, job_filter, bounds=bounds, spare_delayed=request.spare_delayed
+        node,
+        job_filter,
+        bounds=bounds,
+        spare_delayed=request.spare_delayed,
+        spare_notifications=job_filter.queue == NOTIFICATION_LANE[0],
     )
     if request.dry_run:
         counted = await count_cancellable(node, selection, bounds)

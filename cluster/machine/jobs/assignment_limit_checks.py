@@ -123,7 +123,7 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
     tenant's."""
     limits = tables.limits
     found: list[LimitCheck] = []
-    if (limit := limits.queues.get(lane[0])) is not None:
+    if (limit := limits.queues.get(lane[0])) is not None and not tables.controls.spares(lane):
         queue = tables.queues.get(lane[0])
         found.append(LimitCheck(limit, limit.subject, queue.running if queue is not None else 0))
     if limits.tasks or limits.has_tasks_in_code or tables.breakers.open:

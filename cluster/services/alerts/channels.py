@@ -12,10 +12,9 @@ from cluster.actors.alerts.notification_formats import (
 from cluster.actors.alerts.notification_sender import NotDeliveredError, decrypted_channel
 from cluster.actors.alerts.notification_worker import delivery_command
 from cluster.actors.node_parts import NodeParts
-from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
 from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, ControlKind
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.state import State
 from cluster.services.access.named_rows import page_of_rows
 from cluster.services.access.principals import PRINCIPAL
@@ -69,16 +68,11 @@ def channel_warnings(node: NodeParts) -> list[NodeWarning]:
         return []
     warnings = []
     if len(channels(state)) and not principal.tenant:
-        kinds: tuple[ControlKind, ...] = ("queue", "task")
-        for kind, name in zip(kinds, NOTIFICATION_LANE, strict=True):
-            if (control := views.control(state, kind, name)).paused_ms:
-                why = f", as {control.note}" if control.note else ""
-                warnings.append(
-                    NodeWarning(
-                        f"channels.paused.{kind}",
-                        f"alert notifications are paused{why}: run `quorate {kind}s resume {name}`",
-                    )
-                )
+        for pause in state.tables.controls.pauses_holding(NOTIFICATION_LANE):
+            why = f", as {pause.note}" if pause.note else ""
+            command = f"quorate {pause.kind}s resume {pause.name}"
+            text = f"alert notifications are paused{why}: run `{command}`"
+            warnings.append(NodeWarning(f"channels.paused.{pause.kind}", text))
     rows = [row for row in channels(state).rows() if row.name.startswith(principal.prefix)]
     broken = [row for row in rows if row.broken_ms]
     for row in broken[:WARNINGS_MAX]:

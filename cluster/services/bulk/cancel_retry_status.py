@@ -22,6 +22,7 @@ from cluster.machine.durable.cleanup_on_cancel import (
     would_clean_up,
 )
 from cluster.machine.jobs import lifecycle
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.views import JobFilter
 from cluster.services.access.queue_scope import restrict_to_visible
 from cluster.services.base.errors import (
@@ -224,6 +225,7 @@ async def live_by_filter(
     bounds: Bounds,
     with_cancelled: bool = False,
     spare_delayed: bool = False,
+    spare_notifications: bool = False,
 ) -> BulkSelection:
     """Selects the unfinished jobs that match a filter, in parts so as not to block the loop.
 
@@ -246,6 +248,9 @@ async def live_by_filter(
             if bounds.at_ms and job_filter.status == "running":
                 jobs = filter(None, map(state.tables.jobs.get, batch))
                 batch = [job.id for job in jobs if not bounds.is_too_late(job.started_ms)]
+            if spare_notifications:
+                jobs = filter(None, map(state.tables.jobs.get, batch))
+                batch = [job.id for job in jobs if job.spec_row.lane != NOTIFICATION_LANE]
             if spare_delayed:
                 jobs = filter(None, map(state.tables.jobs.get, batch))
                 ready = (job for job in jobs if job.state == lifecycle.READY)

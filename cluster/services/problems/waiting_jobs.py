@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial
 
-from cluster.actors.alerts.watched_values import QUEUE as NOTIFICATIONS
 from cluster.actors.applications.stored_work import Lane
 from cluster.actors.applications.stranded_work import STOPPED, Stranded, stranded_jobs
 from cluster.actors.node_parts import NodeParts
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.applications.keeper import ALERT_AFTER_MS
@@ -128,7 +128,7 @@ class WaitingJobs:
             yield Finding(reason, (queue, task), task, facts, link, queues=(queue,), fix=fix)
 
     def _expects_worker(self, queue: str, task: str) -> bool:
-        if queue == NOTIFICATIONS:
+        if (queue, task) == NOTIFICATION_LANE:
             return True  # The leader registers its own worker on demand.
         if self._now_ms - self._due_ms.get(queue, self._now_ms) >= ROLLOUT_MS:
             return False

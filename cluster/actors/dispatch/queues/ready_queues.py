@@ -59,7 +59,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
 )
 from cluster.machine.limits.circuit_breakers import waits_to_probe
 from cluster.machine.limits.table import Limit, LimitSubject
-from cluster.machine.queue_and_task_controls import Controls
+from cluster.machine.queue_and_task_controls import Control, Controls
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
@@ -190,6 +190,7 @@ class ReadyQueues:
         self.is_node_full: Callable[[], bool] = bool
         self._arrivals = NewlyReadyBuffer()
         self._controls = Controls()
+        self._stored_controls = Controls()  # The state's own table.
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
         self._exemptions_of: Callable[[int], Exemptions] = lambda job_id: NO_EXEMPTIONS
@@ -329,6 +330,7 @@ class ReadyQueues:
             self._lanes, self._lanes_max = new._lanes, new._lanes_max
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
             self._placed, self._functions = new._placed, new._functions
+            self._stored_controls = new._stored_controls
             self._exemptions_of = new._exemptions_of
             self._waits_to_probe = new._waits_to_probe
             self._is_called_under_lock = new._is_called_under_lock
@@ -350,7 +352,8 @@ class ReadyQueues:
         self.prepare(state)()
 
     def _fill(self, state: State) -> None:
-        self._controls.load(state.tables.controls.rows())
+        self._stored_controls = state.tables.controls
+        self._load_controls(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._exemptions_of = partial(exemptions_of, state)
         self._waits_to_probe = partial(waits_to_probe, state)
@@ -359,6 +362,10 @@ class ReadyQueues:
         self.context.keys_by_job = self._keys.jobs
         for entries in all_by_due_time(state):
             self._add(entries)
+
+    def _load_controls(self, rows: Iterable[Control]) -> None:
+        self._controls.spares_notifications = self._stored_controls.spares_notifications
+        self._controls.load(rows)
 
     def feed(self, effects: Effects) -> None:
         if ready := effects.jobs_ready:
@@ -373,7 +380,7 @@ class ReadyQueues:
         if effects.jobs_withdrawn:
             self._trim(effects.jobs_withdrawn)
         if effects.controls_changed:
-            self._controls.load(effects.controls_changed)
+            self._load_controls(effects.controls_changed)
             self.blocked.check_pauses()
         if effects.limits_changed:
             self._refresh_limits()

@@ -1,0 +1,92 @@
+"""An application may have its own queue `notifications`, which never holds alert notifications."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.actors.alerts import evaluator
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.machine.base.feature_levels import LEVEL_18, LEVEL_19
+from cluster.machine.jobs.assignment_limit_checks import limit_checks
+from cluster.machine.limits.table import Limit
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, SetControl
+from cluster.machine.state import State
+from cluster.machine.upgrade_restore_clock_commands import RaiseLevel
+from quorate import Client
+from tests.actors.alerts.webhook_receiver import cluster, receiver
+from tests.machine_driver import apply_batch, tell
+
+QUEUE, TASK = NOTIFICATION_LANE
+
+
+@pytest.fixture(autouse=True)
+def often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(evaluator, "CHECK_INTERVAL_S", 0.5)
+
+
+async def fire(client: Client, url: str) -> None:
+    await client.channels.set("ops", "webhook", url=f"{url}hook")
+    await client.alerts.set("full", "waiting", 1, queue="mail", notify=["ops"], quiet=0)
+    await client.submit("send", queue="mail")
+
+
+@pytest.mark.parametrize("setting", [{"paused": True}, {"concurrency": 1}, {"rate": "1/h"}])
+async def test_a_pause_or_limit_of_the_queue_holds_no_notification(
+    tmp_path: Path, setting: dict[str, Any]
+) -> None:
+    async with receiver() as (people, url), cluster(tmp_path) as client:
+        send = client.transport.json
+        await send("PATCH", f"/v1/queues/{QUEUE}", setting)
+        for _ in range(2):
+            await client.submit("push", queue=QUEUE)
+        offer = {"tasks": ["push"], "queues": [QUEUE], "speaks": [], "slots": 2}
+        worker = await send("POST", "/v1/workers", offer)
+        taken = await send("POST", f"/v1/workers/{worker['worker_id']}/poll", {"wait": 1})
+        assert len(taken["jobs"]) == ("paused" not in setting)
+        await fire(client, url)
+        async with asyncio.timeout(5):  # The worker's lease lasts longer.
+            assert (await people.next())["type"] == "alert.firing"
+        warnings = (await send("GET", "/v1/cluster"))["warnings"]
+        assert not any("notifications are paused" in text for text in warnings)
+
+
+async def test_a_purge_spares_the_notifications_that_a_pause_of_their_task_holds(
+    tmp_path: Path,
+) -> None:
+    async with receiver() as (people, url), cluster(tmp_path) as client:
+        await client.task_names.pause(TASK)
+        await client.submit("push", queue=QUEUE)
+        await fire(client, url)
+        await asyncio.sleep(10)
+        assert people.got.empty()
+        purged = await client.transport.json("POST", f"/v1/queues/{QUEUE}/purge", {})
+        assert purged["cancelled"] == 1
+        await client.task_names.resume(TASK)
+        assert (await people.next())["type"] == "alert.firing"
+
+
+async def test_the_jobs_of_the_application_start_no_internal_worker(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as client:
+        await client.submit("push", queue=QUEUE)
+        await asyncio.sleep(1)
+        assert (await client.transport.json("GET", "/v1/workers"))["items"] == []
+
+
+def test_level_19_releases_the_notifications() -> None:
+    state = State()
+    tell(state, RaiseLevel(LEVEL_18))
+    tell(state, SetControl("queue", QUEUE, paused=True))
+    tables = state.tables
+    tables.limits.put(Limit("queue", QUEUE, concurrency=1))
+    ready = ReadyQueues()
+    ready.rebuild(state)
+    assert tables.controls.holds(NOTIFICATION_LANE)
+    assert limit_checks(tables, NOTIFICATION_LANE)
+    assert not ready.may_start(*NOTIFICATION_LANE)
+    ready.feed(apply_batch(state, RaiseLevel(LEVEL_19)).effects)
+    assert not tables.controls.holds(NOTIFICATION_LANE)
+    assert not limit_checks(tables, NOTIFICATION_LANE)
+    assert ready.may_start(*NOTIFICATION_LANE)
+    assert not ready.may_start(QUEUE, "push")
