@@ -35,6 +35,7 @@ from cluster.services.schedules.create_and_update import (
     UpdateResult,
     find,
     resume,
+    starts_workflow,
     update,
     with_default_failure_rule,
 )
@@ -120,11 +121,12 @@ async def put_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Res
     """Returns 201 for a new schedule. An existing schedule keeps its history and counts, and stays
     paused unless `paused` is given. Sending the stored definition again changes nothing."""
     schedule_id = call.path("schedule_id")
-    requested = service.requested_with_id(call.node, call.body, schedule_id)
-    condition = precondition_of(call.request)
-    return _change_response(
-        call.node, await update(call.node, schedule_id, lambda _: requested, condition)
-    )
+    work = "workflow" if starts_workflow(call.body) else "name"
+    with service.replacing_work(call.node, schedule_id, [work]):
+        requested = service.requested_with_id(call.node, call.body, schedule_id)
+        condition = precondition_of(call.request)
+        stored = await update(call.node, schedule_id, lambda _: requested, condition)
+    return _change_response(call.node, stored)
 
 
 @routes.add(
@@ -148,7 +150,8 @@ async def change_schedule(call: ApiRequest[None, Query]) -> web.Response:
     content_type = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, content_type, call.node.clock)
     build = service.patch_builder(call.node, schedule_id, fields)
-    stored = await update(call.node, schedule_id, build, precondition_of(call.request))
+    with service.replacing_work(call.node, schedule_id, fields):
+        stored = await update(call.node, schedule_id, build, precondition_of(call.request))
     return _change_response(call.node, stored)
 
 

@@ -30,6 +30,7 @@ from cluster.machine.alerts.table import (
     incident_responses,
     incidents,
 )
+from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.checkins import checkins
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 from cluster.services.access.named_rows import page_of_rows
@@ -37,6 +38,7 @@ from cluster.services.access.payload_redaction import may_see_errors
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.quota_enforcement import require_below_count_limit
+from cluster.services.access.resource_owners import acting_for_owner
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.decoding import BodyDecoder, encode_json
 from cluster.services.base.errors import ProblemError
@@ -278,7 +280,8 @@ def _build_alert(node: NodeParts, name: str, request: AlertRequest) -> Alert:
             "/window_seconds",
             f"this field applies only to alerts on {names}, not to {request.watch}",
         )
-    scope, subject = _subject(node, watch, request)
+    with acting_for_owner(node, _subject_owner(node, name, request)):
+        scope, subject = _subject(node, watch, request)
     notify = _channels(node, request.notify, "/notify")
     window_ms = watch.window_ms if request.window_seconds is None else to_ms(request.window_seconds)
     return Alert(
@@ -308,6 +311,21 @@ def _channels(node: NodeParts, names: Sequence[str], pointer: str) -> tuple[str,
     return tuple(dict.fromkeys(map(with_tenant, names)))
 
 
+def _subject_owner(node: NodeParts, name: str, request: AlertRequest) -> str:
+    """Returns the tenant within which an edit reads the alert's subject, or "" for the caller's.
+
+    Tenants share the names of tasks, so the task of a tenant's alert is always the tenant's. Any
+    other subject is the tenant's if it has the tenant's prefix, or if it is the wildcard.
+    """
+    old: Alert | None = alerts(node.raft.state).by_name.get(name)
+    owner = prefix_owner(name)
+    if old is None or prefix_owner(old.subject) != owner or old.scope == "task":
+        return ""
+    subject = request.queue or request.schedule or request.checkin or ""
+    is_own = request.task is not None or subject == WILDCARD or prefix_owner(subject) == owner
+    return owner if is_own else ""
+
+
 def _subject(node: NodeParts, watch: AlertMetric, request: AlertRequest) -> tuple[str, str]:
     given = [
         (scope, getattr(request, scope)) for scope in SCOPES if getattr(request, scope) is not None
@@ -334,7 +352,7 @@ def _subject(node: NodeParts, watch: AlertMetric, request: AlertRequest) -> tupl
             f"the alert metric {request.watch} can be watched only for: "
             f"{' or '.join(watch.scopes) or 'the whole cluster'}",
         )
-    if subject == WILDCARD:
+    if with_tenant(subject) == with_tenant(WILDCARD):
         if not watch.each:
             raise validation_error(
                 f"/{scope}",

@@ -24,6 +24,7 @@ from cluster.services.access.quota_enforcement import (
     TRIGGER_RESOURCES_MAX,
     require_below_count_limit,
 )
+from cluster.services.access.resource_owners import acting_for_owner
 from cluster.services.access.role_permissions import OPERATE_TENANT
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.decoding import encode_json
@@ -105,7 +106,11 @@ async def put_rule(node: NodeParts, name: str, request: RuleRequest) -> RuleView
         raise validation_error(
             "/event", f"No event can have this name: use at most {LABEL_CHARACTERS_MAX} characters."
         )
-    if (row := changed_rule(node, stored_name, request)) is not None:
+    old = table.find(stored_name)
+    is_operator = PRINCIPAL.get().may(OPERATE_TENANT)
+    with acting_for_owner(node, old.tenant if old is not None and is_operator else ""):
+        row = changed_rule(node, stored_name, request)
+    if row is not None:
         require_replaceable(node, "rule", stored_name)
         await propose(node, PutRule(row))
     if request.past:

@@ -18,6 +18,7 @@ from cluster.machine.event_rules import Rule
 from cluster.machine.incoming_webhooks import Hook
 from cluster.machine.workflows.output_conditions import value_at
 from cluster.services.access.principals import Principal, prefix_for_tenant
+from cluster.services.access.resource_owners import with_short_names
 from cluster.services.access.role_permissions import ROLES
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.errors import ProblemError, enforce_rules
@@ -81,7 +82,7 @@ def validated_definition(node: NodeParts, job: StartedRequest, tag: str) -> byte
     require_level_for_types(node.raft.feature_level, set_fields)
     definition = encode_json(set_fields)
     _require_readable(definition)
-    return definition
+    return with_short_names(definition)
 
 
 def _require_readable(definition: bytes) -> None:

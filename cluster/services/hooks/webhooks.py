@@ -27,6 +27,7 @@ from cluster.services.access.quota_enforcement import (
     TRIGGER_RESOURCES_MAX,
     require_below_count_limit,
 )
+from cluster.services.access.resource_owners import acting_for_owner
 from cluster.services.access.secrets_for_jobs import secret_value
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import ProblemError, problem_from_rejection
@@ -118,6 +119,18 @@ async def put_hook(
     stored_name = with_tenant(name)
     table = hooks(node.raft.state)
     require_below_count_limit("hooks", stored_name, table.by_name, TRIGGER_RESOURCES_MAX)
+    old = table.find(stored_name)
+    with acting_for_owner(node, "" if old is None else old.tenant):
+        row = _build_hook(node, stored_name, request, encryption)
+    await propose(node, PutHook(row))
+    node.singletons.of(HookCountsByName).pop(stored_name, None)
+    return _hook_view(node, named_row(name, table))
+
+
+def _build_hook(
+    node: NodeParts, stored_name: str, request: HookRequest, encryption: Encryption
+) -> Hook:
+    """Validates a request and builds its `Hook`. Raises ProblemError."""
     sent_secrets = [each for each in (request.secret, request.old_secret) if each is not None]
     definition = validated_definition(node, request.job, f"{HOOK_TAG}{without_tenant(stored_name)}")
     if request.encoding and not is_charset(request.encoding):
@@ -142,9 +155,7 @@ async def put_hook(
                 "it, or use fewer secret references.",
             )
         _resolve_secret(node, encryption, secret)
-    await propose(node, PutHook(row))
-    node.singletons.of(HookCountsByName).pop(stored_name, None)
-    return _hook_view(node, named_row(name, table))
+    return row
 
 
 async def delete_hook(node: NodeParts, name: str) -> None:

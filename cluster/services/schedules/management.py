@@ -3,7 +3,8 @@
 import hashlib
 import re
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 
 from msgspec import UNSET, Raw
@@ -22,6 +23,7 @@ from cluster.services.access.key_namespaces import earlier_request_key, key_as_g
 from cluster.services.access.payload_redaction import require_readable_payloads
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
+from cluster.services.access.resource_owners import acting_for_owner
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.errors import problem_from_rejection
 from cluster.services.base.list_search import searched, yielding
@@ -34,6 +36,7 @@ from cluster.services.jobs.submission_warnings import schedule_warnings
 from cluster.services.manifests.ownership import declaring_application, require_deletable
 from cluster.services.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.services.schedules.create_and_update import (
+    WORK_FIELDS,
     RequestedSchedule,
     UpdateResult,
     as_first_stored,
@@ -48,6 +51,7 @@ from cluster.services.schedules.create_and_update import (
     stored_definition,
     with_default_failure_rule,
 )
+from cluster.services.schedules.inherited_task_options import omitted_options
 from cluster.services.schedules.query_parameters import SchedulesQuery
 from cluster.services.schedules.render import render_changed, render_schedule
 from cluster.services.schedules.request_to_plan import needs_final_id, plan_of
@@ -223,6 +227,18 @@ def requested_with_id(
         )
     request = with_default_failure_rule(require_matching_id(given, schedule_id))
     return requested_schedule(node, request)
+
+
+def replacing_work(
+    node: NodeParts, schedule_id: str, given: Collection[str]
+) -> AbstractContextManager[None]:
+    """Returns the context for a request that gives these fields. A workflow that replaces a
+    tenant's work, and work that replaces a tenant's workflow, are read within that tenant."""
+    author = omitted_options(node, schedule_id)
+    was_workflow = node.raft.state.tables.schedule_workflows.find(schedule_id) is not None
+    fields = WORK_FIELDS if was_workflow else ("workflow", "template")
+    is_replaced = any(name in given for name in fields)
+    return acting_for_owner(node, author.tenant if author is not None and is_replaced else "")
 
 
 def patch_builder(

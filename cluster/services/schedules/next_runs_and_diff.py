@@ -26,6 +26,7 @@ from cluster.services.jobs.request_to_job_groups import (
     to_epoch_ms,
 )
 from cluster.services.schedules.create_and_update import find, patched_request, put_schedule_command
+from cluster.services.schedules.management import replacing_work
 from cluster.services.schedules.query_parameters import DiffQuery, NextQuery
 from cluster.services.schedules.render import (
     explain_schedule,
@@ -145,7 +146,9 @@ async def diff_schedule(
     node: NodeParts, view: ScheduleView, fields: dict[str, Raw], query: DiffQuery
 ) -> wire.ScheduleDiff:
     """Shows what changing these fields would do to the schedule's next runs."""
-    command = await put_schedule_command(node, patched_request(node, view, fields), view.id, view)
+    with replacing_work(node, view.id, fields):
+        requested = patched_request(node, view, fields)
+        command = await put_schedule_command(node, requested, view.id, view)
     plan = command.plan
     assert plan is not None
     after_ms = _after_ms(node, query.after)

@@ -24,6 +24,7 @@ from cluster.machine.views import ScheduleView
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from cluster.machine.workflows.commands import StepPlan
 from cluster.services.access.principals import PRINCIPAL
+from cluster.services.access.resource_owners import with_short_names
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.services.base.decoding import encode_json, escape_pointer_segment
 from cluster.services.base.errors import ProblemError
@@ -117,6 +118,7 @@ async def _build(
     is_inline = request.template is None
     payload = encode_json(request.workflow if is_inline else request.parameters or {})
     if is_inline:
+        payload = with_short_names(payload)
         payload = restore_secret_escapes(payload, b"" if stored is None else stored.payload)
         if stored is not None and _is_as_shown(node, payload, stored):
             payload = stored.payload
