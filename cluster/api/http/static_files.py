@@ -2,6 +2,7 @@
 
 import gzip
 import hashlib
+import re
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -26,6 +27,9 @@ SECURITY_HEADERS = {
     "Cross-Origin-Opener-Policy": "same-origin",
 }
 
+# A comment that has its lines to itself. A library's licence, which starts with `/*!`, is not one.
+COMMENT = re.compile(rb"^ *(?:// .*|/\*\* (?:(?!\*/)(?s:.))*\*/)$", re.MULTILINE)
+
 
 class CompressedFile(NamedTuple):
     """A gzip-compressed file and its ETag."""
@@ -34,13 +38,19 @@ class CompressedFile(NamedTuple):
     etag: str
 
 
+def _served(path: Path) -> bytes:
+    """Leaves out the comments of a script, which no browser needs, and keeps its line numbers."""
+    text = path.read_bytes()
+    if path.suffix != ".js":
+        return text
+    return COMMENT.sub(lambda comment: b"\n" * comment[0].count(b"\n"), text)
+
+
 @cache
 def load_compressed(path: Path) -> CompressedFile:
     """Loads and compresses a file, or loads its precompressed `.gz` sibling if there is one."""
     gzip_path = path.with_name(f"{path.name}.gz")
-    body = (
-        gzip_path.read_bytes() if gzip_path.exists() else gzip.compress(path.read_bytes(), mtime=0)
-    )
+    body = gzip_path.read_bytes() if gzip_path.exists() else gzip.compress(_served(path), mtime=0)
     return CompressedFile(body, f'"{hashlib.sha256(body).hexdigest()[:16]}"')
 
 

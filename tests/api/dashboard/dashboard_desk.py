@@ -83,6 +83,6 @@ class Desk:
         async with Worker(app, slots=count, grace=0):
             for _ in range(count):
                 await approve.submit()
-            await self.eventually("questions", lambda page: len(page["items"]) == count)
+            await self.eventually("questions?limit=500", lambda page: len(page["items"]) == count)
             yield
         await app.close()

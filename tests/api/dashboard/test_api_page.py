@@ -6,6 +6,7 @@ import re
 import pytest
 
 from cluster.api.dashboard.static_pages import ASSET_NAMES, STATIC
+from cluster.api.http.static_files import load_compressed
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 BYTES_MAX = 145_000
@@ -39,8 +40,10 @@ async def test_the_content_security_policy_allows_only_own_assets(api):
 
 def test_the_page_is_small_and_never_inserts_raw_html():
     parts = {name: (STATIC / name).read_bytes() for name in [*ASSET_NAMES, "index.html"]}
-    assert sum(len(gzip.compress(part)) for part in parts.values()) < BYTES_MAX
+    sent = {name: load_compressed(STATIC / name).body for name in parts}
+    assert sum(map(len, sent.values())) < BYTES_MAX
     libraries = {"preact.js", "hooks.js", "htm.js", "lossless-json.js"}
+    assert all(gzip.decompress(sent[name]) == parts[name] for name in libraries)
     for name in parts.keys() - libraries:
         assert not re.search(rb"innerHTML|outerHTML|insertAdjacent|document\.write", parts[name])
         addresses = re.findall(rb"https?://[^\s\"'`]+", parts[name])

@@ -187,7 +187,7 @@ async def test_a_worker_beyond_the_first_page_is_found_with_its_state(desk: Desk
     await desk.at.open(f"#cluster?worker={worker_id}")
     await row.wait_for()
     await desk.at.open("#cluster")
-    await desk.at.page.get_by_label("Find a worker").fill("very-long")
+    await desk.at.page.get_by_label("Search workers").fill("very-long")
     await row.scroll_into_view_if_needed()
     await expect(row.get_by_text("draining")).to_be_in_viewport(ratio=0.9)
     await asyncio.gather(*(desk.send("DELETE", f"workers/{each}") for each in [*others, worker_id]))

@@ -1,11 +1,13 @@
 // The Alerts screen: alert rules, notification channels and recent incidents.
 import { Action, Dialog, done } from "./actions.js";
+import { query } from "./api.js";
 import { Fields, useForm } from "./fields.js";
 import { duration, jobs, percent } from "./format.js";
 import { html } from "./html.js";
 import { changedFields, isSameJson } from "./json.js";
-import { usePoll } from "./live.js";
-import { Given, Time, Trouble, link } from "./parts.js";
+import { ListSearch, Paged, useList } from "./lists.js";
+import { usePoll, useWholeList } from "./live.js";
+import { Time, Trouble, link } from "./parts.js";
 import { routes } from "./routes.js";
 
 const RESOLVED_SHOWN = 20;
@@ -178,17 +180,17 @@ function Story({ incident, rule }) {
     ${!overAt && rule?.note && html`<p class="advice">What to do: ${rule.note}</p>`}`;
 }
 
-/** Lists all open incidents, and then the latest resolved ones. */
-function Incidents({ rules }) {
-  const poll = usePoll("/v1/incidents?open=true&limit=500", 5000, "leader");
-  const open = poll.data?.items ?? [];
+/** Lists the open incidents, and after their last page the latest resolved ones. */
+function Incidents() {
+  const rules = useWholeList("/v1/alerts", 30_000).data?.items ?? [];
+  const list = useList("incident", "/v1/incidents", { filters: { open: true }, everyMs: 5000, level: "leader", isSecondary: true });
+  const open = list.data?.items ?? [];
   const openIds = new Set(open.map((each) => each.id));
-  const recent = usePoll(`/v1/incidents?limit=${Math.min(open.length + RESOLVED_SHOWN, 500)}`, 5000);
+  const recent = usePoll(`/v1/incidents?${query({ limit: open.length + RESOLVED_SHOWN, search: list.search.trim() })}`, 5000);
   const resolved = recent.data?.items.filter((each) => each.over_at && !openIds.has(each.id)) ?? [];
-  const items = [...open, ...resolved];
-  return html`<section class="block"><header><h2>Open and recent incidents</h2></header>
-    ${poll.data?.next_cursor && html`<p class="soft">The newest 500 open incidents are shown.</p>`}
-    <${Given} poll=${{ ...poll, data: poll.data && { items } }} empty="No alert has fired yet.">
+  const items = list.data?.next_cursor ? open : [...open, ...resolved];
+  return html`<section class="block"><header><h2>Open and recent incidents</h2><${ListSearch} list=${list} /></header>
+    <${Paged} list=${{ ...list, data: list.data && { ...list.data, items } }} empty="No alert has fired yet.">
       <table class="plain incidents">${items.map((each) => html`<tr key=${each.id}>
         <td><${Time} at=${each.began_at} /></td>
         <td class="text">${each.alert}${each.subject && html` <b>${each.subject}</b>`}
@@ -197,17 +199,20 @@ function Incidents({ rules }) {
         <td class="text right"><${Acknowledge} incident=${each} /></td>
         <td class="soft right">${each.over_at ? `resolved after ${duration((Date.parse(each.over_at) - Date.parse(each.began_at)) / 1000)}`
           : each.job_ids.length > 0 && html`<a href=${link("jobs", { job: each.job_ids.at(-1) })}>last notification</a>`}</td></tr>`)}</table><//>
+    ${recent.data?.next_cursor && html`<p class="soft">Older resolved incidents are not shown. Search for an alert to see more of its incidents.</p>`}
   </section>`;
 }
 
 export function Alerts() {
-  const poll = usePoll("/v1/alerts", 5000);
-  const channels = usePoll("/v1/channels", 10_000);
+  const poll = useList("alert", "/v1/alerts", { everyMs: 5000 });
+  const channelList = useList("channel", "/v1/channels", { everyMs: 10_000, isSecondary: true });
+  const channels = useWholeList("/v1/channels", 10_000);
   const known = channels.data?.items || [];
   // A key that may not read alerts may not read channels or incidents either.
   if (poll.error?.status === 403) return html`<${Trouble} error=${poll.error} />`;
   return html`
-    <${Given} poll=${poll} empty="No alerts yet. Create a channel, and then an alert that notifies it.">
+    <div class="toolbar"><${ListSearch} list=${poll} /></div>
+    <${Paged} list=${poll} empty="No alerts yet. Create a channel, and then an alert that notifies it.">
       <table class="list">
         <thead><tr><th>Alert</th><th>When</th><th class="wide">Notifies</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((each) => {
@@ -227,9 +232,9 @@ export function Alerts() {
       </table><//>
     <div class="pages"><${Action} to=${routes.createAlert()} opens=${EditAlert}
       given=${{ channels: known }} disabled=${!channels.data}>New alert…<//></div>
-    <section class="block"><header><h2>Channels</h2></header>
-      <${Given} poll=${channels} empty="No channels yet.">
-        <table class="plain">${known.map((each) => html`<tr key=${each.name}>
+    <section class="block"><header><h2>Channels</h2><${ListSearch} list=${channelList} /></header>
+      <${Paged} list=${channelList} empty="No channels yet.">
+        <table class="plain">${channelList.data?.items.map((each) => html`<tr key=${each.name}>
           <td class="text">${each.name} <span class="soft">${KINDS[each.kind] || each.kind} ${each.server} ${each.receivers.join(", ")}</span>
             ${each.state === "broken" && html` <span class="status failed">broken since <${Time} at=${each.broken_at} /></span> <span class="soft">${each.error}</span>`}
             ${each.state === "untried" && html` <span class="soft">not tried yet</span>`}</td>
@@ -240,5 +245,5 @@ export function Alerts() {
       <div class="pages">
         <${Action} to=${routes.createChannel()} opens=${NewChannel}>New channel…<//></div>
     </section>
-    <${Incidents} rules=${poll.data?.items ?? []} />`;
+    <${Incidents} />`;
 }

@@ -1,17 +1,17 @@
 // The Applications screen: the versions of each application, its pin and its declarations.
 import { Action, Dialog } from "./actions.js";
-import { query } from "./api.js";
 import { count, counted, percent } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
-import { Given, Time, go, link } from "./parts.js";
+import { ListSearch, Paged, useList } from "./lists.js";
+import { usePoll, useWholeList } from "./live.js";
+import { Time, link } from "./parts.js";
 import { routes } from "./routes.js";
 
 const STATUSES = { current: "completed", live: "running", canary: "running" };
 
-/** Returns the applications, or none if this key may not read them. Only the leader knows their problems. */
-export function useApps(everyMs, level = "leader", limit = 500) {
-  const { data, error } = usePoll(`/v1/apps?limit=${limit}`, everyMs, level);
+/** Returns the applications, or none if this key may not read them. */
+export function useApps(everyMs) {
+  const { data, error } = useWholeList("/v1/apps", everyMs);
   return (error?.status !== 403 && data?.items) || [];
 }
 
@@ -76,11 +76,9 @@ function App({ app }) {
   </section>`;
 }
 
-export function Apps({ fields }) {
-  const poll = usePoll(`/v1/apps?${query({ limit: 50, cursor: fields.from })}`, 3000, "leader");
-  return html`<${Given} poll=${poll} empty='No application has a name yet. Name yours with Scheduler(name="shop").'>
-      ${poll.data?.items.map((app) => html`<${App} key=${app.name} app=${app} />`)}<//>
-    <div class="pages">
-      ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
-      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}</div>`;
+export function Apps() {
+  const poll = useList("application", "/v1/apps", { limit: 50, everyMs: 3000, level: "leader" });
+  return html`<div class="toolbar"><${ListSearch} list=${poll} /></div>
+    <${Paged} list=${poll} empty='No application has a name yet. Name yours with Scheduler(name="shop").'>
+      ${poll.data?.items.map((app) => html`<${App} key=${app.name} app=${app} />`)}<//>`;
 }

@@ -1,14 +1,12 @@
 // The Cluster screen: nodes, releases, worker pools and workers.
-import { useState } from "./hooks.js";
 import { Action, Dialog } from "./actions.js";
-import { query } from "./api.js";
 import { Cells } from "./cells.js";
-import { QuickSearch } from "./controls.js";
 import { count, duration, inLine } from "./format.js";
 import { html } from "./html.js";
 import { runTime } from "./jobs.js";
+import { ListSearch, Paged, useList } from "./lists.js";
 import { usePoll } from "./live.js";
-import { Empty, Given, Time, go, onRowKey } from "./parts.js";
+import { Empty, Time, go, onRowKey } from "./parts.js";
 import { routes } from "./routes.js";
 import { hasCells, isScoped } from "./session.js";
 
@@ -84,22 +82,27 @@ const JOBS_MAX = 50;
 
 const isResting = (worker) => worker.rests_from?.length > 0;
 
+/** A job that is beyond the first page of running jobs is read by its id. */
+function RunningJob({ id, listed, isListCut, isOverrunning }) {
+  const { data } = usePoll(isListCut && !listed ? `/v1/jobs/${id}` : "", 0);
+  const job = listed ?? data;
+  return html`<tr><td><button class="link" onClick=${() => go({ job: id })}>${id}</button></td>
+    <td class="text">${job?.name} <span class="soft">${job?.progress?.message || inLine(job?.payload)}</span>
+      ${isOverrunning && html` <span class="status failed">past its timeout</span>`}</td>
+    <td class="right soft">${job && runTime(job)}</td></tr>`;
+}
+
 /** Lists the jobs that a worker is running. */
 function Busy({ worker }) {
-  const running = usePoll("/v1/jobs?status=running&limit=500&preview=500", 2000).data?.items || [];
-  const known = new Map(running.map((job) => [job.id, job]));
+  const running = usePoll("/v1/jobs?status=running&limit=500&preview=500", 2000).data;
+  const known = new Map(running?.items.map((job) => [job.id, job]));
   const ids = worker.running_jobs;
   return html`<tr class="opened"><td colspan="5">
     ${isResting(worker) && html`<p class="warning">This worker keeps failing${" "}
       ${worker.rests_from.join(", ")}, so it gets only a few such jobs, as probes.</p>`}
     ${!ids.length && html`<${Empty}>This worker runs no job.<//>`}
-    <table class="plain">${ids.slice(0, JOBS_MAX).map((id) => {
-      const job = known.get(id);
-      return html`<tr key=${id}><td><button class="link" onClick=${() => go({ job: id })}>${id}</button></td>
-        <td class="text">${job?.name} <span class="soft">${job?.progress?.message || inLine(job?.payload)}</span>
-          ${worker.overrunning_jobs.includes(id) && html` <span class="status failed">past its timeout</span>`}</td>
-        <td class="right soft">${job && runTime(job)}</td></tr>`;
-    })}</table>
+    <table class="plain">${ids.slice(0, JOBS_MAX).map((id) => html`<${RunningJob} key=${id} id=${id} listed=${known.get(id)}
+      isListCut=${Boolean(running?.next_cursor)} isOverrunning=${worker.overrunning_jobs.includes(id)} />`)}</table>
     ${ids.length > JOBS_MAX && html`<p class="soft">and ${count(ids.length - JOBS_MAX)} more</p>`}</td></tr>`;
 }
 
@@ -136,26 +139,21 @@ const NO_WORKER = "No worker is registered, so nothing runs. Start one with quor
 const NO_VISIBLE_WORKER = "This key cannot see workers that also serve other queues than its own. " +
   "Such workers may be running its jobs.";
 
-/** Returns the workers that match the search. The worker that a link names comes first if it is on
- * another page. */
-function useShownWorkers(page, search, chosenId) {
-  const isElsewhere = chosenId && page && !page.some((worker) => worker.id === chosenId);
+/** Returns the workers of a page. The worker that a link names comes first if it is on another page. */
+function useShownWorkers({ data, search }, chosenId) {
+  const page = data?.items;
+  const isElsewhere = !search && chosenId && page && !page.some((worker) => worker.id === chosenId);
   const path = isElsewhere ? `/v1/workers/${encodeURIComponent(chosenId)}` : "";
   const { data: chosen, isOld } = usePoll(path, 2000, "leader");
-  const matches = (worker) => [worker.id, worker.name, ...worker.queues]
-    .some((text) => text.toLowerCase().includes(search.toLowerCase()));
-  return [...(isElsewhere && chosen && !isOld ? [chosen] : []), ...(page ?? [])].filter(matches);
+  return [...(isElsewhere && chosen && !isOld ? [chosen] : []), ...(page ?? [])];
 }
 
 function Workers({ fields }) {
-  const [search, setSearch] = useState("");
-  const limit = search ? 500 : 100;
-  const poll = usePoll(`/v1/workers?${query({ limit, cursor: fields.from })}`, 2000, "leader");
-  const workers = useShownWorkers(poll.data?.items, search, fields.worker);
+  const poll = useList("worker", "/v1/workers", { level: "leader" });
+  const workers = useShownWorkers(poll, fields.worker);
   return html`<section class="block"><header><h2>Workers</h2>
-      <${QuickSearch} data-filter label="Find a worker" placeholder="Find a worker" text=${search}
-        search=${setSearch} /></header>
-    <${Given} poll=${poll} empty=${isScoped() ? NO_VISIBLE_WORKER : NO_WORKER}>
+      <${ListSearch} list=${poll} /></header>
+    <${Paged} list=${poll} empty=${isScoped() ? NO_VISIBLE_WORKER : NO_WORKER}>
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th>Worker</th><th>Slots</th><th class="wide">Queues and labels</th><th class="right">Last seen</th><th /></tr></thead>
         <tbody>${workers.map((worker) => html`<tr key=${worker.id} tabindex="0" aria-expanded=${fields.worker === worker.id}
@@ -171,9 +169,6 @@ function Workers({ fields }) {
             given=${{ worker }} disabled=${worker.status !== "active"}>Drain…<//></td></tr>
           ${fields.worker === worker.id && html`<${Busy} key=${`${worker.id}+`} worker=${worker} />`}`)}</tbody>
       </table><//>
-    <div class="pages">
-      ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
-      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}</div>
   </section>`;
 }
 

@@ -7,7 +7,7 @@ import { FieldError, Fields, useForm } from "./fields.js";
 import { zonedTime } from "./format.js";
 import { html } from "./html.js";
 import { changedFields } from "./json.js";
-import { usePoll } from "./live.js";
+import { usePoll, useWholeList } from "./live.js";
 import { useParameters } from "./parameters.js";
 import { Trouble, go, link, schedulePath } from "./parts.js";
 import { Preview, usePreview } from "./previews.js";
@@ -237,7 +237,7 @@ function NextRuns({ data }) {
 /** Warns that code declares a schedule, and so will overwrite changes to it. */
 function Declared({ schedule }) {
   const isThis = (each) => each.kind === "schedule" && each.stored_as === schedule.id;
-  const owner = useApps(0, "stale").find((app) => app.declarations.some(isThis));
+  const owner = useApps(0).find((app) => app.declarations.some(isThis));
   if (owner) {
     return html`<p class="warning">This schedule belongs to the application ${owner.name}. ${owner.declarations.find(isThis).stopped_at
       ? "The current version no longer declares it. A version that declares it again will revert your changes."
@@ -288,7 +288,7 @@ async function saveSchedule(run, seen, changes) {
 function ScheduleForm({ stored }) {
   const initial = initialValues(stored);
   const seen = useRef(stored);
-  const templates = usePoll(!stored.id || stored.template ? "/v1/templates?limit=500" : "", 0);
+  const templates = useWholeList(!stored.id || stored.template ? "/v1/templates" : "", 0);
   const usable = templates.data?.items.filter((each) => each.kind === "workflow") || [];
   const work = workFields(stored, initial, useTaskFields(stored), usable);
   const timing = timingFields(initial);

@@ -4,8 +4,9 @@ import { query } from "./api.js";
 import { Purge } from "./bulk.js";
 import { count, jobs, payloadLine } from "./format.js";
 import { html } from "./html.js";
+import { ListSearch, Paged, useList } from "./lists.js";
 import { usePoll } from "./live.js";
-import { Given, Time, go, link, onRowKey } from "./parts.js";
+import { Time, go, link, onRowKey } from "./parts.js";
 import { Replay } from "./replay.js";
 import { routes } from "./routes.js";
 
@@ -31,12 +32,13 @@ function Opened({ group }) {
 }
 
 export function Failures({ fields }) {
-  const poll = usePoll("/v1/dlq/groups?limit=100", 3000);
+  const poll = useList("failure", "/v1/dlq/groups", { everyMs: 3000 });
   const { items = [], count: total, groups } = poll.data || {};
   const toggle = (group) => go({ group: fields.group === group.group ? "" : group.group }, false);
   return html`
+    <div class="toolbar"><${ListSearch} list=${poll} /></div>
     ${total > 0 && html`<p class="lead">${jobs(total)} failed permanently, from ${count(groups)} ${groups === 1 ? "cause" : "causes"}.</p>`}
-    <${Given} poll=${poll} empty="No job has failed permanently. Jobs that use up their retries (dead letters) appear here, grouped by error.">
+    <${Paged} list=${poll} empty="No job has failed permanently. Jobs that use up their retries (dead letters) appear here, grouped by error.">
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th class="right">Jobs</th><th class="wide">Task</th><th>Error</th><th class="right wide">First</th><th class="right">Last</th></tr></thead>
         <tbody>${items.map((group) => html`
@@ -47,6 +49,5 @@ export function Failures({ fields }) {
             <td class="right wide"><${Time} at=${group.first_at} /></td>
             <td class="right"><${Time} at=${group.last_at} /></td></tr>
           ${fields.group === group.group && html`<${Opened} key=${`${group.group}+`} group=${group} />`}`)}</tbody>
-      </table><//>
-    ${groups > items.length && html`<p class="soft">The ${items.length} largest of ${count(groups)} groups are shown.</p>`}`;
+      </table><//>`;
 }

@@ -8,6 +8,7 @@ import { SubmitJob } from "./editors.js";
 import { FilterError, parse, write } from "./filter.js";
 import { between, brief, count, duration, jobs, payloadLine } from "./format.js";
 import { html } from "./html.js";
+import { useFirstPageIfEmptied } from "./lists.js";
 import { usePoll } from "./live.js";
 import { Given, Status, Time, go, onRowKey } from "./parts.js";
 import { Replay } from "./replay.js";
@@ -155,6 +156,7 @@ export function Jobs({ fields: address, live }) {
   const [chosen, setChosen] = useState(new Set());
   // Stop refreshing the list while jobs are selected.
   const list = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
+  useFirstPageIfEmptied(list);
   const search = useSearch(searchPathOf(fields, status));
   const poll = fields.args ? search : list;
   const noMatch = search.data?.next_cursor ? "No match so far." : html`<${NoMatch} fields=${fields} />`;

@@ -1,12 +1,11 @@
 // Pauses, limits, budgets and circuit breakers of tasks and keys.
 import { Action, Dialog } from "./actions.js";
-import { query } from "./api.js";
 import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
 import { brief } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
-import { Given, Time, link } from "./parts.js";
+import { ListSearch, Paged, useList } from "./lists.js";
+import { Time, link } from "./parts.js";
 import { PauseOrResume } from "./pause.js";
 import { routes } from "./routes.js";
 import { may } from "./session.js";
@@ -35,16 +34,6 @@ function targetsOf({ name, key, value }) {
 }
 
 const nameOf = (each) => (each.key ? `${each.key}: ${each.value ?? "each"}` : each.name);
-
-/** Polls the tasks and keys that have a pause, a limit or a circuit breaker. */
-function useLimits() {
-  const tasks = usePoll(`/v1/tasks?${query({ limit: 500, limited: true })}`, EVERY_MS);
-  const keys = usePoll(`/v1/limits?${query({ limit: 500 })}`, EVERY_MS);
-  const data = (tasks.data || keys.data) && { items: [...(tasks.data?.items || []), ...(keys.data?.items || [])] };
-  // Task limits apply to all tenants together, so a tenant's admin may only read the limits of keys.
-  const error = keys.error || (tasks.error?.status === 403 ? null : tasks.error);
-  return { data, error };
-}
 
 function limitFields(row) {
   const field = (name, title, kind, hint) => {
@@ -155,11 +144,19 @@ function Row({ each }) {
       <${Action} to=${change} opens=${Edit} given=${{ row: each }}>Limits…<//></td></tr>`;
 }
 
+const Section = ({ title, list, empty }) => html`<section class="block">
+  <header><h2>${title}</h2><${ListSearch} list=${list} /></header>
+  <${Paged} list=${list} empty=${empty}>
+    <table class="list"><tbody>${list.data?.items.map((each) => html`<${Row} key=${targetsOf(each).change.path} each=${each} />`)}</tbody></table><//>
+</section>`;
+
+/** Lists the tasks and keys that have a pause, a limit or a circuit breaker. */
 export function Limits() {
-  const poll = useLimits();
-  return html`<section class="block"><header><h2>Tasks and keys</h2></header>
-    <${Given} poll=${poll} empty="No task or key is paused or limited.">
-      <table class="list"><tbody>${poll.data?.items.map((each) => html`<${Row} key=${targetsOf(each).change.path} each=${each} />`)}</tbody></table><//>
-    <div class="pages"><${Action} to=${routes.changeTask()} opens=${NewLimit}>New limit…<//></div>
-  </section>`;
+  const options = { everyMs: EVERY_MS, isSecondary: true };
+  const tasks = useList("task", "/v1/tasks", { ...options, filters: { limited: true } });
+  const keys = useList("key", "/v1/limits", options);
+  // Task limits apply to all tenants together, so a tenant's admin may only read the limits of keys.
+  return html`${tasks.error?.status !== 403 && html`<${Section} title="Tasks" list=${tasks} empty="No task is paused or limited." />`}
+    <${Section} title="Keys" list=${keys} empty="No key is paused or limited." />
+    <div class="pages"><${Action} to=${routes.changeTask()} opens=${NewLimit}>New limit…<//></div>`;
 }

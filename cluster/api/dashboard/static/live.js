@@ -1,7 +1,7 @@
 // Live updates: the stream of counts, and polling for the data on screen. Both stop while the page is hidden or
 // paused.
 import { useEffect, useState } from "./hooks.js";
-import { now, read, readLocal, readStream } from "./api.js";
+import { now, query, read, readLocal, readStream } from "./api.js";
 import { isSameJson, parseResponse } from "./json.js";
 import { checkSession } from "./session.js";
 import { store } from "./store.js";
@@ -114,7 +114,7 @@ setInterval(() => {
  * reads at once, even while updates are paused.
  * `level` is "local" for routes that each node serves itself, or "leader" for data that only the leader has.
  * `cell` names another cell than the chosen one. */
-export function usePoll(path, everyMs = 2000, level = "stale", cell = "") {
+export function usePoll(path, everyMs = 2000, level = "stale", cell = "", reader = read) {
   const [found, set] = useState({ path: "", data: null, error: null });
   useEffect(() => {
     if (!path) return undefined; // Keep the last data.
@@ -127,7 +127,7 @@ export function usePoll(path, everyMs = 2000, level = "stale", cell = "") {
       const mine = (asked = new AbortController());
       const begun = performance.now();
       try {
-        const data = await (level === "local" ? readLocal(path, mine.signal) : read(path, mine.signal, level, cell));
+        const data = await (level === "local" ? readLocal(path, mine.signal) : reader(path, mine.signal, level, cell));
         if (!isGone && asked === mine) set({ path, data, error: null, at: now() });
       } catch (error) {
         if (isGone || asked !== mine || error.name === "AbortError") return;
@@ -158,3 +158,17 @@ export function usePoll(path, everyMs = 2000, level = "stale", cell = "") {
     isOld: !isCurrent,
   };
 }
+
+async function readAllPages(path, signal, level) {
+  const items = [];
+  let cursor;
+  do {
+    const page = await read(`${path}?${query({ limit: 500, cursor })}`, signal, level);
+    items.push(...page.items);
+    cursor = page.next_cursor;
+  } while (cursor);
+  return { items };
+}
+
+/** Polls all pages of a list, for choices and figures that would be wrong with only the first. */
+export const useWholeList = (path, everyMs) => usePoll(path, everyMs, "stale", "", readAllPages);

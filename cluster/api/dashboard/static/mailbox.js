@@ -1,5 +1,5 @@
 // The mailbox of a job: the state that its function has published, its messages, and a form to send one.
-import { useState } from "./hooks.js";
+import { useLayoutEffect, useState } from "./hooks.js";
 import { Action, Dialog } from "./actions.js";
 import { query } from "./api.js";
 import { Fields, useForm } from "./fields.js";
@@ -34,6 +34,9 @@ function Message({ message, isHidden }) {
 function Messages({ id, status, everyMs }) {
   const [cursor, turn] = useState("");
   const { data } = usePoll(`/v1/jobs/${id}/messages?${query({ status, limit: SHOWN, cursor })}`, everyMs, "leader");
+  useLayoutEffect(() => {
+    if (data?.items.length === 0) turn(""); // The messages of this page have been received.
+  }, [data]);
   return html`<table class="plain"><tbody>
       ${data?.items.map((each) => html`<${Message} key=${each.id} message=${each} isHidden=${data.isHidden} />`)}</tbody></table>
     ${(cursor || data?.next_cursor) && html`<div class="pages">

@@ -4,7 +4,7 @@ import { render } from "./preact.js";
 import { Overlays } from "./actions.js";
 import { Alerts } from "./alerts.js";
 import { chosenCell, storedKey } from "./api.js";
-import { Apps, useApps } from "./apps.js";
+import { Apps } from "./apps.js";
 import { CellChoice } from "./cells.js";
 import { Cluster } from "./cluster.js";
 import { Failures } from "./failures.js";
@@ -145,7 +145,7 @@ function Page() {
   const session = useSession();
   const isSignedOut = needsKey();
   const cluster = usePoll("/v1/cluster", 5000).data;
-  const hasApps = useApps(30_000, "stale", 1).length > 0;
+  const hasApps = usePoll("/v1/apps?limit=1", 30_000).data?.items.length > 0;
   useEffect(() => {
     if (!hasCells() || chosenCell()) return;
     // Without a choice, the nodes would be those of this node's cell, and the jobs those of home.

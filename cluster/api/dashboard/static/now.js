@@ -4,7 +4,7 @@ import { deployMarks, useApps } from "./apps.js";
 import { Charts } from "./chart.js";
 import { brief, count, dayTime, duration, rate } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
+import { usePoll, useWholeList } from "./live.js";
 import { Given, Time, link } from "./parts.js";
 import { Problems } from "./problems.js";
 
@@ -79,8 +79,8 @@ function Failed() {
 
 export function Now({ live }) {
   const { counts, rates } = live;
-  const apps = useApps(30_000, "stale");
-  const queues = usePoll("/v1/queues?limit=500", 5000).data?.items || [];
+  const apps = useApps(30_000);
+  const queues = useWholeList("/v1/queues", 5000).data?.items || [];
   const oldest = queues
     .filter((queue) => queue.oldest_ready_seconds != null)
     .map((queue) => ({ name: queue.name, seconds: queue.oldest_ready_seconds }))

@@ -136,6 +136,7 @@ export function Given({ poll, empty, children }) {
   const { data, error } = poll;
   if (!data) return error ? html`<${Trouble} error=${error} />` : html`<p class="empty">…</p>`;
   const isEmpty = empty && Array.isArray(data.items) && !data.items.length;
+  if (isEmpty && poll.isOld) return html`<p class="empty">…</p>`;
   return html`<${Trouble} error=${error} />
     ${data.isIncomplete && html`<p class="soft">Some finished jobs are missing here: this node is still fetching them from the other nodes.</p>`}${isEmpty ? html`<${Empty}>${empty}<//>` : children}`;
 }

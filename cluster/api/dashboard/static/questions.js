@@ -3,8 +3,9 @@ import { useRef } from "./hooks.js";
 import { Action, Dialog } from "./actions.js";
 import { AnswerFields, Deadline, answerIn } from "./form.js";
 import { html } from "./html.js";
+import { ListSearch, Paged, useList } from "./lists.js";
 import { usePoll } from "./live.js";
-import { Given, Time, go, link } from "./parts.js";
+import { Time, link } from "./parts.js";
 import { routes } from "./routes.js";
 
 function Answer({ question }) {
@@ -27,10 +28,10 @@ export function Asked({ jobId }) {
 }
 
 export function Questions({ fields }) {
-  const cursor = fields.after || "";
-  const poll = usePoll(`/v1/questions?limit=50${cursor && `&cursor=${encodeURIComponent(cursor)}`}`, 2000);
+  const poll = useList("question", "/v1/questions", { limit: 50 });
   return html`
-    <${Given} poll=${poll} empty="There are no open questions. Durable functions ask questions with ctx.ask.">
+    <div class="toolbar"><${ListSearch} list=${poll} /></div>
+    <${Paged} list=${poll} empty="There are no open questions. Durable functions ask questions with ctx.ask.">
       <table class="list">
         <thead><tr><th>Question</th><th class="wide">Sent to</th><th>Asked</th><th class="wide">Deadline</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.id}>
@@ -39,8 +40,5 @@ export function Questions({ fields }) {
           <td><${Time} at=${each.asked_at} /></td>
           <td class="wide"><${Time} at=${each.due_at} /></td>
           <td class="right"><${AnswerButton} question=${each} /></td></tr>`)}</tbody>
-      </table><//>
-    ${(cursor || poll.data?.next_cursor) && html`<div class="pages">
-      ${cursor && html`<button onClick=${() => go({ after: "" })}>First</button>`}
-      ${poll.data?.next_cursor && html`<button onClick=${() => go({ after: poll.data.next_cursor })}>More</button>`}</div>`}`;
+      </table><//>`;
 }

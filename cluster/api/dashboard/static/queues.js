@@ -1,6 +1,5 @@
 // The Queues screen: the backlog, limits and pauses of each queue.
 import { Action, Dialog } from "./actions.js";
-import { query } from "./api.js";
 import { CancelSelection } from "./bulk.js";
 import { Spark } from "./chart.js";
 import { Fields, useForm } from "./fields.js";
@@ -8,8 +7,9 @@ import { write } from "./filter.js";
 import { brief, duration } from "./format.js";
 import { html } from "./html.js";
 import { Limits as Others } from "./limits.js";
+import { ListSearch, Paged, useList } from "./lists.js";
 import { usePoll } from "./live.js";
-import { Given, Time, go, link } from "./parts.js";
+import { Time, link } from "./parts.js";
 import { Pause, PauseOrResume } from "./pause.js";
 import { routes } from "./routes.js";
 import { isScoped } from "./session.js";
@@ -56,23 +56,22 @@ function Row({ queue, line }) {
           given=${{ queue }} disabled=${!waiting(queue)}>Purge…<//>`}</td></tr>`;
 }
 
-export function Queues({ fields }) {
-  const poll = usePoll(`/v1/queues?${query({ limit: 100, cursor: fields.from })}`, 2000);
+export function Queues() {
+  const poll = useList("queue", "/v1/queues");
   const isAllPaused = poll.data?.items.some((queue) => queue.name === EVERY && queue.paused);
   const lines = usePoll("/v1/stats/series/queues", 10_000, "local").data?.queues || {};
   return html`
-    <${Given} poll=${poll} empty="No queues yet. A queue is created by its first job.">
+    <div class="toolbar"><${ListSearch} list=${poll} /></div>
+    <${Paged} list=${poll} empty="No queues yet. A queue is created by its first job.">
       <table class="list">
         <thead><tr><th>Queue</th><th class="right">Waiting</th><th class="wide">Last 5 minutes</th><th class="right">Running</th>
           <th class="right">Oldest</th><th /></tr></thead>
         <tbody>${poll.data?.items.map((queue) => html`<${Row} key=${queue.name} queue=${queue} line=${lines[queue.name]} />`)}</tbody>
       </table><//>
     <div class="pages">
-      ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
-      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}
       ${poll.data && !isAllPaused && html`<${Action} to=${routes.pauseQueue(EVERY)} opens=${Pause}
         given=${{ name: "everything" }} disabled=${isScoped()}
         title=${isScoped() ? "This key covers only some queues." : undefined}>Pause everything…<//>`}
     </div>
-    ${!fields.from && html`<${Others} />`}`;
+    <${Others} />`;
 }

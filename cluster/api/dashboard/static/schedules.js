@@ -6,6 +6,7 @@ import { write } from "./filter.js";
 import { dayTime, duration, zonedTime } from "./format.js";
 import { Grid } from "./grid.js";
 import { html } from "./html.js";
+import { ListSearch, Paged, useList } from "./lists.js";
 import { usePoll } from "./live.js";
 import {
   Drawer, Empty, Given, Json, Time, Trouble, go, link, onRowKey, schedulePath,
@@ -107,11 +108,12 @@ function Schedule({ id, hasGrid, close }) {
 
 /** Lists the check-ins of jobs that run outside Quorate. Hidden if there are none. */
 function Checkins() {
-  const { data } = usePoll("/v1/checkins?limit=500", 5000);
-  if (!data?.items.length) return null;
+  const list = useList("check-in", "/v1/checkins", { everyMs: 5000, isSecondary: true });
+  const { data, search, isOld } = list;
+  if (!data || (!data.items.length && !search && !isOld)) return null;
   const wrong = ["late", "failed", "overrunning"];
-  return html`<section class="block"><header><h3>Check-ins of external jobs</h3></header>
-    <table class="list">
+  return html`<section class="block"><header><h3>Check-ins of external jobs</h3><${ListSearch} list=${list} /></header>
+    <${Paged} list=${list}><table class="list">
       <thead><tr><th>Check-in</th><th class="wide">When</th><th>State</th><th class="right">Last check-in</th><th class="right">Expected</th></tr></thead>
       <tbody>${data.items.map((each) => html`<tr key=${each.name} title=${each.message || each.note}>
         <td class="text name">${each.name}</td>
@@ -119,17 +121,17 @@ function Checkins() {
         <td><span class=${`status ${wrong.includes(each.state) ? "failed" : each.state === "ok" ? "completed" : "pending"}`}>${each.state}</span></td>
         <td class="right">${each.heard_at ? html`<${Time} at=${each.heard_at} />` : "never"}</td>
         <td class="right"><${Time} at=${each.expected_at} /></td></tr>`)}</tbody>
-    </table></section>`;
+    </table><//></section>`;
 }
 
-function List({ fields }) {
-  const poll = usePoll(`/v1/schedules?${query({ limit: 100, cursor: fields.from, preview: 500 })}`, 3000);
+function List() {
+  const poll = useList("schedule", "/v1/schedules", { filters: { preview: 500 }, everyMs: 3000 });
   const items = poll.data?.items || [];
   const open = (each) => go(each.starts === "workflow" ? { grid: each.id, schedule: "", from: "" } : { schedule: each.id });
   return html`
-    <div class="toolbar">
+    <div class="toolbar"><${ListSearch} list=${poll} />
       <${Action} to=${routes.createSchedule()} opens=${NewSchedule}>New schedule…<//></div>
-    <${Given} poll=${poll} empty="No schedule yet. Make one with quorate schedules, @app.every or POST /v1/schedules.">
+    <${Paged} list=${poll} empty="No schedule yet. Make one with quorate schedules, @app.every or POST /v1/schedules.">
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th>Schedule</th><th class="wide">When</th><th>Last 20 runs</th><th class="right">Next</th></tr></thead>
         <tbody>${items.map((each) => html`<tr key=${each.id} tabindex="0" onClick=${() => open(each)}>
@@ -138,11 +140,7 @@ function List({ fields }) {
           <td><${Strip} runs=${each.recent} /></td>
           <td class="right">${each.status === "pending" ? html`<${Time} at=${each.next_run} />` : html`<span class="status held">${each.status}</span>`}</td></tr>`)}</tbody>
       </table><//>
-    <div class="pages">
-      ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
-      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}
-    </div>
-    ${!fields.from && html`<${Checkins} />`}`;
+    <${Checkins} />`;
 }
 
 export function Schedules({ fields }) {
@@ -151,7 +149,7 @@ export function Schedules({ fields }) {
     ${grid ? html`<${Grid} key=${grid} id=${grid} fields=${fields}>${(shown) => html`
         <${Controls} schedule=${shown} />
         <button onClick=${() => go({ schedule: grid, workflow: "", job: "" })}>Details</button>`}<//>`
-      : html`<${List} fields=${fields} />`}
+      : html`<${List} />`}
     ${workflow && !job && html`<${Workflow} key=${workflow} fields=${fields} />`}
     ${schedule && !workflow && !job && html`<${Schedule} key=${schedule} id=${schedule} hasGrid=${grid === schedule}
       close=${() => go({ schedule: "" })} />`}`;

@@ -6,6 +6,7 @@ import { keyTaken } from "./editors.js";
 import { Fields, useForm } from "./fields.js";
 import { count, inLine, jobs } from "./format.js";
 import { html } from "./html.js";
+import { ListSearch, Paged, useList } from "./lists.js";
 import { usePoll } from "./live.js";
 import { curlLine, useParameters } from "./parameters.js";
 import { Copy, Drawer, Given, Json, Time, Trouble, go, link, onRowKey } from "./parts.js";
@@ -134,9 +135,10 @@ function Template({ name, close }) {
 }
 
 export function Templates({ fields }) {
-  const poll = usePoll(`/v1/templates?${query({ limit: 100, cursor: fields.from })}`, 5000);
+  const poll = useList("template", "/v1/templates", { everyMs: 5000 });
   return html`
-    <${Given} poll=${poll} empty="No template yet. Make one with quorate templates, or PUT /v1/templates/NAME.">
+    <div class="toolbar"><${ListSearch} list=${poll} /></div>
+    <${Paged} list=${poll} empty="No template yet. Make one with quorate templates, or PUT /v1/templates/NAME.">
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th>Template</th><th class="wide">Description</th><th class="wide">Parameters</th><th>Creates</th><th class="right">Version</th></tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.name} tabindex="0" onClick=${() => go({ template: each.name })}>
@@ -146,9 +148,5 @@ export function Templates({ fields }) {
           <td>a ${each.kind}</td>
           <td class="right">${each.active_version || "draft"}</td></tr>`)}</tbody>
       </table><//>
-    <div class="pages">
-      ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
-      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}
-    </div>
     ${fields.template && !fields.job && html`<${Template} key=${fields.template} name=${fields.template} close=${() => go({ template: "" })} />`}`;
 }

@@ -8,13 +8,15 @@ import { repair } from "./repairs.js";
 import { routes } from "./routes.js";
 
 const SHOWN = 3;
+const REASONS_SHOWN = 20;
 const isSchedule = (entry) => entry.action === "delete schedule";
 const things = (entry, number) => (isSchedule(entry) ? `schedule “${entry.schedule_id}”` : jobs(number));
 const left = (entry) => entry.jobs - entry.undone - entry.lost - entry.left;
 
 const NotRestored = ({ answer }) => html`<p class="trouble" role="alert">
     ${jobs(answer.left_count)} could not be restored${answer.left.length ? ":" : "."}</p>
-  <ul>${answer.left.slice(0, 20).map((job) => html`<li>${job.id}: ${job.detail}</li>`)}</ul>`;
+  <ul>${answer.left.slice(0, REASONS_SHOWN).map((job) => html`<li>${job.id}: ${job.detail}</li>`)}</ul>
+  ${answer.left_count > REASONS_SHOWN && html`<p class="soft">and ${count(answer.left_count - REASONS_SHOWN)} more</p>`}`;
 
 /** The undo dialog. If some jobs cannot be restored, it stays open and lists them. */
 function Question({ entry }) {

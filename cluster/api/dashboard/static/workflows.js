@@ -8,6 +8,7 @@ import { write } from "./filter.js";
 import { between, brief, counted, duration, inLine, minuteIn } from "./format.js";
 import { html } from "./html.js";
 import { writeJson } from "./json.js";
+import { useFirstPageIfEmptied } from "./lists.js";
 import { usePoll } from "./live.js";
 import {
   Chips, Drawer, Given, Json, Progress, Time, Trouble, go, link, onRowKey, schedulePath,
@@ -171,9 +172,11 @@ async function retry(run) {
 
 /** Links to the jobs that a step had before it was rerun or marked. */
 function EarlierJobs({ workflow, step }) {
-  const jobs = usePoll(`/v1/jobs?${query({ tag: `workflow:${workflow.id}/${step.id}`, limit: 10, preview: 1 })}`, 0).data?.items ?? [];
-  return jobs.filter((job) => job.id !== step.job_id && job.id !== step.undo?.job_id && job.finished_at)
+  const tag = `workflow:${workflow.id}/${step.id}`;
+  const { data } = usePoll(`/v1/jobs?${query({ tag, limit: 10, preview: 1 })}`, 0);
+  const buttons = data?.items.filter((job) => job.id !== step.job_id && job.id !== step.undo?.job_id && job.finished_at)
     .map((job) => html`<button key=${job.id} onClick=${() => go({ job: job.id })}>Earlier job ${job.id} (${job.status})</button>`);
+  return html`${buttons}${data?.next_cursor && html`<a href=${link("jobs", { filter: write({ tag }) })}>All earlier jobs</a>`}`;
 }
 
 /** The chosen step's details. They stay at the lower edge of the panel while the graph scrolls. */
@@ -307,6 +310,7 @@ export function Workflows({ fields }) {
   const search = fields.search?.replace(/^args:/, ""); // The prefix of the Jobs screen works here too.
   const filters = query({ status, search, schedule, template, since: startOf(fields.since), until: startOf(fields.until, 1) });
   const poll = usePoll(`/v1/workflows?${query({ limit: 50, cursor: fields.from })}${filters && `&${filters}`}`, 2000);
+  useFirstPageIfEmptied(poll);
   const filter = (changes) => go({ ...changes, from: "" });
   const only = (field, value, text = value) => html`<button class="link" title=${`Show only this ${field}`}
     onClick=${() => filter({ [field]: value })}>${text}</button>`;
