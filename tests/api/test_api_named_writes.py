@@ -13,6 +13,8 @@ CREATIONS = [
     ("PUT", "/v1/channels/c", CHANNEL, {**CHANNEL, "url": "https://second.example/hook"}),
     ("PUT", "/v1/limits/customer", {"rate": "5/s"}, {"concurrency": 2}),
     ("PUT", "/v1/limits/customer/7", {"weight": 3}, {"concurrency": 2}),
+    ("PATCH", "/v1/limits/customer", {"rate": "5/s"}, {"concurrency": 2}),
+    ("PATCH", "/v1/limits/customer/7", {"budget": "9/d"}, {"concurrency": 2}),
     ("PATCH", "/v1/tasks/t", {"concurrency": 1}, {"concurrency": 2}),
 ]
 

@@ -41,6 +41,7 @@ from cluster.api.http.cell_coverage import Cells, check_coverage
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.consistency import run_with_leader_proof
 from cluster.api.http.idempotency import IdempotentResponses, idempotency_key
+from cluster.api.http.preconditions import require_known_preconditions
 from cluster.api.http.query_decoding import check_path_parameters, decode_query
 from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
 from cluster.machine.audit.trail import NoteAct
@@ -399,6 +400,7 @@ class EndpointHandler:
         endpoint = self.endpoint
         CURRENT_NODE.set(self._node)
         TASK_JOBS.set(None)
+        require_known_preconditions(endpoint, request)
         if endpoint.path_parameters:
             check_path_parameters(request.match_info, endpoint.path_parameters)
         if endpoint.fills_memory:

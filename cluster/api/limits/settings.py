@@ -102,10 +102,14 @@ async def put_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     "Change some of the limits of each value of a key",
     cells=Cells.ALL_FOR_KEY,
     need=OPERATE,
+    headers=(IF_NONE_MATCH,),
     needs_idempotency=True,
+    problems=("version_mismatch",),
 )
 async def change_limit(call: ApiRequest[KeyLimitChange, Query]) -> LimitView:
-    return await service.change_key_limit(call.node, subject_from_url(call), call.body)
+    return await service.change_key_limit(
+        call.node, subject_from_url(call), call.body, may_only_create=only_creates(call)
+    )
 
 
 @routes.add(
@@ -153,10 +157,14 @@ async def put_value_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     "Change some of the limits of one value of a key",
     cells=Cells.ALL_FOR_KEY,
     need=OPERATE,
+    headers=(IF_NONE_MATCH,),
     needs_idempotency=True,
+    problems=("version_mismatch",),
 )
 async def change_value_limit(call: ApiRequest[KeyLimitChange, Query]) -> LimitView:
-    return await service.change_key_limit(call.node, subject_from_url(call), call.body)
+    return await service.change_key_limit(
+        call.node, subject_from_url(call), call.body, may_only_create=only_creates(call)
+    )
 
 
 @routes.add(

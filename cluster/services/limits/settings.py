@@ -304,12 +304,14 @@ async def put_key_limit(
 
 
 async def change_key_limit(
-    node: NodeParts, subject: LimitSubject, change: KeyLimitChange
+    node: NodeParts, subject: LimitSubject, change: KeyLimitChange, *, may_only_create: bool
 ) -> LimitView:
     extra_settings = breaker_and_adaptive_settings(change)
     if change.weight is not UNSET:
         extra_settings["weight"] = change.weight or 0
     async with write_lock(node, "limit", subject.name, subject.value):
+        if has_limit(node, subject):
+            refuse_overwrite(may_only_create, "a limit for this key")
         extra_settings.update(_budget_settings(node, subject, change))
         limit = await set_limit(node, subject, change, **extra_settings)
     return render_limit(node, limit)
