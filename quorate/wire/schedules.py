@@ -494,6 +494,10 @@ class Backfill(Answer, kw_only=True):
     already_succeeded: Annotated[
         int, Meta(description="The occurrences that `skip_succeeded` left out.")
     ] = 0
+    already_running: Annotated[
+        int,
+        Meta(description="Running occurrences. They are skipped unless they end first."),
+    ] = 0
     max_parallel: int | None = None
     order: str = "oldest_first"
     preview: RepairPreview | None = None

@@ -15,6 +15,7 @@ from cluster.machine.applications.resource_type import ChooseGraphs
 from cluster.machine.applications.tables import ChosenGraphs
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.ledger import TRIGGERED, Interval, by_time
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerun_and_mark_steps
@@ -196,6 +197,26 @@ async def _propose(node: NodeParts, command: RerunSteps | MarkStep) -> bool:
 # -- reruns --------------------------------------------------------------------------------------
 
 
+def _latest_runs(
+    node: NodeParts, schedule: ScheduleView, intervals: Sequence[Interval]
+) -> list[Interval]:
+    """Returns the workflow runs to repeat. A triggered run, whose interval is partial, counts only
+    if no other run writes its date."""
+    runs = [each for each in intervals if each.is_workflow and each.run_id]
+    if all(each.kind != TRIGGERED for each in runs):
+        return runs
+    ledger = ledger_of(node.raft.state, node.raft.state.tables.schedules[schedule.id])
+    planned = [each for each in runs if each.kind != TRIGGERED]
+    complete_dates = {date_of_run(each) for each in planned if each.facts.triggered_ms}
+    triggered = {
+        date_of_run(each): each
+        for each in runs
+        if each.kind == TRIGGERED and not ledger.is_superseded(each.run_id, each.nominal_ms)
+    }
+    partial_runs = [run for date, run in triggered.items() if date not in complete_dates]
+    return sorted([*planned, *partial_runs], key=by_time)
+
+
 async def _runs_in(
     node: NodeParts, schedule: ScheduleView, period: RunPeriod, request: RerunDatesRequest
 ) -> tuple[list[Workflow], list[str]]:
@@ -213,7 +234,7 @@ async def _runs_in(
         intervals = await reader.oldest_first(period, node.planner.now_ms + 1)
     if len(intervals) > STEPS_IN_RUNS_MAX:
         raise validation_error("/to", "The range has too many occurrences. Split the range.")
-    records = [each for each in intervals if each.is_workflow and each.run_id]
+    records = _latest_runs(node, schedule, intervals)
     tables, principal = node.raft.state.tables, PRINCIPAL.get()
     if not records and schedule.workflow is None:
         detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."

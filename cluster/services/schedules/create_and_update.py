@@ -585,9 +585,7 @@ def patched_request(
     if view.payload in (b"", NO_PAYLOAD):
         del stored["payload"]
     _drop_replaced_work(stored, fields, was_workflow=view.workflow is not None)
-    if any(name in fields and bytes(fields[name]) != b"null" for name in TRIGGER_FIELDS):
-        for name in (*TRIGGER_FIELDS, "anchor"):
-            stored.pop(name, None)  # the new source replaces the old one, whatever its kind
+    _drop_replaced_trigger(stored, fields)
     if "calendars" in fields and "on_holiday" not in fields:
         stored.pop("on_holiday", None)  # Its default depends on whether there are calendars.
     if "command" in fields:
@@ -648,6 +646,17 @@ def _with_author(
 
 def _given_work(fields: dict[str, Raw]) -> set[str]:
     return {name for name in WORK_FIELDS if name in fields and bytes(fields[name]) != b"null"}
+
+
+def _drop_replaced_trigger(stored: dict[str, Raw], fields: dict[str, Raw]) -> None:
+    """A new trigger replaces the old one, whatever its kind. A new interval keeps the anchor."""
+    given = {name for name in TRIGGER_FIELDS if name in fields and bytes(fields[name]) != b"null"}
+    if not given:
+        return
+    for name in TRIGGER_FIELDS:
+        stored.pop(name, None)
+    if "every_seconds" not in given:
+        stored.pop("anchor", None)
 
 
 def _drop_replaced_work(

@@ -209,11 +209,11 @@ def refuse_past_times(plan: TimingPlan, request: wire.ScheduleRequest, now_ms: i
 def adopt_anchors(
     plan: TimingPlan, request: wire.ScheduleRequest, stored: TimingPlan
 ) -> TimingPlan:
-    """Returns the plan with the stored anchor for each unchanged interval that the request gives no
-    anchor for.
+    """Returns the plan with the stored anchor for each interval that the request gives no anchor
+    for.
 
-    Declaring a schedule again thus gives the same definition, and its interval keeps its phase. A
-    schedule with `start_at` counts from that time instead.
+    Declaring a schedule again thus gives the same definition, and an interval keeps its phase when
+    its length changes. A schedule with `start_at` counts from that time instead.
     """
     if request.start_at is not None:
         return plan
@@ -225,8 +225,8 @@ def adopt_anchors(
         return plan
     for index, (each, old) in enumerate(zip(requests, stored.triggers, strict=True)):
         has_no_anchor = each.every_seconds is not None and each.anchor is None
-        if has_no_anchor and old.every_ms == triggers[index].every_ms:
-            triggers[index] = old
+        if has_no_anchor and old.every_ms:
+            triggers[index] = replace(triggers[index], anchor_ms=old.anchor_ms)
     return replace(plan, triggers=tuple(triggers))
 
 

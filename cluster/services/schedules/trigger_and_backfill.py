@@ -152,6 +152,7 @@ async def backfill(
         note=request.note or None,
         dates=dates,
         already_succeeded=len(planned) - len(nominals),
+        already_running=sum(each.state == lifecycle.RUNNING for each in chosen),
         max_parallel=max_parallel or None,
         order=request.order,
         preview=plan.preview.confirmed(confirm_of(request)),

@@ -178,3 +178,17 @@ async def test_an_option_that_was_given_as_empty_stays_empty(api: Api) -> None:
     for job in (schedule, schedule["on_failure"]):
         assert job["max_retries"] == 11
         assert [name for name in declared if job.get(name)] == []
+
+
+@pytest.mark.parametrize("method", ["PATCH", "PUT"])
+async def test_a_new_interval_keeps_the_anchor(api: Api, method: str) -> None:
+    before = (await api("PUT", PATH, {**HOURLY, "anchor": "2020-01-01T02:00:00Z"})).json
+    after = (await api(method, PATH, {"name": "t", "every_seconds": 7200})).json
+    assert (after["every_seconds"], after["anchor"]) == (7200, before["anchor"])
+
+
+async def test_a_new_interval_keeps_an_anchor_that_differs_from_the_start(api: Api) -> None:
+    times = {"anchor": "2020-01-01T02:00:00Z", "start_at": "2020-02-01T00:00:00Z"}
+    before = (await api("PUT", PATH, {**HOURLY, **times})).json
+    assert (await api("PATCH", PATH, {"every_seconds": 7200})).json["anchor"] == before["anchor"]
+    assert (await api("PATCH", PATH, {"schedule": "0 2 * * *"})).json["anchor"] is None

@@ -391,3 +391,32 @@ async def test_an_open_incident_names_the_current_cause(api, worker):
     after = await incident()
     assert day(first) in after.text
     assert (after.id, after.moves, after.notified_ms) == (before.id, 1, before.notified_ms)
+
+
+@pytest.mark.parametrize("is_repaired", [True, False])
+async def test_a_date_with_a_partial_run_is_rerun_once(api, worker, is_repaired):
+    await store(api, ONE_STEP)
+    job = await night(api, worker)
+    later(api, 10)
+    await api("POST", f"{X}/trigger", {"allow_partial": True})
+    await complete(api, worker, *await take(worker))
+    if is_repaired:
+        await api("POST", f"{X}/rerun-stale", {})
+        await complete(api, worker, *await take(worker))
+    answer = await api("POST", f"{X}/rerun", dates_of(job))
+    assert answer.status == 200, answer.json
+    assert len(answer.json["runs"]) == 1
+    await complete(api, worker, *await take(worker))
+    assert await overview(api) == []
+
+
+@both_kinds
+async def test_a_backfill_counts_the_dates_that_are_running(api, worker, definition):
+    await store(api, definition)
+    await fire(api)
+    (job,) = await take(worker)
+    later(api, 1)
+    answer = (await api("POST", f"{X}/backfill", dates_of(job))).json
+    (backfill,) = (await api.get(f"{X}/backfills"))["items"]
+    assert [each["reason"] for each in backfill["skipped_runs"]] == ["already_running"]
+    assert answer["already_running"] == 1
