@@ -227,12 +227,23 @@ def job(state: State, job_id: int) -> JobView | None:
     return _with_locks(state, view) if tables.lock_queues.by_job else view
 
 
-def queue_of(state: State, job_id: int) -> str | None:
-    """Return the queue of a live job or dead letter, at a fraction of the cost of `job`."""
+def _row_of(state: State, job_id: int) -> Job | None:
     row = state.tables.jobs.get(job_id)
     if row is None and (dead := state.tables.dead.get(job_id)) is not None:
-        row = dead.job
+        return dead.job
+    return row
+
+
+def queue_of(state: State, job_id: int) -> str | None:
+    """Return the queue of a live job or dead letter, at a fraction of the cost of `job`."""
+    row = _row_of(state, job_id)
     return None if row is None else row.spec_row.spec.queue
+
+
+def task_of(state: State, job_id: int) -> str | None:
+    """Return the task of a live job or dead letter, at a fraction of the cost of `job`."""
+    row = _row_of(state, job_id)
+    return None if row is None else row.spec_row.spec.name
 
 
 def _with_locks(state: State, view: JobView) -> JobView:

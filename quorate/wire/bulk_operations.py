@@ -20,6 +20,7 @@ from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, Wa
 from .repairs import Confirm, RepairPreview
 
 IDS_MAX = 10_000
+TASKS_COUNTED_MAX = 20
 # This response header says that all nodes accept compact batches, which state common options once.
 TAKES_HEADER, TAKES_COMPACT_BATCH = "X-Quorate-Takes", "alike"
 # With this request header, a status request also returns the completed jobs (RFC 7240).
@@ -39,18 +40,30 @@ CountToken = Annotated[
     Annotated[str, Meta(pattern="^[0-9]{1,18}-[0-9]{1,18}-[0-9]{1,18}$")] | None,
     Meta(
         description="`counted.token` of a dry run. Jobs that have arrived or failed since are "
-        "spared. If more jobs match than were counted, the request is refused."
+        "spared, and so are `ids` that have started since. If more jobs match than were counted, "
+        "the request is refused."
     ),
 ]
 
 
+class TaskCount(Answer):
+    """How many of the counted jobs have this task."""
+
+    name: str = ""
+    jobs: int = 0
+
+
 class Counted(Answer):
     """The jobs that a dry run has found, also beyond the 10,000 of one request. `irreversible`
-    counts those whose cancellation cannot be undone, because it starts a clean-up."""
+    counts those whose cancellation cannot be undone, because it starts a clean-up. `dependents`
+    counts the other jobs that a cancellation ends, because they wait for a counted job. `tasks` has
+    the 20 most frequent tasks."""
 
     token: str = ""
     jobs: int = 0
     irreversible: int = 0
+    dependents: int = 0
+    tasks: list[TaskCount] = []
 
 
 class BatchRequest(Request):

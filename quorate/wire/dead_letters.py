@@ -109,8 +109,9 @@ class EditedPayload(Answer):
 class ReplayRequest(JobChangesRequest):
     """Replays the dead letters selected by `ids`, `filter` or `all`, optionally changed. `payload`
     replaces each job's payload. `payload_merge` is a JSON merge patch (RFC 7396) for it, and
-    `payload_patch` a list of changes by path. An edit that does not fit every job is refused.
-    The dry run of a patch can count the jobs that fail each test in `payload_compare`."""
+    `payload_patch` a list of changes by path. An edit that does not fit every job is refused,
+    unless `skip_unfit` leaves out the jobs that a patch does not fit. The dry run of a patch can
+    count the jobs that fail each test in `payload_compare`."""
 
     RULES = FieldRules(
         *CHOSEN,
@@ -134,6 +135,7 @@ class ReplayRequest(JobChangesRequest):
     exclude: Excluded = []
     counted: CountToken = None
     payload_compare: Annotated[list[PatchOperation], Meta(max_length=1_000)] = []
+    skip_unfit: bool = False
 
 
 class PurgeRequest(Request):

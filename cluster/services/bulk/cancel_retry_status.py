@@ -12,7 +12,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.actors.chore_scheduler import next_slice
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.node_parts import NodeParts
+from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.commands import CancelJobs
@@ -53,6 +55,7 @@ from cluster.services.jobs.lookup_and_listing import (
     view_bytes,
 )
 from cluster.services.jobs.selection_bounds import Bounds
+from cluster.services.jobs.selection_summary import count_dependents
 from cluster.services.jobs.single_jobs import cancel_command_type, retry_command
 from cluster.services.jobs.submission import PART_JOBS, propose_in_parts
 from cluster.services.repairs.job_plans import Options
@@ -89,17 +92,19 @@ async def select_jobs(
 async def count_cancellable(
     node: NodeParts, selection: BulkSelection, bounds: Bounds, *, clean_up: bool = True
 ) -> Counted:
-    jobs = 0
+    job_ids = []
     irreversible = 0
     slicer = TimeSlicer(node.clock)
     for job_id in dict.fromkeys([*selection.valid_ids(), *selection.later_ids]):
         await slicer.step()
         state = node.raft.state
         if job_id in state.tables.jobs:
-            jobs += 1
+            job_ids.append(job_id)
             if clean_up and (would_clean_up(state, job_id) or cancel_awaits_report(state, job_id)):
                 irreversible += 1
-    return bounds.counted(jobs, irreversible)
+    counted = await bounds.counted(node, job_ids)
+    dependents = await count_dependents(node, job_ids)
+    return replace(counted, irreversible=irreversible, dependents=dependents)
 
 
 async def _dry_run(node: NodeParts, selection: BulkSelection, counted: Counted) -> BulkAnswer:
@@ -119,6 +124,32 @@ async def cancel_in_parts(node: NodeParts, command: CancelJobs, job_ids: list[in
     return await propose_in_parts(node, lambda part: replace(command, job_ids=part), job_ids)
 
 
+async def _cancel_as_counted(
+    node: NodeParts, command: CancelJobs, job_ids: list[int], bounds: Bounds
+) -> list[int]:
+    """Like `cancel_in_parts`, but stops only the attempts that were running at the count."""
+    running = set[int]()
+    slicer = TimeSlicer(node.clock)
+    for job_id in job_ids:
+        await slicer.step()
+        job = node.raft.state.tables.jobs.get(job_id)
+        if job and job.state == lifecycle.RUNNING and not bounds.is_too_late(job.started_ms):
+            running.add(job_id)
+    waiting = [job_id for job_id in dict.fromkeys(job_ids) if job_id not in running]
+    with single_audit_entry(len(job_ids) if running and waiting else 0) as record_audit:
+        # Waiting jobs go first. Otherwise they would start in the slots that become free.
+        found = await cancel_in_parts(node, replace(command, only_pending=True), waiting)
+        record_audit(found)
+        try:
+            found += await cancel_in_parts(node, command, [*running])
+        except NotLeader, Overloaded, ProblemError:
+            if not waiting:
+                raise
+            raise OutcomeUnknown from None  # The waiting jobs are cancelled already.
+    codes = dict(zip([*waiting, *running], found, strict=True))
+    return [codes[job_id] for job_id in job_ids]
+
+
 async def cancel_jobs(node: NodeParts, request: BulkCancelRequest) -> BulkAnswer:
     command_type = cancel_command_type(clean_up=request.clean_up)
     bounds = Bounds.of(node, request)
@@ -132,7 +163,10 @@ async def cancel_jobs(node: NodeParts, request: BulkCancelRequest) -> BulkAnswer
     undo = await open_undo(node, "cancel jobs", len(job_ids), request.undo, covered)
     is_pending = request.filter is not None and request.filter.status == "pending"
     command = command_type([], "cancelled by a client", undo.id, is_pending)
-    codes = await cancel_in_parts(node, command, job_ids)
+    if request.filter is None and request.counted is not None:
+        codes = await _cancel_as_counted(node, command, job_ids, bounds)
+    else:
+        codes = await cancel_in_parts(node, command, job_ids)
     items = await per_job_results(node, selection, codes, "cancelled")
     return BulkAnswer(items, selection.more, undo.response_id(codes))
 

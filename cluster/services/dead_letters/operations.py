@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import PurgeDead
@@ -39,7 +40,12 @@ from cluster.services.jobs.lookup_and_listing import (
     describe_job,
     encode_cursor,
 )
-from cluster.services.jobs.replay_payload_patch import compare_payloads, edit_examples, require_fit
+from cluster.services.jobs.replay_payload_patch import (
+    compare_payloads,
+    edit_examples,
+    fits_patch,
+    require_fit,
+)
 from cluster.services.jobs.selection_bounds import Bounds
 from cluster.services.jobs.single_jobs import retry_command
 from cluster.services.jobs.submission import propose_in_parts
@@ -132,18 +138,50 @@ def get_dead(node: NodeParts, job_id: int) -> wire.JobView:
     return describe_job(node, view)
 
 
+def _is_unfit(node: NodeParts, request: ReplayRequest | PurgeRequest, job_id: int) -> bool:
+    """Returns whether the request leaves out this job, because its patch does not fit."""
+    if not (isinstance(request, ReplayRequest) and request.skip_unfit and request.payload_patch):
+        return False
+    view = views.job(node.raft.state, job_id)
+    return view is not None and not fits_patch(node, view, request.payload_patch)
+
+
+def _has_run_since_count(node: NodeParts, job_id: int, bounds: Bounds) -> bool:
+    """Somebody else has replayed such a job, perhaps with another payload."""
+    view = views.job(node.raft.state, job_id) if bounds.at_ms else None
+    if view is None or not (view.state == lifecycle.FAILED or view.is_stopped):
+        return False  # The request refuses it, and gives the reason.
+    return bounds.is_too_late(max(view.started_ms, view.finished_ms))
+
+
+async def _select_by_ids(
+    node: NodeParts, request: ReplayRequest | PurgeRequest, bounds: Bounds
+) -> BulkSelection:
+    if isinstance(request, ReplayRequest):
+        selection = await repairable_by_ids(node, request.ids or [])
+    else:
+        selection = visible_by_ids(node, request.ids or [])
+    spared = {*bounds.excluded}
+    slicer = TimeSlicer(node.clock)
+    for job_id in selection.valid_ids():
+        await slicer.step()
+        if _has_run_since_count(node, job_id, bounds) or _is_unfit(node, request, job_id):
+            spared.add(job_id)
+    return selection.without(frozenset(spared))
+
+
 async def _select_dead_letters(
     node: NodeParts, request: ReplayRequest | PurgeRequest, bounds: Bounds
 ) -> BulkSelection:
-    if request.ids is not None and isinstance(request, ReplayRequest):
-        return (await repairable_by_ids(node, request.ids)).without(bounds.excluded)
     if request.ids is not None:
-        return visible_by_ids(node, request.ids).without(bounds.excluded)
+        return await _select_by_ids(node, request, bounds)
     job_ids: list[int] = []
     dead_filter = request.filter or DeadFilterRequest()
     before_id = decode_cursor(request.cursor or "") or bounds.below_id
     async for failure in grouping_by_cause.matching_failures(node, dead_filter, before_id):
         if failure.id in bounds.excluded or bounds.is_too_late(failure.finished_ms):
+            continue
+        if _is_unfit(node, request, failure.id):
             continue
         job_ids.append(failure.id)
         if len(job_ids) > IDS_MAX and not bounds.counts_all:
@@ -177,7 +215,9 @@ def _bulk_answer(
     return DeadAnswer(count, selection.more, items, undo_id, next_cursor)
 
 
-def _check_comparison(request: ReplayRequest) -> None:
+def _check_patch_options(request: ReplayRequest) -> None:
+    if request.skip_unfit and not request.payload_patch:
+        raise validation_error("/skip_unfit", "this needs payload_patch")
     if request.payload_compare and not (request.dry_run and request.payload_patch):
         raise validation_error("/payload_compare", "this needs dry_run and payload_patch")
     if any(each.op not in TESTS for each in request.payload_compare):
@@ -185,7 +225,7 @@ def _check_comparison(request: ReplayRequest) -> None:
 
 
 async def replay(node: NodeParts, request: ReplayRequest) -> DeadAnswer:
-    _check_comparison(request)
+    _check_patch_options(request)
     bounds = Bounds.of(node, request)
     if request.payload_patch:
         require_readable_payloads("/payload_patch")
@@ -219,10 +259,10 @@ async def replay(node: NodeParts, request: ReplayRequest) -> DeadAnswer:
     answer = _bulk_answer(selection, await repair_results(node, selection, repairs, status), undo)
     replayed = {each.job_id for each in repairs.accepted()}
     if request.dry_run:
-        answer = replace(answer, counted=bounds.counted(len(job_ids) + len(selection.later_ids)))
+        all_ids = [*job_ids, *selection.later_ids]
+        answer = replace(answer, counted=await bounds.counted(node, all_ids))
         differing_ids: list[int] = []
         if tests := request.payload_compare:
-            all_ids = [*job_ids, *selection.later_ids]
             counts, differing_ids = await compare_payloads(node, all_ids, tests)
             answer = replace(answer, differing=counts)
         if options.merge and PRINCIPAL.get().sees_payloads:
@@ -251,7 +291,8 @@ async def purge(node: NodeParts, request: PurgeRequest) -> DeadAnswer:
         dead = node.raft.state.tables.dead
         codes = [0 if job_id in dead else int(Rejected.NOT_DEAD) for job_id in job_ids]
         items = await per_job_results(node, selection, codes, "failed")
-        counted = bounds.counted(codes.count(0) + len(selection.later_ids))
+        found_ids = [job_id for job_id, code in zip(job_ids, codes, strict=True) if not code]
+        counted = await bounds.counted(node, [*found_ids, *selection.later_ids])
         return replace(_bulk_answer(selection, items, None), counted=counted)
     covered = _covered(node, request, selection, bounds)
     undo = await open_undo(node, "purge dead letters", len(job_ids), request.undo, covered)

@@ -147,6 +147,15 @@ def changes_of(
     return changes, len(text) - len(view.payload)
 
 
+def fits_patch(node: NodeParts, view: views.JobView, patch: list[PatchOperation]) -> bool:
+    payload = decrypt_payload(node, view.payload)
+    try:
+        patched_payload(view.id, payload, patch)
+    except ProblemError:  # That is the answer.
+        return False
+    return True
+
+
 async def require_fit(node: NodeParts, job_ids: Sequence[int], edit: PayloadEdit) -> None:
     """Checks an edit for the jobs that later requests will replay. Raises ProblemError."""
     slicer = TimeSlicer(node.clock)

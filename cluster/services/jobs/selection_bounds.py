@@ -1,11 +1,13 @@
 """Confines a bulk action to the jobs that its dry run has counted and the user has not excluded."""
 
+from collections.abc import Sequence
 from typing import NamedTuple, Protocol, Self
 
 from cluster.actors.node_parts import NodeParts
 from cluster.services.base.errors import ProblemError
 from cluster.services.base.job_ids import job_id_of
 from cluster.services.base.name_validation import validation_error
+from cluster.services.jobs.selection_summary import count_tasks
 from quorate.wire.bulk_operations import Counted
 from quorate.wire.jobs import JobId
 
@@ -58,8 +60,9 @@ class Bounds(NamedTuple):
                 "changed: count them again",
             )
 
-    def counted(self, jobs: int, irreversible: int = 0) -> Counted:
-        return Counted(f"{self.below_id}-{self.at_ms}-{jobs}", jobs, irreversible)
+    async def counted(self, node: NodeParts, job_ids: Sequence[int]) -> Counted:
+        token = f"{self.below_id}-{self.at_ms}-{len(job_ids)}"
+        return Counted(token, len(job_ids), tasks=await count_tasks(node, job_ids))
 
 
 UNBOUNDED = Bounds()

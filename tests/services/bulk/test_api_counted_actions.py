@@ -87,3 +87,69 @@ async def test_an_exclusion_that_cannot_be_read_is_refused(api):
     await api.submit()
     answer = await api("POST", "/v1/queues/default/purge", {"exclude": ["x"]})
     assert (answer.status, answer.pointer) == (422, "/exclude/0")
+
+
+async def test_a_job_that_starts_after_the_count_is_not_cancelled(api):
+    worker = await api.worker()
+    running = await api.submit()
+    await worker.take()
+    starting = await api.submit(queue="later")
+    waiting = await api.submit(queue="unserved")
+    body = {"ids": [running, starting, waiting]}
+    body["counted"] = (await count(api, "/v1/jobs/cancel", body))["token"]
+    api.node.wall.advance(1)
+    await (await api.worker(queues=("later",))).take()
+    answer = (await api("POST", "/v1/jobs/cancel", body)).json
+    assert [item["ok"] for item in answer["items"]] == [True, False, True]
+    assert (await api.get(f"/v1/jobs/{starting}"))["status"] == "running"
+    assert (await api.get("/v1/undo"))["items"][0]["jobs"] == 2
+
+
+@pytest.mark.parametrize("path", ["/v1/dlq/replay", "/v1/dlq/purge"])
+async def test_a_job_that_fails_again_after_the_count_is_spared(api, path):
+    job_id = await api.bury()
+    body = {"ids": [job_id]}
+    token = (await count(api, path, body))["token"]
+    api.node.wall.advance(1)
+    await api("POST", "/v1/dlq/replay", {**body, "payload": "corrected"})
+    worker = await api.worker()
+    (job,) = await worker.take()
+    await api.node.registry.fail(worker.id, [AttemptError(job.job_id, job.attempt, "E", "again")])
+    assert (await api("POST", path, {**body, "counted": token})).json["count"] == 0
+    assert (await api.get(f"/v1/dlq/{job_id}"))["payload"] == "corrected"
+
+
+@pytest.mark.parametrize(("path", "selection", "covered"), ACTIONS)
+async def test_a_count_names_its_tasks(api, path, selection, covered):
+    make = api.bury if "dlq" in path else api.submit
+    await make()
+    await make()
+    assert (await count(api, path, selection))["tasks"] == [{"name": "t", "jobs": 2}]
+
+
+@pytest.mark.parametrize(("path", "selection", "covered"), ACTIONS[:2])
+async def test_a_count_has_the_dependents_that_end_too(api, path, selection, covered):
+    first = await api.submit()
+    inside = await api.submit(depends_on=[first])
+    outside = await api.submit(queue="other", depends_on=[first, inside])
+    await api.submit(queue="other", depends_on=[outside])
+    cancelled = await api.submit(queue="other", depends_on=[first])
+    await api("POST", "/v1/jobs/cancel", {"ids": [cancelled]})
+    await api.submit(queue="other")
+    counted = await count(api, path, selection)
+    assert (counted["jobs"], counted["dependents"]) == (2, 2)
+    await api("POST", path, selection)
+    assert (await api.get("/v1/jobs/count"))["pending"] == 1
+
+
+@pytest.mark.parametrize("by_ids", [False, True])
+async def test_jobs_that_a_patch_does_not_fit_can_be_left_out(api, by_ids):
+    ids = [await api.bury(payload=each) for each in ({"amont": 1}, {"total": 2}, {"amont": 3})]
+    body = {"ids": ids} if by_ids else {"all": True}
+    body["payload_patch"] = [{"op": "move", "from": "/amont", "path": "/amount"}]
+    assert (await api("POST", "/v1/dlq/replay", body)).pointer == "/payload_patch/0"
+    body["skip_unfit"] = True
+    assert (await count(api, "/v1/dlq/replay", body))["jobs"] == 2
+    assert (await api("POST", "/v1/dlq/replay", body)).json["count"] == 2
+    assert [job["id"] for job in (await api.get("/v1/dlq"))["items"]] == [ids[1]]
+    assert (await api.get(f"/v1/jobs/{ids[2]}"))["payload"] == {"amount": 3}
