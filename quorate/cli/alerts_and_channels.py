@@ -22,9 +22,12 @@ from .output import complain, print_done
 lazy from ..clients.client import Client
 
 DEFAULT_WINDOW_SECONDS = 600  # A node shows this value for an alert that has set none.
-COLUMNS = ("name", "watch", "limit", "queue", "task", "schedule", "checkin", "notify", "open")
+COLUMNS = (
+    *("name", "watch", "limit", "queue", "task", "schedule", "checkin", "notify"),
+    *("open", "pending"),
+)
 INCIDENT_COLUMNS = (
-    *("id", "alert", "subject", "text", "began_at", "fired_at"),
+    *("id", "alert", "subject", "text", "began_at", "fires_at", "fired_at"),
     *("acknowledged_by", "escalated_at", "over_at"),
 )
 CHANNEL_COLUMNS = ("name", "kind", "server", "signed", "receivers", "state", "error")

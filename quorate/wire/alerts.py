@@ -125,7 +125,8 @@ class IncidentView(Answer):
     check-in or problem, or null for the cluster. `fired_at` is null until the condition has
     lasted long enough, and `over_at` is null while the incident is open. `reason` is the text
     that a resolved incident had while it was open. `clear_since` is the start of an open incident's
-    quiet period, which only the leader knows."""
+    quiet period, which only the leader knows. `fires_at` is when a pending incident fires if its
+    condition lasts."""
 
     id: str
     alert: str
@@ -141,10 +142,12 @@ class IncidentView(Answer):
     escalated_at: Time | None = None
     reason: str | None = None
     clear_since: Time | None = None
+    fires_at: Time | None = None
 
 
 class AlertView(Answer):
-    """An alert rule. `open` counts its open incidents, and `incidents` lists the first of them."""
+    """An alert rule. `open` counts its open incidents, and `incidents` lists the first of them.
+    `pending` counts the open incidents that have not fired yet."""
 
     name: str
     watch: str
@@ -163,3 +166,4 @@ class AlertView(Answer):
     checkin: str | None = None
     escalation: EscalationView | None = None
     problem: str | None = None
+    pending: int = 0

@@ -116,8 +116,16 @@ def _incident_view(node: NodeParts, row: Incident) -> IncidentView:
         time_field(row.began_ms), time_field(row.fired_ms), time_field(row.notified_ms),
         time_field(row.over_ms), list(map(str, job_ids)), time_field(response.acknowledged_ms),
         response.acknowledged_by or None, time_field(response.escalated_ms),
-        reason or None, time_field(clear_ms),
+        reason or None, time_field(clear_ms), time_field(_fires_ms(node, row)),
     )  # fmt: skip
+
+
+def _fires_ms(node: NodeParts, row: Incident) -> int:
+    """Returns when a pending incident is due to fire, or 0 for any other incident."""
+    alert: Alert | None = alerts(node.raft.state).by_name.get(row.alert)
+    if alert is None or row.fired_ms or row.over_ms:
+        return 0
+    return row.began_ms + alert.for_ms
 
 
 def _open_incidents_by_alert(node: NodeParts) -> dict[str, list[Incident]]:
@@ -146,7 +154,7 @@ def _alert_view(node: NodeParts, row: Alert, open_incidents: Sequence[Incident])
         list(map(without_tenant, row.notify)), row.note,
         time_field(row.changed_ms), len(open_incidents),
         [_incident_view(node, each) for each in open_incidents[:OPEN_SHOWN]], checkin,
-        escalation, problem,
+        escalation, problem, sum(not each.fired_ms for each in open_incidents),
     )  # fmt: skip
 
 

@@ -1,5 +1,6 @@
 """Tenants acknowledge their own incidents, and the audit log says who did."""
 
+from datetime import datetime, timedelta
 from unittest.mock import Mock
 
 from api_fakes import Api
@@ -52,3 +53,16 @@ async def test_an_incident_shows_its_quiet_period_and_keeps_its_reason(api: Api)
     await evaluator.evaluate()
     (quiet,) = (await api.get("/v1/incidents?open=true"))["items"]
     assert quiet["clear_since"] is not None
+
+
+async def test_a_pending_incident_is_counted_apart_and_says_when_it_fires(api: Api) -> None:
+    alert = {"watch": "waiting", "limit": 1, "queue": "*", "for_seconds": 3600}
+    await api("PUT", "/v1/alerts/full", alert)
+    await api.node.proposer.propose(MoveIncident("full", "a", "pending", 0, "a is full"))
+    await api.node.proposer.propose(MoveIncident("full", "b", "firing", 0, "b is full"))
+    shown = await api.get("/v1/alerts/full")
+    assert (shown["open"], shown["pending"]) == (2, 1)
+    pending, firing = shown["incidents"]
+    began_at = datetime.fromisoformat(pending["began_at"])
+    assert datetime.fromisoformat(pending["fires_at"]) == began_at + timedelta(hours=1)
+    assert firing["fires_at"] is None

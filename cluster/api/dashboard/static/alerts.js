@@ -169,6 +169,19 @@ function Acknowledge({ incident }) {
   return html`<${Action} to=${routes.acknowledge(incident.id)}>Acknowledge<//>`;
 }
 
+const countedState = (number, state) => (number > 1 ? `${number} ${state}` : state);
+
+/** The condition holds, but not for long enough yet, so nobody has been notified. */
+const Pending = ({ firesAt, number = 1 }) => html`<span class="status held">${countedState(number, "pending")}</span>
+  ${firesAt && html`${" "}<span class="soft">fires <${Time} at=${firesAt} /></span>`}${" "}`;
+
+function State({ alert }) {
+  const firing = alert.open - (alert.pending ?? 0);
+  const firesAt = alert.incidents.map((each) => each.fires_at).filter(Boolean).toSorted()[0];
+  return html`${firing > 0 && html`<span class="status failed">${countedState(firing, "firing")}</span>${" "}`}
+    ${alert.pending > 0 && html`<${Pending} firesAt=${firesAt} number=${alert.pending} />`}`;
+}
+
 /** Says what the incident is about. Once its cause has ended, that is its earlier text. */
 function Story({ incident, rule }) {
   const { text, reason, clear_since: clearSince, over_at: overAt } = incident;
@@ -195,6 +208,7 @@ function Incidents() {
         <td><${Time} at=${each.began_at} /></td>
         <td class="text">${each.alert}${each.subject && html` <b>${each.subject}</b>`}
           ${each.escalated_at && html` <span class=${each.over_at ? "soft" : "status failed"}>escalated</span>`}${" "}
+          ${each.fires_at && html`<${Pending} firesAt=${each.fires_at} />`}
           <${Story} incident=${each} rule=${rules.find((rule) => rule.name === each.alert)} /></td>
         <td class="text right"><${Acknowledge} incident=${each} /></td>
         <td class="soft right">${each.over_at ? `resolved after ${duration((Date.parse(each.over_at) - Date.parse(each.began_at)) / 1000)}`
@@ -218,7 +232,7 @@ export function Alerts() {
         <tbody>${poll.data?.items.map((each) => {
           const scope = scopeOf(each);
           return html`<tr key=${each.name}>
-            <td class="text name">${each.name} ${each.open > 0 && html`<span class="status failed">${each.open > 1 ? `${each.open} firing` : "firing"}</span>`}</td>
+            <td class="text name">${each.name} <${State} alert=${each} /></td>
             <td class="text name">${WATCHES[each.watch]?.[2](each.limit) || `${each.watch} ${each.limit}`}
               <span class="soft"> ${scope ? `${each[scope] === "*" ? "each" : ""} ${scope} ${each[scope] === "*" ? "" : each[scope]}` : ""}</span></td>
             <td class="text wide">${each.notify.join(", ") || html`<span class="soft">nobody</span>`}
