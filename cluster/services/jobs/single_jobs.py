@@ -59,6 +59,7 @@ from cluster.services.jobs.lookup_and_listing import (
     public_id_of,
     require_visible,
 )
+from cluster.services.jobs.people_in_timeline import add_actions
 from cluster.services.jobs.rendering import output_json, timeline, total_timeout_seconds
 from cluster.services.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
 from cluster.services.jobs.shard_placement import Shards
@@ -208,7 +209,9 @@ async def get_result(
 async def get_timeline(node: NodeParts, job_id: int) -> wire.Timeline:
     view = await find_job(node, job_id)
     events = timeline(view)
-    add_waited_event(events, await find_step_journal(node, view))
+    function = await find_step_journal(node, view)
+    add_waited_event(events, function)
+    await add_actions(node, events, view, function)
     return wire.Timeline([_with_version(node, each) for each in events])
 
 
