@@ -28,8 +28,12 @@ function withPlainNumbers(value) {
   return Object.fromEntries(Object.entries(value).map(convert));
 }
 
+/** A stored payload may repeat a key. Its task then reads the last value. */
+const lastValue = ({ newValue }) => newValue;
+
 /** Like `parseJson`, but the API's own numbers, such as 30.0 seconds, can be calculated with. */
-export const parseResponse = (text) => withPlainNumbers(parseJson(text));
+export const parseResponse = (text) =>
+  withPlainNumbers(parse(text, null, { parseNumber: exactNumber, onDuplicateKey: lastValue }));
 
 /** Returns the body of a PATCH: the fields that differ, with null for those that are gone. */
 export function changedFields(before, after) {

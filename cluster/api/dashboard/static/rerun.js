@@ -162,13 +162,19 @@ export function RunNow({ to, schedule, started }) {
 
 // -- rerun and mark ----------------------------------------------------------------------------
 
+/** A run keeps its date when its schedule gets another time zone, in which its time may fall on another day. */
+function timeOfRun({ date, nominal_at: nominalAt }, timezone) {
+  const time = minuteIn(nominalAt, timezone);
+  return time.startsWith(date) ? time : `${date} (${time})`;
+}
+
 /** Lists what a rerun clears. Runs that lose the same steps are listed together. */
 function Cleared({ data: { runs, warnings, graph, preview }, timezone }) {
   const groups = new Map();
   for (const run of runs) groups.set(run.steps.join(), [...(groups.get(run.steps.join()) || []), run]);
   const sum = (field) => runs.reduce((total, run) => total + run[field].length, 0);
-  const isDaily = timezone && new Set(runs.map((run) => dateIn(run.nominal_at, timezone))).size === runs.length;
-  const nameOf = (run) => (isDaily ? dateIn : minuteIn)(run.nominal_at, timezone);
+  const isDaily = timezone && new Set(runs.map((run) => run.date)).size === runs.length;
+  const nameOf = (run) => (isDaily ? run.date : timeOfRun(run, timezone));
   return html`<p>${runs.length ? `This clears ${counted(sum("steps"), "step")} in ${counted(runs.length, "run")}.` : "No step would run again."}
       ${sum("cancels") > 0 && ` It cancels ${counted(sum("cancels"), "running step")} first.`}
       ${runs.length > 0 && graph in GRAPH_TEXTS && ` It uses ${GRAPH_TEXTS[graph]}.`}</p>
