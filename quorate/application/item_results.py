@@ -7,7 +7,6 @@ from typing import Any
 
 import msgspec
 
-from ..clients import payloads
 from ..clients.connection.sync_async_bridge import call_blocking
 from ..clients.connection.url_paths import path_of
 from ..clients.large_outputs import MARK
@@ -15,6 +14,7 @@ from ..errors import NonRetryable
 from ..wire import decoders
 from .arguments.payload_binding import ArgumentDecoder, union_members
 lazy from ..clients.client import Client
+lazy from ..clients.values.codec import Codec
 lazy from .app import Scheduler
 
 PAGE_ITEMS = 500
@@ -54,6 +54,7 @@ class StreamAddress(msgspec.Struct):
 class _Item(msgspec.Struct):
     job_id: str
     output: msgspec.Raw
+    output_types: str = ""
 
 
 class _Page(msgspec.Struct):
@@ -65,8 +66,10 @@ _decode_page = decoders.decoder(_Page).decode
 
 
 class _StoredResults(Results[Any]):
-    def __init__(self, app: Scheduler, address: StreamAddress, decode: payloads.Decoder) -> None:
-        self._app, self._address, self._decode = app, address, decode
+    def __init__(self, app: Scheduler, address: StreamAddress, codec: Codec) -> None:
+        self._app = app
+        self._address = address
+        self._codec = codec
 
     def __len__(self) -> int:
         return self._address.count
@@ -78,7 +81,7 @@ class _StoredResults(Results[Any]):
             page = thread.call(self._fetch(client, page.next_cursor, count))
             count += len(page.items)
             for item in page.items:
-                yield self._value(bytes(item.output))
+                yield self._value(item)
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         page, count = _Page([], ""), 0
@@ -86,11 +89,14 @@ class _StoredResults(Results[Any]):
             page = await self._fetch(self._app.client, page.next_cursor, count)
             count += len(page.items)
             for item in page.items:
-                read = partial(self._value, text := bytes(item.output))
-                yield await call_blocking(read) if MARK in text else read()
+                read = partial(self._value, item)
+                yield await call_blocking(read) if MARK in bytes(item.output) else read()
 
-    def _value(self, text: bytes) -> Any:
-        return self._decode(self._app.client.large_outputs.fill(text) if MARK in text else text)
+    def _value(self, item: _Item) -> Any:
+        text = bytes(item.output)
+        if MARK in text:
+            text = self._app.client.large_outputs.fill(text)
+        return self._codec.decode_result(text, item.output_types)
 
     async def _fetch(self, client: Client, cursor: str, count: int) -> _Page:
         """Fetches the page that follows `count` results."""
@@ -117,15 +123,15 @@ def streamed_type(annotation: Any) -> Any:
 
 
 def with_streams(
-    bind: ArgumentDecoder, streams: Mapping[str, payloads.Decoder], app: Scheduler
+    bind: ArgumentDecoder, streams: Mapping[str, Codec], app: Scheduler
 ) -> ArgumentDecoder:
     """Returns a decoder that turns the addresses among the arguments into `Results`."""
 
     def bind_streams(raw: bytes) -> dict[str, Any]:
         arguments = bind(raw)
-        for name, decode in streams.items():
+        for name, codec in streams.items():
             if (address := arguments.get(name)) is not None:
-                arguments[name] = _StoredResults(app, address, decode)
+                arguments[name] = _StoredResults(app, address, codec)
         return arguments
 
     return bind_streams

@@ -1,8 +1,8 @@
 """Decides whether a task's result arrives unchanged, and which types it needs for that.
 
-A result that the cluster puts into another job's payload has only its JSON, so it must not change.
-Any other result has its types beside it. In both, a tuple arrives as a list. If no job gets the
-result, a part that has neither an annotation nor a standard type arrives as its JSON.
+A result has its types beside it, and a tuple arrives as a list. If another job gets the result,
+nothing else may change. Otherwise a part that has neither an annotation nor a standard type arrives
+as its JSON.
 """
 
 from typing import Any
@@ -11,8 +11,6 @@ from ..clients.values.codec import Codec, Delivery, types_of
 from ..errors import PayloadInvalid
 from ..wire.parsing.value_types import OUTPUT_TYPES_MAX
 lazy from .context import GetContext
-
-FEEDS_JOB_ADVICE = ". A parameter that receives this result needs the same annotation"
 
 
 def checked_result(
@@ -29,8 +27,7 @@ def checked_result(
             delivery = codec.deliver_with_types(value, text)
         marked = delivery.text
         if delivery.lost is not None:
-            advice = "" if context._feeds_with_types else FEEDS_JOB_ADVICE
-            codec.report(value, marked, delivery.lost, what, advice=advice)
+            codec.report(value, marked, delivery.lost, what)
     types = codec.types_of_result(value, marked, lost, what, with_types=context._keeps_types)
     if types is not None and len(types) > OUTPUT_TYPES_MAX:
         raise PayloadInvalid(

@@ -9,8 +9,10 @@ import msgspec
 
 from ..application.context import GetContext
 from ..application.tasks import Task
+from ..clients.payloads import PayloadWithTypes
+from ..clients.values.codec import types_of
 from ..clients.values.comparison import SCALARS
-from ..errors import TaskDefinitionError
+from ..errors import PayloadInvalid, TaskDefinitionError
 from .base import Executor, Tools
 from .process_child import find
 
@@ -41,6 +43,7 @@ class DelegatedFunction(Executor):
         engine.needs_result = True
         self.staying = engine.staying
         self._engine_executor: Executor = engine
+        self._signature = task.signature()
         program = [*PROGRAM, module, task.name]
         if "image" in task.runs_in:  # Override the image's own entrypoint.
             self._base_request = {"entrypoint": "python", **task.runs_in, "command": program}
@@ -50,5 +53,19 @@ class DelegatedFunction(Executor):
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Starts the program. The payload is passed as unchanged text, because its whitespace
         carries flags (see `wire.parsing.encoded_attributes`)."""
+        if isinstance(payload, PayloadWithTypes) and payload.types:
+            self._require_annotations(payload)
         request = {**self._base_request, "payload": bytes(payload).decode()}
         return self._engine_executor.start(msgspec.json.encode(request), get_context)
+
+    def _require_annotations(self, payload: PayloadWithTypes) -> None:
+        """The program gets no stored types, so the annotations must restore the same values."""
+        plain = self._signature.bind(payload)
+        typed = dict(plain)
+        self._signature.restore(typed, payload)
+        for name, value in typed.items():
+            if types_of(value) != types_of(plain[name]):
+                raise PayloadInvalid(
+                    f"the argument `{name}` would reach the external engine as plain JSON. "
+                    "Annotate the parameter with its type, and send times in UTC"
+                )

@@ -38,7 +38,7 @@ from .parsing.job_fields import (
     work,
 )
 from .parsing.size_limits import COUNT_MAX, DEPENDENCIES_MAX
-from .parsing.value_types import OutputTypes, PayloadTypes
+from .parsing.value_types import OutputTypes, StoredPayloadTypes
 from .repairs import Confirm, DryRun, RepairPreview
 
 Status = Literal["pending", "running", "completed", "failed", "cancelled", "skipped"]
@@ -409,7 +409,7 @@ class JobView(Answer):
         str | UnsetType,
         Meta(description="The job that submitted this job or its workflow, if any."),
     ] = UNSET
-    payload_types: PayloadTypes | UnsetType = UNSET
+    payload_types: StoredPayloadTypes | UnsetType = UNSET
     output_types: OutputTypes | UnsetType = UNSET
 
     @property
@@ -422,7 +422,7 @@ class EndedJob[Output = Any](Answer, frozen=True):
     """The outcome of a job, which its undo or follow-up job receives in the payload field `job`.
 
     With the annotation `EndedJob[Decimal]`, `output` is a `Decimal`. Without a type, it is the
-    result's JSON. It is None if the job has not completed.
+    result's JSON, with its stored types. It is None if the job has not completed.
     """
 
     id: str

@@ -9,7 +9,7 @@ from .contracts import FitCheck
 from .cross_field_rules import FieldRule, FieldRules, object_schema
 from .jobs import AttemptNumber, JobId
 from .parsing.job_fields import LABEL_CHARACTERS_MAX, Costs, Label
-from .parsing.value_types import OutputTypes, PayloadTypes
+from .parsing.value_types import OutputTypes, StoredPayloadTypes
 
 POLL_SECONDS_MAX = 60.0
 HELD_MAX = 20_000  # twice the slots that a worker may have
@@ -231,7 +231,7 @@ class AssignmentAnswer(Answer):
         bool | UnsetType,
         Meta(description="The result is cached for all dates, so it must not depend on the time."),
     ] = UNSET
-    payload_types: PayloadTypes | UnsetType = UNSET
+    payload_types: StoredPayloadTypes | UnsetType = UNSET
 
 
 class PollAnswer(Answer):

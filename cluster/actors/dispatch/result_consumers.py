@@ -1,11 +1,12 @@
-"""Finds the jobs whose results go to other jobs. A worker refuses such a result if JSON changes it,
-because the other job would compute with the changed value."""
+"""Finds the jobs whose results go to other jobs. A worker refuses such a result if it would arrive
+changed, because the other job would compute with the changed value."""
 
 from collections.abc import Sequence
 from enum import IntFlag
 
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.durable.child_call_table import CALLS
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.jobs.links.tables import CALLBACKS
@@ -22,18 +23,18 @@ class ResultUse(IntFlag):
 
     NOTHING = 0
     STARTS_UNDOS = 1  # Its refusal would undo the steps of a workflow.
-    FEEDS_JOB = 2
+    FEEDS_JSON = 2  # Another job gets only the JSON of the result.
     READS_RESULTS = 4  # The job is a step that receives results, in a workflow with undos.
     GIVES_ITEMS = 8  # Unless the result is a list, a map step fails and starts undos.
-    FEEDS_CALLER = 16  # A calling function gets the result with its types.
+    FEEDS_TYPES = 16  # Another job gets the result with its types.
 
     def added_to(self, fit: FitCheck | None) -> FitCheck | None:
         if self is ResultUse.NOTHING:
             return fit
         return replace(
             fit or FitCheck(),
-            feeds_job=ResultUse.FEEDS_JOB in self or ResultUse.FEEDS_CALLER in self,
-            feeds_with_types=ResultUse.FEEDS_CALLER in self and ResultUse.FEEDS_JOB not in self,
+            feeds_job=ResultUse.FEEDS_JSON in self or ResultUse.FEEDS_TYPES in self,
+            feeds_with_types=ResultUse.FEEDS_TYPES in self and ResultUse.FEEDS_JSON not in self,
             starts_undos=ResultUse.STARTS_UNDOS in self,
             stops_for_input=ResultUse.READS_RESULTS in self,
             needs_list=ResultUse.GIVES_ITEMS in self,
@@ -44,7 +45,7 @@ class ResultConsumers:
     """A consumer is a later step, a calling function, an `on_success` job or a step's undo."""
 
     def __init__(self) -> None:
-        self._uses_by_graph: dict[tuple[int, int], dict[int, ResultUse]] = {}
+        self._uses_by_graph: dict[tuple[int, int, int], dict[int, ResultUse]] = {}
 
     def uses(self, state: State, job_ids: Sequence[int]) -> dict[int, ResultUse]:
         """Return the jobs on whose results anything depends."""
@@ -61,26 +62,29 @@ class ResultConsumers:
     def _use(self, state: State, watcher: JobWatcher, job_id: int) -> ResultUse:
         if watcher.kind == WORKFLOWS:
             flow = state.tables.workflows.by_id.get(watcher.id)
-            uses = {} if flow is None else self._uses_of_steps(flow)
+            uses = {} if flow is None else self._uses_of_steps(flow, state.level)
             return uses.get(watcher.place, ResultUse.NOTHING)
         if watcher.kind == CALLS:
             called = state.tables.callers.get(watcher.id).calls[job_id]
-            has_types = called.takes_types and called.undo is None  # An undo gets only the JSON.
-            return ResultUse.FEEDS_CALLER if has_types else ResultUse.FEEDS_JOB
+            return _feeding(called.takes_types)
         if watcher.kind == CALLBACKS and state.tables.callbacks.get(watcher.id).on_success:
-            return ResultUse.FEEDS_JOB
+            return _feeding(state.level >= LEVEL_19)
         return ResultUse.NOTHING
 
-    def _uses_of_steps(self, flow: Workflow) -> dict[int, ResultUse]:
-        graph = flow.id, flow.replaced_graphs
+    def _uses_of_steps(self, flow: Workflow, level: int) -> dict[int, ResultUse]:
+        graph = flow.id, flow.replaced_graphs, level
         if graph not in self._uses_by_graph:
             if len(self._uses_by_graph) >= GRAPHS_CACHED:
                 self._uses_by_graph.clear()
-            self._uses_by_graph[graph] = _derive_uses(flow)
+            self._uses_by_graph[graph] = _derive_uses(flow, level)
         return self._uses_by_graph[graph]
 
 
-def _derive_uses(flow: Workflow) -> dict[int, ResultUse]:
+def _feeding(has_types: bool) -> ResultUse:
+    return ResultUse.FEEDS_TYPES if has_types else ResultUse.FEEDS_JSON
+
+
+def _derive_uses(flow: Workflow, level: int) -> dict[int, ResultUse]:
     feeding = {index for index, plan in enumerate(flow.plans) if plan.undo}
     uses: dict[int, ResultUse] = {}
     if feeding:
@@ -90,8 +94,10 @@ def _derive_uses(flow: Workflow) -> dict[int, ResultUse]:
             if plan.each is not None and _always_maps(plan) and not flow.plans[plan.each].is_group:
                 uses[plan.each] |= ResultUse.GIVES_ITEMS
     feeding.update(source for plan in flow.plans for source in plan.data_sources())
+    # A run that was stored below level 19 does not say where its payloads have their inputs.
+    has_types = level >= LEVEL_19 and all(plan.type_texts for plan in flow.plans if plan.inputs)
     for index in feeding:
-        uses[index] = uses.get(index, ResultUse.NOTHING) | ResultUse.FEEDS_JOB
+        uses[index] = uses.get(index, ResultUse.NOTHING) | _feeding(has_types)
     return uses
 
 

@@ -58,7 +58,7 @@ from cluster.machine.jobs.create_cancel_expire import (
     logical_time_of,
 )
 from cluster.machine.jobs.ending.failed_attempts import restart_attempt
-from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
+from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json, split_outcome
 from cluster.machine.jobs.keys.debounced_options import replace_limit_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import is_debounced_whole
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import free_unique
@@ -252,8 +252,9 @@ def _save_outcome(
     mark = called.mark_of_result(state.level) if kind == ENDED else 0
     if types and waits:
         _leave_worker_without_types(state, row.job_id, effects)
+    text = split_outcome(outcome)[0]
     for wait in waits:
-        end_wait(state, function, wait, kind, outcome, effects, event_number=mark, types=types)
+        end_wait(state, function, wait, kind, text, effects, event_number=mark, types=types)
     if waits or kind != ENDED or not called.has_failed:
         return
     has_record = any(
@@ -264,7 +265,7 @@ def _save_outcome(
         row.calls[job.id] = replace(called, outcome=outcome, output_types=types)
         state.tables.warm.callers.add(row.job_id)
     elif row.job_id in state.tables.dead:
-        _replace_failure_record(state, function, called, outcome, types)
+        _replace_failure_record(state, function, called, text, types)
 
 
 def _leave_worker_without_types(state: State, job_id: int, effects: Effects) -> None:

@@ -42,6 +42,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
     encode_outcome,
     outcome_json,
+    split_outcome,
 )
 from cluster.machine.jobs.keys.argument_keys import replacing_keys
 from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
@@ -156,7 +157,7 @@ def resume_call(state: State, row: Function, move: Call, spec: JobSpec, effects:
             row,
             wait,
             ENDED,
-            called.outcome,
+            split_outcome(bytes(called.outcome))[0],
             effects,
             event_number=mark,
             types=called.output_types,

@@ -139,13 +139,16 @@ def continue_as_new(state: State, job: Job, row: Function, move: Renew, effects:
     table.put_records(row, _take_unclaimed(row, job.attempt))
     table.declarations.restart(row)
     delivery.reset_for_restart(state, job)
-    row.restarts, row.away = row.restarts + 1, 0
+    row.restarts += 1
+    row.away = 0
     if state.level >= LEVEL_14:
-        row.repair, row.awaited = Repair(row.restarts), None
+        row.repair = Repair(row.restarts)
+        row.awaited = None
         row.call_seeds = None
     if state.level >= LEVEL_18:
         state.tables.job_keys.charges.begin_run(job.id, state.tables.job_keys.of(job.id))
-    job.payload, job.failures = move.payload, 0
+    job.payload = move.payload
+    job.failures = 0
     if state.level >= LEVEL_19 and move.payload_types != job.spec_row.spec.payload_types:
         state.tables.replace_spec(job, replace(job.spec_row.spec, payload_types=move.payload_types))
     suspend_attempt(state, job, state.now_ms, effects, retention=Retention.NOTHING)

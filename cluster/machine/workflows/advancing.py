@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from heapq import heappop, heappush
-from itertools import chain, pairwise
+from itertools import chain, groupby, islice, pairwise
 
 import msgspec
 from msgspec import Raw
@@ -58,6 +58,7 @@ from cluster.machine.workflows.compensation import (
     keep_for_undo,
     on_undo_ended,
 )
+from cluster.machine.workflows.input_types import keep_item_types, types_of_inputs, types_of_item
 from cluster.machine.workflows.item_results import STEP_BYTES_MAX, read_block
 from cluster.machine.workflows.job_tags import with_workflow_tags
 from cluster.machine.workflows.step_contracts import note_writer, spec_of_step, writers_of_inputs
@@ -102,6 +103,7 @@ from cluster.machine.workflows.which_failures_are_handled import (
     is_unneeded_wait,
     would_begin_without,
 )
+from quorate.wire.parsing.value_types import types_with_inputs
 
 UNBOUNDED = 1 << 62
 # Limits the payloads of steps that start together, as each gets a copy of its inputs.
@@ -322,14 +324,15 @@ def _start_step(
         payload = payload_of(state, flow, plan)
         if state.level >= LEVEL_7:
             check_nesting_depth(plan, [payload])
+        types = types_of_inputs(state, flow, plan)
         if plan.is_whole:
             step.writers = writers_of_inputs(flow, plan)
-            end_nested_workflow(state, flow, step_index, payload)
+            end_nested_workflow(state, flow, step_index, payload, types)
             return len(payload)
     except StepStartError as error:
         end_step(state, flow, step_index, FAILED, str(error))
         return 0
-    (step.job_id,) = _create_jobs(state, flow, plan, [payload], effects)
+    (step.job_id,) = _create_jobs(state, flow, plan, [payload], types, effects)
     arm_step_deadline(state, flow, step_index)
     state.tables.watched.add(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     return len(payload)
@@ -379,9 +382,11 @@ def _start_owed_teardown(
     for setup in completed_setups(flow, step_index):  # A replay may have reset only some setups.
         if plan.id not in flow.steps[setup].torn_down_by:
             flow.steps[setup].torn_down_by += (plan.id,)
-    step = flow.steps[step_index] = Step(RUNNING, started_ms=state.now_ms, owed_payload=payload)
+    types = flow.steps[step_index].owed_types
+    step = Step(RUNNING, started_ms=state.now_ms, owed_payload=payload, owed_types=types)
+    flow.steps[step_index] = step
     state.tables.warm.note_workflow(flow.id)
-    (step.job_id,) = _create_jobs(state, flow, plan, [bytes(payload)], effects)
+    (step.job_id,) = _create_jobs(state, flow, plan, [bytes(payload)], types, effects)
     state.tables.watched.add(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     return len(payload)
 
@@ -410,13 +415,21 @@ def _deadline_ms(state: State, flow: Workflow, plan: StepPlan) -> int:
 
 
 def _create_jobs(
-    state: State, flow: Workflow, plan: StepPlan, payloads: Iterable[bytes], effects: Effects
+    state: State,
+    flow: Workflow,
+    plan: StepPlan,
+    payloads: Iterable[bytes],
+    types: str,
+    effects: Effects,
 ) -> range:
     now_ms, queue_timeout_ms = state.now_ms, plan.queue_timeout_ms
     if plan.spec.name in state.tables.own_calls.tasks:
         note_step(state, flow.name, plan.id, plan.spec.name, plan.spec.queue)
+    spec = spec_of_step(state, flow, plan)
+    if types:
+        spec = replace(spec, payload_types=types_with_inputs(types, spec.payload_types))
     options = StepGroup(
-        with_workflow_tags(spec_of_step(state, flow, plan), flow, plan),
+        with_workflow_tags(spec, flow, plan),
         [],
         expires_at_ms=now_ms + queue_timeout_ms if queue_timeout_ms else 0,
         deadline_ms=_deadline_ms(state, flow, plan),
@@ -494,7 +507,8 @@ def create_item_jobs(
 ) -> Yielding[None]:
     """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
     until a whole batch fits."""
-    plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
+    step = flow.steps[step_index]
+    watched = state.tables.watched
     arm_step_deadline(state, flow, step_index)
     limit = _open_items_max(state, flow, step_index)
     while count := _wanted_items(step, limit):
@@ -503,20 +517,45 @@ def create_item_jobs(
         if not count:
             return
         payloads = take_payloads(state, flow, step_index, count)
-        ids = _create_jobs(state, flow, plan, payloads, effects)
+        indexes = _take_indexes(step, count)
+        ids = _create_typed_items(state, flow, step_index, payloads, indexes, effects)
         watched.add_run(ids[0], count, JobWatcher(WORKFLOWS, flow.id, step_index))
         step.runs[ids[0]] = (count, count)
         step.open += count
         if state.level >= LEVEL_14:
             step.first_items[ids[0]] = step.created_jobs
             step.created_jobs += count
-        for job_id in ids if step.keeps_items else ():
-            if step.retried:
-                step.indexes[job_id] = step.retried.pop()
-            else:
-                step.indexes[job_id] = step.next_index
-                step.next_index += 1
+        step.indexes.update(zip(ids, indexes, strict=False))
         yield
+
+
+def _take_indexes(step: Step, count: int) -> list[int]:
+    """Return the indexes of the next items, or nothing if the step does not track them."""
+    if not step.tracks_items:
+        return []
+    indexes = [step.retried.pop() for _ in range(min(count, len(step.retried)))]
+    first = step.next_index
+    step.next_index += count - len(indexes)
+    return [*indexes, *range(first, step.next_index)]
+
+
+def _create_typed_items(
+    state: State,
+    flow: Workflow,
+    step_index: int,
+    payloads: Iterator[bytes],
+    indexes: list[int],
+    effects: Effects,
+) -> range:
+    """Create the jobs of items. Neighbours with the same types are created together."""
+    plan = flow.plans[step_index]
+    step = flow.steps[step_index]
+    if not step.item_type_numbers:
+        return _create_jobs(state, flow, plan, payloads, types_of_item(step, 0), effects)
+    first_id = state.next_job_id
+    for types, same in groupby(types_of_item(step, index) for index in indexes):
+        _create_jobs(state, flow, plan, islice(payloads, len([*same])), types, effects)
+    return range(first_id, state.next_job_id)
 
 
 def retry_items(
@@ -538,7 +577,7 @@ def retry_items(
         dead = delete_dead_letter(state, job_id)
         step.items.append(payload if dead is None else dead.job.payload)
         tables.warm.note_workflow(flow.id, len(step.items[-1]))
-        if step.keeps_items:
+        if step.tracks_items:
             step.retried.append(step.indexes.pop(job_id))
     step.bad = retried
     step.errors = []
@@ -591,14 +630,19 @@ def _keep_result(state: State, flow: Workflow, step_index: int, finished: Finish
     """Keep the id of a completed item's job, and its output if a later step receives that."""
     table, step, output = state.tables.workflows, flow.steps[step_index], b"null"
     step_id, job_id = flow.plans[step_index].id, finished.job.id
+    types = ""
     if step_index in table.graphs[flow.id].items_needed:
         output = output_as_json(finished.output)
+        types = finished.output_types
         step.output_bytes += len(output) + 1
     if step.output_bytes > STEP_BYTES_MAX:  # The steps that read the results will fail.
-        step.keeps_items, step.indexes, step.retried = False, {}, []
+        step.keeps_items = False
+        if not step.tracks_items:
+            step.indexes = {}
+            step.retried = []
         table.results.drop_step(flow.id, step_id)
     else:
-        table.results.add(flow.id, step_id, step.indexes.pop(job_id), job_id, output)
+        table.results.add(flow.id, step_id, step.indexes[job_id], job_id, output, types)
 
 
 def _item_ended(
@@ -615,6 +659,7 @@ def _item_ended(
             keep_for_undo(state, flow, step, finished)
         if step.keeps_items:
             _keep_result(state, flow, step_index, finished)
+        step.indexes.pop(job.id, None)
     else:
         step.bad[job.id] = b"" if job.state == FAILED else job.payload
         state.tables.warm.note_workflow(flow.id, len(step.bad[job.id]))
@@ -827,7 +872,8 @@ def reset_step(state: State, flow: Workflow, step_index: int) -> None:
     if flow.steps[step_index].started_ms and state.level >= LEVEL_12:
         flow.reruns[step_index] = flow.reruns.get(step_index, 0) + 1
     state.tables.workflows.results.drop_step(flow.id, flow.plans[step_index].id)
-    flow.steps[step_index] = Step(owed_payload=flow.steps[step_index].owed_payload)
+    old = flow.steps[step_index]
+    flow.steps[step_index] = Step(owed_payload=old.owed_payload, owed_types=old.owed_types)
 
 
 def reopen(state: State, flow: Workflow) -> None:
@@ -914,6 +960,7 @@ def prepare_map_items(state: State, flow: Workflow, step_index: int) -> Yielding
         yield
         chunk = items[start : start + READ_AT_ONCE]
         check_nesting_depth(plan, (bytes(item).join(frame) for item in chunk))
+    keep_item_types(state, flow, step_index, len(items))
     step.total = len(items)
     if items:
         step.unread, step.frame = len(items), frame
@@ -933,6 +980,7 @@ def _prepare_mapped_results(
     check_nesting_depth(plan, [b"0".join(frame)])
     frame_bytes = source.completed * sum(map(len, frame))
     size = _starting_size(state.level, frame_bytes, (len(frame) - 1) * source.output_bytes)
+    keep_item_types(state, flow, step_index, source.completed)
     step.total = step.unread = source.completed
     step.frame, step.cuts = frame, [max(blocks) + 1, *sorted(blocks, reverse=True)]
     _note_built(state, flow, frame)

@@ -106,6 +106,8 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     failure_rule: FailureRule | None = None
     # From level 18 on: whether its wait ignores the events from before the run was created.
     needs_new_event: bool = False
+    # From level 19 on: the description of the payload around `inputs`; see `input_types`.
+    type_texts: tuple[str, ...] = ()
 
     @property
     def has_job(self) -> bool:
@@ -166,6 +168,10 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
                 raise ValueError(
                     "the log command is malformed: a workflow step depends on a step that does "
                     "not come before it"
+                )
+            if step.type_texts and len(step.type_texts) != len(step.texts):
+                raise ValueError(
+                    "the log command is malformed: a workflow step's types do not fit its payload"
                 )
             if len(step.texts) != len(step.inputs) + 1:
                 raise ValueError(

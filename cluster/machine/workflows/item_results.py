@@ -30,13 +30,15 @@ _decode = json.Decoder(list[tuple[int, Raw]]).decode
 
 class ResultPage(Struct, array_like=True, gc=False):
     """Results of one block. `data` is a JSON list of `[job id, output]`. For each of them,
-    `offsets` has one byte with the item's position in the block."""
+    `offsets` has one byte with the item's position in the block. From level 19 on, `types` has the
+    offsets of the outputs that have types, by their description."""
 
     workflow_id: int
     step: str
     block_number: int
     offsets: bytes
     data: ColdBytes
+    types: dict[str, bytes] = {}
 
 
 def read_block(pages: Iterable[ResultPage]) -> list[ItemResult]:
@@ -46,6 +48,16 @@ def read_block(pages: Iterable[ResultPage]) -> list[ItemResult]:
         for page in pages
         for offset, result in zip(page.offsets, _decode(bytes(page.data)), strict=True)
     )
+
+
+def types_by_index(pages: Iterable[ResultPage]) -> dict[int, str]:
+    """Return the types of each result, which are "" for plain JSON."""
+    found = {}
+    for page in pages:
+        first = page.block_number * BLOCK_ITEMS
+        for types, offsets in (("", page.offsets), *page.types.items()):
+            found.update((first + offset, types) for offset in offsets)
+    return found
 
 
 class ItemResults:
@@ -72,19 +84,27 @@ class ItemResults:
         for _, blocks in sorted(self._pages.get(workflow_id, {}).items()):
             yield from chain(*blocks.values())
 
-    def add(self, workflow_id: int, step: str, index: int, job_id: int, output: bytes) -> None:
+    def add(
+        self, workflow_id: int, step: str, index: int, job_id: int, output: bytes, types: str = ""
+    ) -> None:
         block, offset = divmod(index, BLOCK_ITEMS)
         pages, entry = self.blocks(workflow_id, step).get(block), b"[%d,%b]" % (job_id, output)
         if not pages or len(pages[-1].data) >= PAGE_BYTES:
-            self.load([ResultPage(workflow_id, step, block, bytes([offset]), b"[%b]" % entry)])
+            typed = {types: bytes([offset])} if types else {}
+            data = b"[%b]" % entry
+            self.load([ResultPage(workflow_id, step, block, bytes([offset]), data, typed)])
             return
         # The page is replaced instead of changed, because a thread may be reading it.
         last = pages[-1]
         if not isinstance(last.data, bytes):
             self.warm.size += len(last.data)
         data = b"%b,%b]" % (bytes(last.data)[:-1], entry)
-        pages[-1] = ResultPage(workflow_id, step, block, last.offsets + bytes([offset]), data)
-        self.bytes_by_workflow[workflow_id] += len(entry) + 1
+        typed = last.types
+        if types:
+            typed = typed | {types: typed.get(types, b"") + bytes([offset])}
+        offsets = last.offsets + bytes([offset])
+        pages[-1] = ResultPage(workflow_id, step, block, offsets, data, typed)
+        self.bytes_by_workflow[workflow_id] += _size(pages[-1:]) - _size([last])
         self.warm.item_blocks.add((workflow_id, step, block))
 
     def drop_step(self, workflow_id: int, step: str) -> None:
@@ -111,7 +131,7 @@ class ItemResults:
         for page in record:
             blocks = self._pages.setdefault(page.workflow_id, {}).setdefault(page.step, {})
             blocks.setdefault(page.block_number, []).append(page)
-            sizes[page.workflow_id] = sizes.get(page.workflow_id, 0) + len(page.data)
+            sizes[page.workflow_id] = sizes.get(page.workflow_id, 0) + _size([page])
             self.warm.item_blocks.add((page.workflow_id, page.step, page.block_number))
 
     def set_back(self, shift: ClockCorrection) -> None:
@@ -128,4 +148,4 @@ class ItemResults:
 
 
 def _size(pages: Iterable[ResultPage]) -> int:
-    return sum(len(page.data) for page in pages)
+    return sum(len(page.data) + sum(map(len, page.types)) for page in pages)

@@ -13,6 +13,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_15,
     LEVEL_16,
     LEVEL_18,
+    LEVEL_19,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
@@ -100,6 +101,10 @@ RESOURCE_TYPE = ResourceType(
             "RerunWithGraph.decision",
         ),
         LEVEL_18: ("StepPlan.needs_new_event",),
+        LEVEL_19: (
+            *("StepPlan.type_texts", "ResultPage.types"),
+            *("Step.item_types", "Step.item_type_numbers", "Step.owed_types"),
+        ),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),

@@ -65,7 +65,9 @@ def is_outcome_read(state: State, flow: Workflow, step_index: int) -> bool:
     return step_index in state.tables.workflows.graphs[flow.id].outcome_needed
 
 
-def end_nested_workflow(state: State, flow: Workflow, step_index: int, payload: bytes) -> None:
+def end_nested_workflow(
+    state: State, flow: Workflow, step_index: int, payload: bytes, types: str
+) -> None:
     """End the step that stands for a nested workflow, according to how the nested steps ended."""
     nested_steps = [edge.step for edge in flow.plans[step_index].after]
     steps = with_late_steps_failed(state, flow).steps
@@ -77,12 +79,15 @@ def end_nested_workflow(state: State, flow: Workflow, step_index: int, payload: 
     elif all(flow.steps[step].state == lifecycle.SKIPPED for step in nested_steps):
         end_step(state, flow, step_index, lifecycle.SKIPPED, flow.steps[nested_steps[0]].reason)
     else:
-        complete_step(state, flow, step_index, payload)
+        complete_step(state, flow, step_index, payload, types)
 
 
-def complete_step(state: State, flow: Workflow, step_index: int, output: bytes) -> None:
-    """Complete a step that has no job, with this output."""
-    job_end = JobEnd("", flow.plans[step_index].id, "completed", 0, None, None, msgspec.Raw(output))
+def complete_step(
+    state: State, flow: Workflow, step_index: int, output: bytes, types: str = ""
+) -> None:
+    """Complete a step that has no job, with this output and its types."""
+    name = flow.plans[step_index].id
+    job_end = JobEnd("", name, "completed", 0, None, None, msgspec.Raw(output), types)
     flow.steps[step_index].outcome = encode_outcome(job_end)
     end_step(state, flow, step_index, lifecycle.COMPLETED, "")
     state.note_built(len(output))

@@ -13,6 +13,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
     encode_outcome,
     escape_for_payload,
+    split_outcome,
 )
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, parse_ref
@@ -214,7 +215,7 @@ def _input_json(state: State, flow: Workflow, input_ref: int) -> bytes:
     is_unfinished = level >= LEVEL_9 and not step.is_over
     outcome = outcome_so_far(level, flow, step_index) if is_unfinished else bytes(step.outcome)
     if input_ref < 0:
-        return outcome or b"null"
+        return split_outcome(outcome)[0] or b"null"
     return bytes(_decode_output(outcome).output) if outcome else b"null"
 
 

@@ -114,6 +114,16 @@ class Step(Struct, array_like=True, gc=False):
     purged_undos: int = 0
     writers: tuple[str, ...] = ()  # from level 15 on; see `step_contracts`
     sent_by: str = ""  # from level 16 on: the sender of the event that a wait step has received
+    # From level 19 on (see `input_types`): the distinct types of a map step's payloads. If there
+    # are several, each item has the position of its own.
+    item_types: list[str] = []
+    item_type_numbers: list[int] = []
+    owed_types: str = ""  # of `owed_payload`
+
+    @property
+    def tracks_items(self) -> bool:
+        """Whether `indexes`, `next_index` and `retried` are kept up to date."""
+        return self.keeps_items or bool(self.item_type_numbers)
 
     @property
     def is_over(self) -> bool:
@@ -209,6 +219,8 @@ class Workflow(Struct, array_like=True, gc=False):
             + sum(map(len, step.bad.values()))
             + 50 * (len(step.bad) + len(step.items) + len(step.indexes))
             + 4 * step.next_index
+            + sum(map(len, step.item_types))
+            + 8 * len(step.item_type_numbers)
             for step in self.steps
         )
 

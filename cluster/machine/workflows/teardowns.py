@@ -16,6 +16,7 @@ from contextlib import suppress
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.dag_index import Graph
+from cluster.machine.workflows.input_types import types_of_inputs
 from cluster.machine.workflows.step_readiness import StepStartError, StepVerdict, payload_of
 from cluster.machine.workflows.table import RUNNING, Workflow
 
@@ -50,6 +51,7 @@ def note_owed_teardowns(state: State, flow: Workflow, step_indexes: Container[in
             continue
         if any(setup in step_indexes for setup in completed_setups(flow, step_index)):
             with suppress(StepStartError):  # With these inputs, the teardown can never start.
+                step.owed_types = types_of_inputs(state, flow, flow.plans[step_index])
                 step.owed_payload = payload_of(state, flow, flow.plans[step_index])
                 state.tables.warm.note_workflow(flow.id, len(step.owed_payload))
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.outcome_json_for_dependents import split_outcome
 from cluster.machine.jobs.keys.key_table import ERASED
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.state import State
@@ -62,6 +63,7 @@ class StepView(NamedTuple):
     handles_failure: bool = False
     teardown_of: list[str] | None = None
     sent_by: str = ""
+    output_types: str = ""
 
 
 class WorkflowView(NamedTuple):
@@ -272,7 +274,7 @@ def _step_view(level: int, flow: Workflow, step_index: int) -> StepView:
         list(step.errors), "" if step.undo == WAITING else lifecycle.STATUS[step.undo],
         step.undo_id, step.marked, flow.reruns.get(step_index, 0), bool(plan.handles_failure),
         None if plan.teardown_of is None else [flow.plans[n].id for n in plan.teardown_of],
-        step.sent_by,
+        step.sent_by, split_outcome(bytes(step.outcome))[1],
     )  # fmt: skip
 
 

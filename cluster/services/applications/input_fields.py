@@ -98,4 +98,5 @@ class InputFields:
             return input_ref(indexes[self._flow.plans[step].id], form)
 
         inputs = tuple(ref if ref == MAP_ITEM_REF else moved(ref) for ref in old.inputs)
-        return replace(plan, texts=tuple(map(self._decrypt, old.texts)), inputs=inputs)
+        texts = tuple(map(self._decrypt, old.texts))
+        return replace(plan, texts=texts, inputs=inputs, type_texts=old.type_texts)

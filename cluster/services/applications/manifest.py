@@ -233,5 +233,7 @@ async def plans_of(
     with acting_as_author(everything, PRINCIPAL.get().label):
         request = await _WORKFLOW.read(bytes(workflow.definition), None, node.clock)
         with without_defaults():
-            plans = build_step_plans(request, node.settings, partial(with_defaults, node))
+            plans = build_step_plans(
+                request, node.settings, partial(with_defaults, node), level=node.raft.state.level
+            )
             return await TimeSlicer(node.clock).run(plans)

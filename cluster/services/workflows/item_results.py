@@ -8,7 +8,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta
 
 from cluster.actors.node_parts import NodeParts
-from cluster.machine.workflows.item_results import ItemResult
+from cluster.machine.workflows.item_results import BLOCK_ITEMS, ItemResult, types_by_index
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.step_readiness import why_outputs_are_lost
 from cluster.machine.workflows.table import Workflow
@@ -55,8 +55,14 @@ async def list_results(
     if why := why_outputs_are_lost(state, flow, index):
         raise ProblemError("conflict", why)
     reruns = flow.reruns.get(index, 0)
+    blocks = state.tables.workflows.results.blocks(flow.id, flow.plans[index].id)
     results, has_more = await read_items(node, flow, index, query)
-    items = [wire.ItemResult(n, str(job_id), output) for n, job_id, output in results]
+    numbers = {n // BLOCK_ITEMS for n, _, _ in results}
+    types = types_by_index(page for number in numbers for page in blocks.get(number, ()))
+    items = [
+        wire.ItemResult(n, str(job_id), output, types.get(n) or UNSET)
+        for n, job_id, output in results
+    ]
     return Page(items, cursor_after(results[-1], reruns) if has_more else None)
 
 

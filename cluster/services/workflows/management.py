@@ -98,7 +98,8 @@ async def plans_of_request(node: NodeParts, request: wire.WorkflowRequest) -> tu
     """Validates a submitted workflow, and builds its steps. Raises ProblemError."""
     require_unsharded(node, request)
     fill = partial(placed, node)
-    plans = await TimeSlicer(node.clock).run(build_step_plans(request, node.settings, fill))
+    building = build_step_plans(request, node.settings, fill, level=node.raft.state.level)
+    plans = await TimeSlicer(node.clock).run(building)
     plans = with_waits_in_tenant(node, plans)
     require_readable_data(node, plans)
     return plans
@@ -449,10 +450,12 @@ def summary_fields(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]
 
 async def render_workflow(node: NodeParts, view: WorkflowView) -> wire.WorkflowView:
     steps: list[wire.StepView] = []
-    lookups, slicer = 0, TimeSlicer(node.clock)
+    lookups = 0
+    slicer = TimeSlicer(node.clock)
     for index, step in enumerate(view.steps):
         await slicer.step()
-        output, types = step.output, ""
+        output = step.output
+        types = step.output_types
         if (
             output is None
             and step.job_id

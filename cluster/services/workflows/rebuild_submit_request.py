@@ -101,6 +101,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
             # The options of a step that stands for a nested workflow have no effect.
             spec=JobSpec("") if plan.is_whole else _without_creator(plan.spec),
             texts=(plain(_payload(plan, plans)),),
+            type_texts=(),
             items=plain(plan.items),
             undo=callback(plan.undo),
             on_success=callback(plan.on_success),

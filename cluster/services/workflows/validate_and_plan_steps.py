@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import (
@@ -33,6 +34,7 @@ from cluster.services.jobs.request_to_job_groups import (
     locks_keys_and_notes,
     to_epoch_ms,
 )
+from cluster.services.workflows.type_texts import with_type_texts
 from cluster.settings import Settings
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, with_traceparent
 from quorate.wire.parsing.nesting_depth import NESTED_MAX
@@ -56,10 +58,15 @@ _text_of = msgspec.json.Decoder(str | list[msgspec.Raw]).decode
 
 
 def build_step_plans(
-    request: WorkflowRequest, settings: Settings, fill: FillDefaults | None = None
+    request: WorkflowRequest,
+    settings: Settings,
+    fill: FillDefaults | None = None,
+    *,
+    level: int = 0,
 ) -> Yielding[tuple[StepPlan, ...]]:
-    """Returns the step plans in dependency order. `fill` adds the options that tasks declare. This
-    generator yields wherever other work may run. Raises ProblemError."""
+    """Returns the step plans in dependency order. `fill` adds the options that tasks declare. Plans
+    that will run need the cluster's feature `level`. This generator yields wherever other work may
+    run. Raises ProblemError."""
     check_label(request.name, "/name")
     flattened = yield from flatten_steps(request, fill)
     try:
@@ -74,6 +81,8 @@ def build_step_plans(
     plans = tuple(
         replace(plan, is_whole=True) if plan.id in sub_workflows else plan for plan in plans
     )
+    if level >= LEVEL_19:
+        plans = yield from with_type_texts(plans)
     if request.failure_rule is not None:
         plans = tuple(replace(plan, failure_rule=request.failure_rule) for plan in plans)
     traceparent = request.traceparent

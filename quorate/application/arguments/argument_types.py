@@ -10,6 +10,9 @@ import msgspec
 from ...clients.values.value_types import describe, parse_types, restored
 from ...errors import PayloadInvalid
 from ...wire.parsing.value_types import PAYLOAD_TYPES_MAX, problem_with_types
+from .input_types import types_by_argument
+from .payload_binding import is_ended_job
+lazy from ...clients.payloads import PayloadWithTypes
 lazy from .function_signatures import Signature
 
 
@@ -25,17 +28,28 @@ def types_of_payload(signature: Signature, payload: Any) -> bytes | None:
     return None if len(types) > PAYLOAD_TYPES_MAX or problem_with_types(types.decode()) else types
 
 
-def restore_arguments(signature: Signature, arguments: dict[str, Any], types: str) -> None:
+def restore_arguments(
+    signature: Signature, arguments: dict[str, Any], payload: PayloadWithTypes
+) -> None:
     """Applies the types to the arguments that `signature` has bound. Raises PayloadInvalid."""
-    match parse_types(types.encode()):
-        case ["dict", dict() as parts]:
+    match parse_types(payload.types):
+        case ["inputs", results, own]:
+            _apply(signature, arguments, types_by_argument(signature, arguments, payload, results))
+        case own:
             pass
-        case description:
-            parts = dict.fromkeys(signature.names[:1], description)
+    match own:
+        case ["dict", dict() as parts]:
+            _apply(signature, arguments, parts)
+        case _:
+            _apply(signature, arguments, dict.fromkeys(signature.names[:1], own))
+
+
+def _apply(signature: Signature, arguments: dict[str, Any], parts: dict[str, Any]) -> None:
+    codec = signature.arguments
+    ended_jobs = {p.name: p.annotation for p in signature.parameters if is_ended_job(p.annotation)}
     for name in parts.keys() & arguments.keys():
-        codec = signature.arguments
         kind = codec.kind_of(name) if signature.is_named else codec.kind
         try:
-            arguments[name] = restored(parts[name], arguments[name], kind)
+            arguments[name] = restored(parts[name], arguments[name], ended_jobs.get(name, kind))
         except PayloadInvalid as error:
             raise PayloadInvalid(f"the argument `{name}` cannot be read: {error}") from error

@@ -9,7 +9,7 @@ receiver decodes by its annotation first. `restored` then changes only the parts
     ["tuple", items]                    a type of ARRAYS
     ["object", items]                   a dict with str keys, in the order of the sorted keys
     ["map", keys, items]                a dict with other keys
-    ["dict", {name: description}]       arguments by name, which `describe` never writes
+    ["dict", {name: description}]       some fields of an object, which `describe` never writes
     ["class", path, {field: description}, unset fields]     a record, named tuple or enum
     ["named", "Colour", description]    an enum or named tuple that the receiver must annotate
 
@@ -43,6 +43,7 @@ from ...errors import PayloadInvalid
 from ...wire.fork_safety import late_import
 from .. import payloads
 from ..custom_codecs import cached, is_pydantic_model
+from . import markers
 from . import type_structure as types
 from .class_paths import find_class, is_value_class, path_of
 from .comparison import is_plain
@@ -79,6 +80,28 @@ def restored(description: Description, got: Any, kind: Any, *, with_classes: boo
         raise
     except Exception as error:  # A description may be anything, and so may a class's module.
         raise PayloadInvalid(f"the value does not fit its stored types: {error!r:.200}") from error
+
+
+def by_keys(description: Description, value: Any) -> Description:
+    """Describes the objects in the parsed JSON `value` by their keys. The receiver may then read an
+    object as a class and a class as a dict, or drop fields."""
+    match description, value:
+        case ["dict", {markers.VALUE: part}], dict():  # A marker is around an earlier result.
+            return by_keys(part, value[markers.VALUE])
+        case ["dict", parts] | ["class", _, parts, _], dict():
+            return ["dict", {key: by_keys(part, value.get(key)) for key, part in parts.items()}]
+        case ["object", entries], dict():
+            keys = [key for key in value if key != markers.TYPE]
+            return by_keys(["dict", _by_key(entries, keys)], value)
+        case ["map", keys, entries], dict():
+            return ["map", keys, _items_by_keys(entries, value.values())]
+        case [name, entries], list() if name in ARRAYS:
+            return [name, _items_by_keys(entries, value)]
+    return description
+
+
+def _items_by_keys(entries: list[Any], items: Collection[Any]) -> list[Any]:
+    return _shortened([by_keys(part, item) for part, item in _paired(entries, items)])
 
 
 def parse_types(text: bytes | str) -> Description:
@@ -214,6 +237,11 @@ class _Reader(msgspec.Struct, frozen=True):
             return _decoded(LEAVES[name], got) if is_json else got
         if name == "class":
             return self._instance(got, member, is_json, *details)
+        if name == "dict" and types.is_record(cls := type(got)):
+            (parts,) = details
+            fields = types.fields_of(cls).values()
+            named = {each.name: parts.get(each.key) or parts.get(each.name) for each in fields}
+            return self._instance(got, member, False, "", named, [])
         if name in ARRAYS and type(got) in ARRAYS.values():
             return self._array(got, member, ARRAYS[name] if is_json else type(got), *details)
         if name in ("object", "map", "dict") and type(got) in (dict, frozendict):

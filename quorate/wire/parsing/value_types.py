@@ -2,7 +2,8 @@
 
 They are the JSON text of a description, whose format `clients/values/value_types.py` defines. A
 node validates it, and keeps it in step with an edited payload. The types of a payload describe
-arguments by name (`Named`), or else the payload as the task's first argument.
+arguments by name (`Named`), or else the payload as the task's first argument. If the node has put
+results into a payload, its types are `Inputs`: those of the payload's JSON, and the job's own.
 """
 
 from typing import Annotated, Any, Literal, Union
@@ -22,6 +23,7 @@ LEAVES = (
 
 _ABOUT = "The Python types that the JSON does not show, as the SDK describes them."
 PayloadTypes = Annotated[str, Meta(max_length=PAYLOAD_TYPES_MAX, description=_ABOUT)]
+StoredPayloadTypes = Annotated[str, Meta(description=_ABOUT)]  # They may include those of results.
 OutputTypes = Annotated[str, Meta(max_length=OUTPUT_TYPES_MAX, description=_ABOUT)]
 
 
@@ -47,7 +49,7 @@ class _Map(_Part, tag="map"):
 
 
 class _Named(_Part, tag="dict"):
-    fields: dict[str, Description]
+    fields: dict[str, Description | None]
 
 
 class _Record(_Part, tag="class"):
@@ -67,7 +69,13 @@ _PARTS = (
 Description: Any = Union[*_PARTS]
 Entries: Any = list[Description | Annotated[int, Meta(ge=0)] | None]
 
-_decode = msgspec.json.Decoder(Description).decode
+
+class _Inputs(_Part, tag="inputs"):
+    results: Description | None
+    own: Description | None
+
+
+_decode = msgspec.json.Decoder(Description | _Inputs).decode
 
 
 def problem_with_types(types: str) -> str:
@@ -79,6 +87,21 @@ def problem_with_types(types: str) -> str:
     except msgspec.DecodeError as error:
         return f"the types are malformed: {error}"
     return ""
+
+
+def types_with_inputs(description: str, own: str) -> str:
+    """Returns the types of a job whose payload contains results, and has this description."""
+    return f'["inputs",{description},{own or "null"}]'
+
+
+def types_of_outcome(output_types: str) -> str:
+    """Returns the description of an `EndedJob` whose output has these types."""
+    return f'["dict",{{"output":{output_types}}}]'
+
+
+def types_of_follow_up(output_types: str, own: str) -> str:
+    """Returns the types of an undo or a follow-up job, whose field `job` has such an output."""
+    return types_with_inputs(f'["dict",{{"job":{types_of_outcome(output_types)}}}]', own)
 
 
 def types_after_edit(types: str, old_payload: bytes, new_payload: bytes) -> str:
@@ -93,6 +116,9 @@ def types_after_edit(types: str, old_payload: bytes, new_payload: bytes) -> str:
 
 
 def _kept(part: Any, old: Any, new: Any) -> Any:
+    if isinstance(part, _Inputs):
+        kept = _Inputs(_kept(part.results, old, new), _kept(part.own, old, new))
+        return kept if kept.results else kept.own
     if type(old) is not type(new):
         return None
     match part, new:

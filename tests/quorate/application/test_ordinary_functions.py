@@ -341,11 +341,8 @@ def test_eager_stops_for_a_changed_result_that_feeds_another_job(value: Any) -> 
         parent.submit_sync()
         first.submit_sync()
         statuses = [job.status for job in jobs if job.name == "task"]
-        assert statuses == [
-            "pending",
-            "pending" if type(value) is Point else "completed",
-            "completed",
-        ]
+        passed_on = "pending" if type(value) is Point else "completed"
+        assert statuses == [passed_on, passed_on, "completed"]
 
 
 @dataclass

@@ -4,7 +4,6 @@ does a function whose `ctx.call` has a refused argument. No effect is repeated."
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,8 @@ pytestmark = pytest.mark.slow
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 NOON_TEXT = "2030-05-01T12:00:00Z"
+HOST = IPv4Address(7)  # It needs an annotation.
+HOST_TEXT = "0.0.0.7"
 LARGE = "x" * 100_000
 
 
@@ -88,9 +89,9 @@ async def stopped(shop: Shop, name: str = "charge") -> Any:
 @pytest.mark.parametrize(
     ("value", "before", "after", "result"),
     [
-        (NOON, Any, datetime, NOON),
-        (NOON, Any, str, NOON_TEXT),
-        ({"sum": Decimal(2)}, dict, dict[str, Decimal], {"sum": Decimal(2)}),
+        (HOST, Any, IPv4Address, HOST),
+        (HOST, Any, str, HOST_TEXT),
+        ({"at": HOST}, dict, dict[str, IPv4Address], {"at": HOST}),
         (object(), Any, None, None),
         pytest.param("x" * (5 << 20), str, None, None, id="too large"),
     ],
@@ -110,17 +111,17 @@ async def test_a_called_task_waits_for_its_annotation(
 
 
 async def test_a_called_function_is_not_replayed_for_its_result(shop: Shop) -> None:
-    await begin(shop, caller(shop, NOON, is_durable=True))
+    await begin(shop, caller(shop, HOST, is_durable=True))
     await stopped(shop)
-    await deploy(shop, caller(shop, NOON, datetime, is_durable=True))
-    assert await shop.job.result(timeout=60) == repr(NOON)
+    await deploy(shop, caller(shop, HOST, IPv4Address, is_durable=True))
+    assert await shop.job.result(timeout=60) == repr(HOST)
     assert shop.done == ["reserve", "authorise", "charge"]
 
 
 async def test_an_operator_accepts_the_json(shop: Shop) -> None:
-    await begin(shop, caller(shop, NOON))
+    await begin(shop, caller(shop, HOST))
     await shop.jobs.retry((await stopped(shop)).job_id, accept_changes=True, confirm="yes")
-    assert await shop.job.result(timeout=60) == repr(NOON_TEXT)
+    assert await shop.job.result(timeout=60) == repr(HOST_TEXT)
     assert shop.done == ["reserve", "charge"]
 
 
@@ -170,10 +171,10 @@ async def test_the_plan_does_not_run_a_task_that_runs_again(shop: Shop) -> None:
 
 
 async def test_a_cancelled_caller_undoes_the_stopped_task_after_the_fix(shop: Shop) -> None:
-    await begin(shop, caller(shop, NOON))
+    await begin(shop, caller(shop, HOST))
     await shop.job.cancel()
     await asyncio.sleep(3)
-    await deploy(shop, caller(shop, NOON, datetime))
+    await deploy(shop, caller(shop, HOST, IPv4Address))
     await asyncio.sleep(30)
     assert sorted(shop.done) == ["charge", "refund", "release", "reserve"]
 
@@ -205,12 +206,12 @@ async def test_a_workflow_step_waits_for_its_annotation(shop: Shop, is_last: boo
         async def release(job: EndedJob) -> None:
             shop.done.append("release")
 
-        flow.task(name="charge", after=reserve)(charging(shop, NOON, returns))
+        flow.task(name="charge", after=reserve)(charging(shop, HOST, returns))
         if not is_last:
 
             @flow.task()
-            async def ship(charge: datetime) -> None:
-                assert charge == NOON
+            async def ship(charge: IPv4Address) -> None:
+                assert charge == HOST
 
         return app, flow
 
@@ -221,7 +222,7 @@ async def test_a_workflow_step_waits_for_its_annotation(shop: Shop, is_last: boo
     assert shop.done == ["reserve", "charge"]
     with pytest.raises(TimeoutError, match="step charge waits: it has stopped"):
         await run.result(timeout=1)
-    await deploy(shop, release(datetime)[0])
+    await deploy(shop, release(IPv4Address)[0])
     await asyncio.sleep(30)
     assert (await shop.site.client.workflows.get(run.id)).status == "completed"
     assert shop.done == ["reserve", "charge"]
@@ -414,13 +415,13 @@ async def test_a_large_result_that_nothing_needs_is_dropped(shop: Shop) -> None:
 
 
 async def test_why_names_the_stopped_job_that_a_caller_waits_for(shop: Shop) -> None:
-    await begin(shop, caller(shop, NOON))
+    await begin(shop, caller(shop, HOST))
     job_id = (await stopped(shop)).job_id
     assert f"job {job_id}, which has stopped (`quorate why {job_id}`)" in await shop.why()
 
 
 @pytest.mark.parametrize("is_durable", [False, True])
-@pytest.mark.parametrize(("value", "runs_again"), [(NOON, False), (object(), True)])
+@pytest.mark.parametrize(("value", "runs_again"), [(HOST, False), (object(), True)])
 async def test_accepting_warns_only_if_the_task_runs_again(
     shop: Shop, value: Any, runs_again: bool, is_durable: bool
 ) -> None:
@@ -431,13 +432,10 @@ async def test_accepting_warns_only_if_the_task_runs_again(
 
 
 async def test_the_kit_reports_the_stop_of_a_called_task(shop: Shop) -> None:
-    with eager(app := caller(shop, NOON)), pytest.raises((QuorateError, AssertionError)) as raised:
+    with eager(app := caller(shop, HOST)), pytest.raises((QuorateError, AssertionError)) as raised:
         await (await app.submit("order")).result()
-    assert "`-> datetime`" in str(raised.value)
+    assert "`-> IPv4Address`" in str(raised.value)
     assert shop.done == ["reserve", "charge"]
-
-
-HOST = IPv4Address(7)
 
 
 def sender(shop: Shop, annotation: Any) -> Scheduler:

@@ -4,6 +4,7 @@ import re
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.effects import Finished
@@ -19,8 +20,9 @@ _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 _encode = msgspec.json.Encoder().encode
 
 
-class JobEnd(Struct):
-    """How a job ended, as JSON for the jobs that follow it."""
+class JobEnd(Struct, omit_defaults=True):
+    """How a job ended, as JSON for the jobs that follow it. They get `output_types`, which exists
+    from level 19 on, beside their payload: see `split_outcome`."""
 
     id: str
     name: str
@@ -29,6 +31,10 @@ class JobEnd(Struct):
     error_type: str | None
     error_message: str | None
     output: msgspec.Raw
+    output_types: str = ""
+
+
+_decode_outcome = msgspec.json.Decoder(JobEnd).decode
 
 
 def output_as_json(output: bytes | None) -> bytes:
@@ -72,8 +78,22 @@ def outcome_json(finished: Finished) -> bytes:
             finished.error_type or None,
             finished.error_message or None,
             msgspec.Raw(output_as_json(finished.output)),
+            finished.output_types,
         )
     )
+
+
+def split_outcome(outcome: bytes) -> tuple[bytes, str]:
+    """Return a stored outcome as other jobs receive it, and the types of its output."""
+    if not outcome.endswith(b'"}'):  # The types are a string, and the last field.
+        return outcome, ""
+    try:
+        end = _decode_outcome(outcome)
+    except msgspec.DecodeError, RecursionError:  # An import may have stored any bytes.
+        return outcome, ""
+    if not end.output_types:
+        return outcome, ""
+    return encode_outcome(replace(end, output_types="")), end.output_types
 
 
 def outcome_status(outcome: bytes) -> str:

@@ -6,6 +6,8 @@ have completed. If one ends in another way, the job is skipped with the root cau
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -28,6 +30,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     escape_for_payload,
     outcome_json,
     root_cause,
+    split_outcome,
 )
 from cluster.machine.jobs.keys.argument_keys import add_argument_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import is_debounced_whole
@@ -65,6 +68,7 @@ from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
+from quorate.wire.parsing.value_types import types_of_follow_up
 from quorate.wire.public_ids import cipher_of
 from quorate.wire.schedule_logical_time import LogicalTime
 
@@ -376,14 +380,16 @@ def create_callbacks(
     logical: LogicalTime | None = None,
 ) -> range:
     """Create one callback job per outcome, with the outcome in its payload."""
-    options, payloads = _options_of(state, callback), _payloads_of(state, callback, outcomes)
-    return create_follow_ups(state, options, payloads, callback.needs, effects, logical)
+    first_id = state.next_job_id
+    for types, ends in groupby(map(split_outcome, map(bytes, outcomes)), itemgetter(1)):
+        options = _options_of(state, callback, types)
+        payloads = _payloads_of(state, callback, map(itemgetter(0), ends))
+        create_follow_ups(state, options, payloads, callback.needs, effects, logical)
+    return range(first_id, state.next_job_id)
 
 
-def _payloads_of(
-    state: State, callback: Callback, outcomes: Iterable[ColdBytes]
-) -> Iterator[bytes]:
-    for job_id, outcome in enumerate(map(bytes, outcomes), state.next_job_id):
+def _payloads_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> Iterator[bytes]:
+    for job_id, outcome in enumerate(outcomes, state.next_job_id):
         if state.follow_up_causes is not None:
             state.follow_up_causes[job_id] = outcome
         text = _with_public_id(state, outcome) if callback.spec.name == "http" else outcome
@@ -400,10 +406,13 @@ def _with_public_id(state: State, outcome: bytes) -> bytes:
     return b'%b,"public_id":"%b"%b' % (found[0], public_id.encode(), outcome[found.end() :])
 
 
-def _options_of(state: State, callback: Callback) -> JobGroup:
+def _options_of(state: State, callback: Callback, output_types: str) -> JobGroup:
     now_ms, wait_ms, total_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
+    spec = callback.spec
+    if output_types and spec.name != "http":  # That task only passes the JSON on.
+        spec = replace(spec, payload_types=types_of_follow_up(output_types, spec.payload_types))
     return JobGroup(
-        callback.spec,
+        spec,
         [],
         expires_at_ms=now_ms + wait_ms if wait_ms else 0,
         deadline_ms=now_ms + total_ms if total_ms else 0,
@@ -415,10 +424,11 @@ def create_after(
 ) -> int:
     """Create a callback job that starts after the job `predecessor_id` has ended with any
     outcome."""
+    text, types = split_outcome(bytes(outcome))
     options = replace(
-        _options_of(state, callback), run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0
+        _options_of(state, callback, types), run_at_ms=lifecycle.BLOCKED_DUE_MS, expires_at_ms=0
     )
-    payloads = _payloads_of(state, callback, [outcome])
+    payloads = _payloads_of(state, callback, [text])
     needs = callback.needs or Needs()
     (job_id,) = create_follow_ups(state, options, payloads, replace(needs, locks=()), effects)
     _attach_needs(state, job_id, Needs(needs.locks))  # It asks for them after its predecessor.
