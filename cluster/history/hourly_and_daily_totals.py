@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import accumulate, chain, groupby, repeat
+from itertools import accumulate, chain, groupby, repeat, starmap
 from operator import mul, sub
 from typing import NamedTuple
 
@@ -26,7 +26,7 @@ from cluster.history.chunks.weighted_rows_for_aggregation import (
     WeightedRows,
 )
 from cluster.history.record_types import HistoryDamagedError
-from cluster.machine.workers.attempt_cost import PAID_MAX, Spent
+from cluster.machine.workers.attempt_cost import PAID_MAX, Spent, Use, correction_ms
 from quorate.wire.parsing.encoded_attributes import PER_RUN_TAGS
 
 # -- retry and arrival totals ----------------------------------------------------------------------
@@ -145,10 +145,10 @@ MIGRATION = "ALTER TABLE progress ADD COLUMN counted_to INTEGER NOT NULL DEFAULT
 class JobTotals(msgspec.Struct, array_like=True, gc=False):
     """Aggregates for a group of finished jobs.
 
-    `ran` of the `jobs` started. In total they ran for `busy_ms` and waited for `waited_ms`.
-    `spread` is a histogram of run times, packed into one integer with COUNT_BITS per bucket so that
-    one addition merges two histograms. `spent` is the cost of the `priced` jobs. CPU and memory
-    cover only the jobs that reported them.
+    `ran` of the `jobs` started. In total they held a slot for `busy_ms` and waited for `waited_ms`.
+    `spread` is a histogram of the durations of their last attempts, packed into one integer with
+    COUNT_BITS per bucket so that one addition merges two histograms. `spent` is the cost of the
+    `priced` jobs. CPU and memory cover only the jobs that reported them.
     """
 
     jobs: int = 0
@@ -165,6 +165,7 @@ class JobTotals(msgspec.Struct, array_like=True, gc=False):
     # jobs by the 10-minute bucket in which they first became due; hourly task totals only
     due: dict[int, int] | None = None
     resumed: int = 0  # jobs with earlier attempts that are not recorded, as after a suspension
+    corrected_ms: int = 0  # the part of `busy_ms` for suspended attempts, less time without a slot
 
     def add(self, other: JobTotals) -> None:
         self.jobs += other.jobs
@@ -176,6 +177,7 @@ class JobTotals(msgspec.Struct, array_like=True, gc=False):
             merged = int.from_bytes(self.spread, "little") + int.from_bytes(other.spread, "little")
             self.spread = _bytes_of(merged)
         self.resumed += other.resumed
+        self.corrected_ms += other.corrected_ms
         self.cpu_us += other.cpu_us
         self.memory_bytes = max(self.memory_bytes, other.memory_bytes)
         if other.spent is not None:
@@ -310,6 +312,9 @@ def _total(
     rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int], since_ms: dict[int, int]
 ) -> JobTotals:
     started_ms, due_ms, weights = rows.column("started_ms"), rows.column("run_at_ms"), rows.weights
+    uses = _uses_of(rows, positions)
+    if uses or rows.has("attempts"):
+        ended_ms = _last_attempt_ends(rows, positions, uses)
     if len(positions) < len(ended_ms) or not min(started_ms):
         started_positions = [each for each in positions if started_ms[each]]
         ended_ms, started_ms, due_ms, weights = (
@@ -334,12 +339,39 @@ def _total(
         for each in positions
         if last_attempts[each] > 1 and last_attempts[each] > len(rows.column("attempts")[each]) + 1
     ])  # fmt: skip
-    if rows.has("uses"):
-        column = rows.column("uses")
-        for _, cpu_us, memory_bytes, *_ in chain.from_iterable(column[each] for each in positions):
-            total.cpu_us += cpu_us
-            total.memory_bytes = max(total.memory_bytes, memory_bytes)
+    for use in chain.from_iterable(uses.values()):
+        total.cpu_us += use.cpu_us
+        total.memory_bytes = max(total.memory_bytes, use.memory_bytes)
+    if uses:
+        total.corrected_ms = max(sum(map(correction_ms, uses.values())), -max(busy_ms, 0))
+        total.busy_ms += total.corrected_ms
     return total
+
+
+def _uses_of(rows: WeightedRows, positions: Sequence[int]) -> dict[int, list[Use]]:
+    """Returns the uses of those of these rows that have any, by position."""
+    if not rows.has("uses"):
+        return {}
+    column = rows.column("uses")
+    return {each: [*starmap(Use, column[each])] for each in positions if column[each]}
+
+
+def _last_attempt_ends(
+    rows: WeightedRows, positions: Sequence[int], uses: dict[int, list[Use]]
+) -> list[int]:
+    """Returns the column of finish times, with the end of the last attempt at these positions. A
+    job can end long after that attempt, while it waits for a retry or sleeps. An attempt that has
+    suspended gets no duration, because its time is in the job's uses."""
+    ends_ms = [*rows.column("finished_ms")]
+    attempts, numbers, started_ms = map(rows.column, ("attempts", "attempt", "started_ms"))
+    for position in positions:
+        for number, _, _, ended_ms, *_ in attempts[position][-1:]:
+            if number == numbers[position]:
+                ends_ms[position] = ended_ms
+        for use in uses.get(position, ())[-1:]:
+            if use.has_suspended and use.attempt == numbers[position]:
+                ends_ms[position] = started_ms[position]
+    return ends_ms
 
 
 def _cost_of(rows: WeightedRows, positions: Sequence[int]) -> tuple[int, Spent | None]:
@@ -559,7 +591,7 @@ def sum_by_key(
         if running is None:
             sums[queue, name, status] = [
                 part.jobs, part.ran, part.busy_ms, part.waited_ms, part.longest_ms, spread,
-                part.resumed,
+                part.resumed, part.corrected_ms,
             ]  # fmt: skip
             continue
         running[0] += part.jobs
@@ -569,6 +601,7 @@ def sum_by_key(
         running[4] = max(running[4], part.longest_ms)
         running[5] += spread
         running[6] += part.resumed
+        running[7] += part.corrected_ms
     totals = {TotalsKey(kind, *key): _total_of(*running) for key, running in sums.items()}
     for names, (cpu_us, memory_bytes, priced, *amounts) in usage_by_key.items():
         total = totals[TotalsKey(kind, *names)]
@@ -578,12 +611,26 @@ def sum_by_key(
 
 
 def _total_of(
-    jobs: int, ran: int, busy_ms: int, waited_ms: int, longest_ms: int, spread: int, resumed: int
+    jobs: int,
+    ran: int,
+    busy_ms: int,
+    waited_ms: int,
+    longest_ms: int,
+    spread: int,
+    resumed: int,
+    corrected_ms: int,
 ) -> JobTotals:
     # The count can be negative if this node has an undo but has not yet fetched the outcome that it
     # reverses.
     return JobTotals(
-        max(jobs, 0), ran, busy_ms, waited_ms, longest_ms, _bytes_of(spread), resumed=resumed
+        max(jobs, 0),
+        ran,
+        busy_ms,
+        waited_ms,
+        longest_ms,
+        _bytes_of(spread),
+        resumed=resumed,
+        corrected_ms=corrected_ms,
     )
 
 

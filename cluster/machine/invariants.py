@@ -145,8 +145,20 @@ def _check_counts(state: State, live: list[Job]) -> None:
         assert queue.ready == counts[name, lifecycle.READY], f"queue {name}: ready"
         assert queue.retrying == counts[name, lifecycle.RETRYING], f"queue {name}: retrying"
         assert queue.running == counts[name, lifecycle.RUNNING], f"queue {name}: running"
+    _check_suspended(state, live)
     _check_running_counts(state, live)
     _check_totals(state)
+
+
+def _check_suspended(state: State, live: list[Job]) -> None:
+    tables = state.tables
+    suspended = {
+        (job.spec_row.spec.queue, job.id)
+        for job in live
+        if job.state == lifecycle.RETRYING and tables.functions.is_suspended(job.id, job.attempt)
+    }
+    indexed = {(queue.name, each) for queue in tables.queues.values() for each in queue.suspended}
+    assert indexed == suspended, "the index of suspended functions is wrong"
 
 
 def _check_running_counts(state: State, live: list[Job]) -> None:

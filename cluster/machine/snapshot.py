@@ -374,6 +374,7 @@ class SnapshotLoader:
         for schedule_id, workflow_id in self._state.tables.workflows.scheduled():
             self._state.tables.add_run(schedule_id, workflow_id)
         self._state.tables.count_tenants()
+        self._state.tables.index_suspended()
         self._state.tables.declared_limits.rebuild()
         if self._state.level >= LEVEL_5:
             self._state.tables.load_idle_queues()

@@ -203,7 +203,10 @@ class State:
         if self.tables.lock_queues.by_job:
             self.attempts_ended.append(job.id)
         if self.tables.run_times_ms is not None:
-            self.tables.run_times_ms.append((job.id, self.now_ms - job.started_ms))
+            took_ms = self.now_ms - job.started_ms
+            if self.tables.spending:
+                took_ms -= self.tables.spending.use_of(job).slotless_ms
+            self.tables.run_times_ms.append((job.id, took_ms))
         self.timers.release(job)
         if self.tables.job_keys.jobs:
             self.tables.job_keys.end(job.id, job.worker_id)
@@ -246,6 +249,7 @@ class State:
         elif tables.functions.by_job:
             tables.functions.note_cancelled_waits(job.id, self)
             tables.functions.close_all(job.id)
+            job.spec_row.queue.suspended.discard(job.id)
             tables.lock_holders.drop(job.id)
         tables.jobs.remove(job.id)
         tables.release_spec(job.spec_row)
@@ -255,6 +259,8 @@ class State:
         """Remove the step journals of these finished jobs and report them as effects."""
         functions = self.tables.functions
         for job in jobs:
+            if job.spec_row.queue.suspended:
+                job.spec_row.queue.suspended.discard(job.id)
             if job.id in functions.by_job and functions.by_job[job.id].waits:
                 functions.note_cancelled_waits(job.id, self)
             if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:

@@ -521,6 +521,21 @@ class Tables:
     def count(self, row: Job, state: int, delta: int) -> None:
         """Update the queue's counts for a job that enters (+1) or leaves (-1) `state`."""
         self.count_by_spec(row.spec_row, state, delta)
+        if state != lifecycle.RETRYING:
+            return
+        suspended = row.spec_row.queue.suspended
+        if delta < 0:
+            if suspended:
+                suspended.discard(row.id)
+        elif self.functions.by_job and self.functions.is_suspended(row.id, row.attempt):
+            suspended.add(row.id)
+
+    def index_suspended(self) -> None:
+        """Rebuild `QueueRow.suspended` after a snapshot was loaded or the time was set back."""
+        for function in self.functions.by_job.values():
+            job = self.jobs.get(function.job_id) if function.away else None
+            if job is not None and job.state == lifecycle.RETRYING and job.attempt == function.away:
+                job.spec_row.queue.suspended.add(job.id)
 
     def count_by_spec(self, spec_row: SpecRow, state: int, delta: int) -> None:
         """Add `delta` to the number of jobs of this spec in `state`."""

@@ -476,13 +476,6 @@ def audit(state: State) -> Audit:
     return state.tables.audit
 
 
-def queue_counts(state: State) -> Callable[[], list[QueueView]]:
-    """Return a function that computes `queues` in another thread. There may be ten thousand queues,
-    and the event loop may change their counts meanwhile."""
-    rows = list(state.tables.queues.values())
-    return lambda: [QueueView(q.name, q.scheduled, q.ready, q.retrying, q.running) for q in rows]
-
-
 def queue_count(state: State) -> int:
     return len(state.tables.queues)
 

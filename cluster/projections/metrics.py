@@ -28,7 +28,8 @@ from cluster.machine import views
 from cluster.machine.effects import Effects, EndedJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.views import QueueView
+from cluster.projections import queue_activity
+from cluster.projections.queue_activity import QueueActivity
 
 LAG_BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000, 600_000)
 LONG_BUCKETS_S = (15, 20, 30, 45, 90, 120, 180, 300, 450, 900, 1_200, 1_800, 2_700)
@@ -94,13 +95,18 @@ class Metrics:
     feeds_on = ("jobs_assigned", "jobs_finished", "jobs_withdrawn", "schedule_lags_ms")
 
     def __init__(
-        self, state: Callable[[], State], node_gauges: Samples, started_ms: int = 0
+        self,
+        state: Callable[[], State],
+        node_gauges: Samples,
+        started_ms: int = 0,
+        now_ms: Callable[[], int] | None = None,
     ) -> None:
         """Pass `started_ms` if the node must still catch up with the log. Until it has, replicated
         totals are not exported, because old values would look like a counter reset."""
         self.is_catching_up = started_ms > 0
         self._started_ms = started_ms
         self._state = state
+        self._now_ms = now_ms or (lambda: state().now_ms)
         self._node_gauges = node_gauges
         self._duration = HistogramMs()
         self._wait = HistogramMs()
@@ -160,7 +166,7 @@ class Metrics:
         if "prometheus_client" not in sys.modules:
             await asyncio.to_thread(import_module, "prometheus_client")
         state = self._state()
-        queues = None if self.is_catching_up else views.queue_counts(state)
+        queues = None if self.is_catching_up else queue_activity.queues_later(state, self._now_ms())
         node_metrics = list(self._node_metrics(state))
         writers = [take() for take in self._sources]
 
@@ -176,7 +182,7 @@ class Metrics:
         state = self._state()
         yield from self._node_metrics(state)
         if not self.is_catching_up:
-            yield from _queue_metrics(views.queues(state))
+            yield from _queue_metrics(queue_activity.queues(state, self._now_ms()))
         for take in self._sources:
             yield from take()()
 
@@ -246,36 +252,41 @@ def _missed_metric(state: State) -> Metric:
     return family
 
 
-def _queue_metrics(queues: Sequence[QueueView]) -> Iterable[Metric]:
-    waiting = sum(queue.scheduled + queue.ready + queue.retrying for queue in queues)
+def _queue_metrics(queues: Sequence[QueueActivity]) -> Iterable[Metric]:
+    waiting = sum(queue.waiting for queue in queues)
     running = sum(queue.running for queue in queues)
     yield GaugeMetricFamily("jobs_pending_total", "Jobs that are waiting", waiting)
     yield GaugeMetricFamily("jobs_running_total", "Jobs that are running", running)
+    sleeping = sum(queue.sleeping for queue in queues)
+    yield GaugeMetricFamily(
+        "quorate_jobs_sleeping", "Durable functions that sleep or wait", sleeping
+    )
     depth = GaugeMetricFamily("queue_depth", "Jobs by queue and state", labels=["queue", "state"])
     for queue in _largest(queues):
-        for name in ("scheduled", "ready", "retrying", "running"):
+        for name in ("scheduled", "ready", "retrying", "running", "sleeping"):
             depth.add_metric([queue.name, name], getattr(queue, name))
     yield depth
 
 
-def _largest(queues: Sequence[QueueView]) -> Sequence[QueueView]:
+def _largest(queues: Sequence[QueueActivity]) -> Sequence[QueueActivity]:
     """Limits the queues exported as metrics to the QUEUES_SHOWN_MAX largest, and adds up the others
     in one row without a name."""
     if len(queues) <= QUEUES_SHOWN_MAX:
         return queues
     shown = nlargest(QUEUES_SHOWN_MAX, queues, key=_size)
-    names, rest = {queue.name for queue in shown}, QueueView("", 0, 0, 0, 0)
+    names, rest = {queue.name for queue in shown}, QueueActivity("")
     for queue in queues:
         if queue.name not in names:
             rest.scheduled += queue.scheduled
             rest.ready += queue.ready
             rest.retrying += queue.retrying
             rest.running += queue.running
+            rest.sleeping += queue.sleeping
     return [*shown, rest]
 
 
-def _size(queue: QueueView) -> int:
-    return queue.scheduled + queue.ready + queue.retrying + queue.running
+def _size(queue: QueueActivity) -> int:
+    return queue.waiting + queue.running + queue.sleeping
 
 
 # -- gauge help ------------------------------------------------------------------------------------

@@ -14,7 +14,8 @@ import msgspec
 from cluster.machine import views
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
-from cluster.machine.views import QueueView
+from cluster.machine.tables import QueueRow
+from cluster.projections.queue_activity import total_suspended
 
 STEP_MS, STEPS = 10_000, 360
 MINUTE_MS, MINUTES = 60_000, 2_880
@@ -202,7 +203,8 @@ class TimeSeries:
         # The state already includes the next step's first batch, so `running` is off by the jobs
         # that it started.
         running = min(views.jobs_by_status(state)["running"], self._live_jobs)
-        return Point(*deltas)._replace(pending=self._live_jobs - running, running=running)
+        pending = max(self._live_jobs - running - total_suspended(state), 0)
+        return Point(*deltas)._replace(pending=pending, running=running)
 
     def read(self, now_ms: int, *, is_coarse: bool) -> tuple[int, list[Point | None]]:
         """Returns the start time of the last complete step, and all steps up to it."""
@@ -231,9 +233,9 @@ class TimeSeries:
 def _waiting_by_queue(state: State) -> dict[str, int]:
     if views.queue_count(state) > QUEUES_SCANNED_MAX:
         return {}
-    fullest = nlargest(QUEUES_MAX, views.queues(state), key=_waiting)
+    fullest = nlargest(QUEUES_MAX, state.tables.queues.values(), key=_waiting)
     return {queue.name: _waiting(queue) for queue in fullest}
 
 
-def _waiting(queue: QueueView) -> int:
-    return queue.scheduled + queue.ready + queue.retrying
+def _waiting(queue: QueueRow) -> int:
+    return queue.scheduled + queue.ready + queue.retrying - len(queue.suspended)

@@ -21,7 +21,9 @@ from cluster.machine.queue_and_task_controls import (
     ControlKind,
     SetControl,
 )
-from cluster.machine.views import JobFilter, QueueView
+from cluster.machine.views import JobFilter
+from cluster.projections import queue_activity
+from cluster.projections.queue_activity import QueueActivity
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.queue_scope import require_queue_access
@@ -54,7 +56,7 @@ class QueuesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     search: SearchText = ""
 
 
-def _queue_view(node: NodeParts, view: QueueView, due_ms: int | None) -> wire.QueueView:
+def _queue_view(node: NodeParts, view: QueueActivity, due_ms: int | None) -> wire.QueueView:
     setting = views.control(node.raft.state, "queue", view.name)
     limit = views.limit(node.raft.state, LimitSubject("queue", view.name))
     oldest_wait_ms = max(node.clock.now_ms() - due_ms, 0) if due_ms is not None else None
@@ -64,7 +66,7 @@ def _queue_view(node: NodeParts, view: QueueView, due_ms: int | None) -> wire.Qu
         bool(setting.paused_ms), time_field(setting.paused_ms), setting.note or None,
         setting.jobs_max or None, *limit_fields(limit), without_tenant(limit.fair_by) or None,
         limit.weight or None, limit.aging_ms / 1000 or None, limit.by_deadline,
-        without_tenant(limit.sticky_by) or None,
+        without_tenant(limit.sticky_by) or None, sleeping=view.sleeping,
     )  # fmt: skip
 
 
@@ -72,9 +74,10 @@ def limit_fields(limit: Limit) -> tuple[int | None, str | None, int | None]:
     return limit.concurrency or None, rate_text(limit.rate), limit.rate.burst or None
 
 
-async def _queue_views(node: NodeParts, found: list[QueueView]) -> list[wire.QueueView]:
+async def _queue_views(node: NodeParts, names: list[str]) -> list[wire.QueueView]:
     """Builds the API form of queues. With many keys, a thread finds the oldest ready jobs."""
-    lines, oldest = node.ready.oldest_of([view.name for view in found])
+    found = queue_activity.queues(node.raft.state, node.clock.now_ms(), names)
+    lines, oldest = node.ready.oldest_of(names)
     due_ms = await asyncio.to_thread(oldest) if lines > INLINE_LINES_MAX else oldest()
     return [_queue_view(node, view, due_ms.get(view.name)) for view in found]
 
@@ -105,8 +108,7 @@ async def list_queues(node: NodeParts, query: QueuesQuery) -> Page[wire.QueueVie
     )
     names = await TimeSlicer(node.clock).run(find(after, limit + 1))
     next_cursor = make_cursor(b"n" + names[limit - 1].encode()) if len(names) > limit else None
-    found = [views.queue(node.raft.state, name) for name in names[:limit]]
-    return Page(await _queue_views(node, found), next_cursor)
+    return Page(await _queue_views(node, names[:limit]), next_cursor)
 
 
 async def get_queue(node: NodeParts, name: str) -> wire.QueueView:
@@ -115,7 +117,7 @@ async def get_queue(node: NodeParts, name: str) -> wire.QueueView:
 
 async def _current_view(node: NodeParts, name: str) -> wire.QueueView:
     """Returns the API form of one queue. An unused queue is shown as empty."""
-    (answer,) = await _queue_views(node, [views.queue(node.raft.state, name)])
+    (answer,) = await _queue_views(node, [name])
     return answer
 
 

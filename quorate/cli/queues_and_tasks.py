@@ -25,9 +25,8 @@ from .undo import bulk_undo_hint
 lazy from ..clients.client import Client
 
 COLUMNS = (
-    "name", "ready", "scheduled", "retrying", "running", "oldest_ready_seconds", "paused",
-    "jobs_max", "concurrency", "rate", "fair_by", "sticky_by", "weight",
-    "note",
+    "name", "ready", "scheduled", "retrying", "running", "sleeping", "oldest_ready_seconds",
+    "paused", "jobs_max", "concurrency", "rate", "fair_by", "sticky_by", "weight", "note",
 )  # fmt: skip
 TASK_COLUMNS = (
     "name", "paused", "paused_at", "concurrency", "rate", "breaker", "breaker_opened_at", "note",
@@ -172,7 +171,7 @@ def run_purge(args: Namespace) -> int:
     """Runs `quorate queues purge`."""
     if is_interactive(args):
         view = with_client(args, lambda client: client.queues.get(args.name))
-        pending = view.scheduled + view.ready + view.retrying
+        pending = view.scheduled + view.ready + view.retrying + view.sleeping
         if not wait_for_abort(f"cancel {format_count(pending, 'job')} of queue {args.name}"):
             print("nothing was changed")
             return 1

@@ -258,6 +258,7 @@ def _line(step: StepView) -> str:
         counts = step.counts
         parts.append(f"{counts.completed} of {counts.total}")
         parts += [f"{counts.failed} failed"] if counts.failed else []
+        parts += [f"{counts.cancelled} cancelled"] if counts.cancelled else []
     if step.job_id:
         parts.append(f"job {step.job_id}")
     if step.teardown_of is not None:

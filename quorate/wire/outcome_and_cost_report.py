@@ -12,8 +12,9 @@ Order = Literal["jobs", "failed", "slowest", "busy", "cost", "waste"]
 class ReportRow(Answer):
     """The statistics of one group of jobs. A null `name` collects the groups beyond the limit.
 
-    `success_rate` counts only completed and failed jobs. Durations are those of the last attempt,
-    except `worker_seconds`, which covers all attempts.
+    A job counts each time that it ends, so a replayed job keeps its failure. `success_rate` counts
+    only completions and failures. `worker_seconds` is the time in which the attempts held a slot,
+    without sleeps and waits. The other durations are those of the last attempt.
 
     Money is in millionths, or null if no worker has a price. The `priced` jobs cost `cost_micros`,
     of which failed or lost attempts cost `waste_micros`. Savings are relative to regular prices.

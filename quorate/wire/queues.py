@@ -24,7 +24,8 @@ AgingSeconds = Annotated[float, Meta(ge=1, le=30 * 86_400)]
 class QueueView(Answer):
     """A queue's counts and settings. `ready` jobs wait for a worker, the oldest for
     `oldest_ready_seconds`. `jobs_max` limits pending jobs, in addition to the setting
-    queue_jobs_max."""
+    queue_jobs_max. `sleeping` counts the durable functions that sleep or wait, which are neither
+    `running` nor `retrying`."""
 
     name: str
     scheduled: int = 0
@@ -44,6 +45,7 @@ class QueueView(Answer):
     aging_seconds: float | None = None
     by_deadline: bool = False
     sticky_by: str | None = None
+    sleeping: int = 0
 
 
 class PurgedQueue(Answer):

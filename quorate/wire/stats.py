@@ -8,10 +8,13 @@ class QueueCounts(Answer):
     ready: int
     retrying: int
     running: int
+    sleeping: int = 0
 
 
 class StatsAnswer(Answer):
-    """`queue_length` counts jobs that could start now; totals run since the cluster began."""
+    """`queue_length` counts jobs that could start now; totals run since the cluster began.
+    `sleeping` counts the durable functions that sleep or wait. They use no slot, and are in no
+    other count of their queue, although their status is running or pending."""
 
     queue_length: int
     active_workers: int
@@ -23,3 +26,4 @@ class StatsAnswer(Answer):
     dead_letters: int
     leader: str | None
     index: int
+    sleeping: int = 0

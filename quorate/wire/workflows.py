@@ -420,6 +420,7 @@ class ItemCounts(Answer):
     failed: int = 0
     running: int = 0
     waiting: int = 0
+    cancelled: int = 0
 
 
 class ItemError(Answer):

@@ -158,13 +158,20 @@ class JobPort:
         """Whether at least MANY_WAITING_JOBS jobs are waiting. Any thread may read it."""
         return len(self._open_waits) >= MANY_WAITING_JOBS
 
+    def slotless_ms_of(self, context: Context) -> int:
+        """Returns for how long an attempt has waited without a slot, with its open wait."""
+        measured = self._reports.measures.of(context.key)
+        now = self._loop.time()
+        open_ms = int((now - self._waits_since.get(context.key, now)) * 1000)
+        return open_ms if measured is None else open_ms + measured.slotless_ms
+
     def _count_wait(self, key: AttemptKey, delta: int) -> None:
         waiting_before = len(self._open_waits)
         count = self._open_waits.pop(key, 0) + delta
         if count:
             self._open_waits[key] = count
             self._waits_since.setdefault(key, self._loop.time())
-        elif since := self._waits_since.pop(key, None):
+        elif (since := self._waits_since.pop(key, None)) and key in self.running:
             self._reports.measures.put_slotless(key, self._loop.time() - since)
         waiting_after = len(self._open_waits)
         if waiting_before == WAITING_MAX < waiting_after:

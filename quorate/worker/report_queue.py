@@ -78,7 +78,7 @@ def _empty_queues() -> dict[str, list[Item]]:
 class ReportQueue:
     """Buffers results, credit, progress and logs until a link sends them."""
 
-    def __init__(self, *, has_price: bool = False) -> None:
+    def __init__(self) -> None:
         self.wake = asyncio.Event()
         self.columns = False  # whether the link has offered to send successes in columns
         self.held: set[AttemptKey] = set()  # results that are not acknowledged yet
@@ -95,7 +95,7 @@ class ReportQueue:
         self._has_report_timer = False
         self.checkpoints = CheckpointOutbox(self.wake)
         self.stream_chunks = ChunkOutbox(self.wake)
-        self.measures = UsageOutbox(has_price)
+        self.measures = UsageOutbox()
         self.steps = StepOutbox(self.wake, self.mask)
         self.costs = CostOutbox(self.wake)
         self.overrunning: set[AttemptKey] = set()  # told to stop, but still running
@@ -455,8 +455,7 @@ class UsageOutbox:
     measurement is kept until the result is acknowledged, because the link may break first. Use it
     only on the event loop."""
 
-    def __init__(self, has_price: bool) -> None:
-        self._has_price = has_price  # Then the time without a slot is reported, because it is free.
+    def __init__(self) -> None:
         self._measurements: dict[AttemptKey, MeasuredItem] = {}
         self._unsent: dict[AttemptKey, None] = {}
 
@@ -473,10 +472,9 @@ class UsageOutbox:
     def put_slotless(self, key: AttemptKey, seconds: float, took_seconds: float = 0.0) -> None:
         """Adds `seconds` without a slot. `took_seconds` is the attempt's total time, if it has
         ended."""
-        if self._has_price:
-            item = self._unsent_item(key)
-            item.slotless_ms += max(int(seconds * 1000), 0)
-            item.took_ms = int(took_seconds * 1000)
+        item = self._unsent_item(key)
+        item.slotless_ms += max(int(seconds * 1000), 0)
+        item.took_ms = int(took_seconds * 1000)
 
     def put_killed_children(self, key: AttemptKey) -> None:
         self._unsent_item(key).killed_children = True

@@ -113,7 +113,8 @@ def baselines_of(buckets: Iterable[EncodedTotals]) -> dict[AlertSubject, Baselin
 
 def _baseline(completed: JobTotals, failed: JobTotals) -> Baseline:
     # Like the recent run times, the usual ones cover only the successful attempt of each job.
-    busy_ms = completed.busy_ms - (completed.tries.busy_ms if completed.tries else 0)
+    retried_ms = completed.tries.busy_ms if completed.tries else 0
+    busy_ms = completed.busy_ms - completed.corrected_ms - retried_ms
     return Baseline(
         max(completed.jobs, 0),  # An undo can make a count negative for a moment.
         max(failed.jobs, 0),

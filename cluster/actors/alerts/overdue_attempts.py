@@ -154,7 +154,8 @@ class OverdueAttempts:
     def _is_working(self, job: Job) -> bool:
         """Return whether the attempt still runs, and waits for no job, lock, event or timer."""
         function = self._raft.state.tables.functions.find(job.id)
-        is_waiting = job.id in self._live.awaited or (function is not None and function.waits)
+        is_sleeping = function is not None and function.sleeps_at(self._clock.now_ms())
+        is_waiting = is_sleeping or job.id in self._live.awaited
         return job.state == lifecycle.RUNNING and not is_waiting
 
     async def _usual_run_times(self) -> Mapping[LaneKey, float] | None:

@@ -17,11 +17,10 @@ from cluster.actors.node_parts import NodeParts
 from cluster.api.http.endpoint_framework import ApiRequest, Header, Routes
 from cluster.machine import views
 from cluster.machine.durable.questions import questions
-from cluster.machine.state import State
+from cluster.projections import queue_activity
 from cluster.services.access.role_permissions import READ
 from cluster.services.base.decoding import encode_json
 from cluster.services.base.parameters import Query
-from cluster.services.workers.management import waiting_functions
 
 routes = Routes("stats")
 
@@ -47,24 +46,26 @@ def counts_of(node: NodeParts) -> Counts:
     """Returns the cluster's counts from this node's state."""
     raft = node.raft
     state = raft.state
+    now_ms = node.clock.now_ms()
+    jobs = views.jobs_by_status(state)
+    suspended = queue_activity.total_suspended(state)
+    sleeping_on_workers = queue_activity.sleeping_on_workers(state, now_ms).total()
     return {
         "totals": views.totals(state),
-        "jobs": views.jobs_by_status(state),
+        "jobs": jobs,
         "dead_letters": views.dead_count(state),
         "workers": views.active_worker_count(state),
         "slots": views.total_slots(state),
-        "running_but_waiting": _waiting_on_workers(state),
+        "slots_used": queue_activity.total_used_slots(state, now_ms),
+        "waiting": jobs["pending"] - suspended,
+        "sleeping": suspended + sleeping_on_workers,
+        "running_but_waiting": sleeping_on_workers,
         "schedules": views.schedule_count(state),
         "questions": len(questions(state).open),
         "node": raft.node_id,
         "leader": raft.leader_id,
         "feature_level": raft.feature_level,
     }
-
-
-def _waiting_on_workers(state: State) -> int:
-    running = (job_id for row in state.tables.workers.values() for job_id in row.running)
-    return waiting_functions(state, running)
 
 
 def encode_counts_event(index: int, counts: Counts) -> bytes:

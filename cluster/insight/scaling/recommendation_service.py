@@ -119,7 +119,7 @@ class ScalingService:
         self.clock = clock
         self._target_s = target_s
         self.times = RunTimeEstimates(read_totals, clock)
-        raft.on_effects(self.times.learn, "jobs_finished")
+        raft.on_effects(self.times.learn, "jobs_finished", "jobs_withdrawn")
         self._worker_changes = 0  # of workers
         raft.on_effects(self._on_workers, "workers_changed")
         self._startup_times = StartupTimes()

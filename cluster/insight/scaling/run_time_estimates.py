@@ -14,6 +14,8 @@ from cluster.clock import Clock
 from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
 from cluster.history.record_types import HistoryError
 from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.workers.attempt_cost import correction_ms
 
 log = logging.getLogger("quorate.scaling")
 
@@ -70,9 +72,11 @@ class RunTimeEstimates:
         if not effects.jobs_finished:
             return
         finished = effects.jobs_finished.peek_last()
+        if finished.job.state != lifecycle.COMPLETED and effects.jobs_withdrawn:
+            return  # It may have ended while it waited, long after its last attempt.
         begun_ms, lane = finished.job.started_ms, finished.job.spec_row.lane
         if begun_ms and len(self._moving_averages) < RECENT_MAX:
-            took_s = max(finished.finished_ms - begun_ms, 1) / 1000
+            took_s = max(finished.finished_ms - begun_ms + correction_ms(finished.uses), 1) / 1000
             self._add_sample(lane, self._mean_by_lane.get(lane), took_s, finished.finished_ms)
             self._add_sample(lane[1], self._mean_by_task.get(lane[1]), took_s, finished.finished_ms)
 

@@ -18,6 +18,7 @@ from cluster.machine.workers.job_requirements import (
     offered_amount,
 )
 from cluster.machine.workers.remembered_pools import PastPool, PastPools, PoolKey, pool_of
+from cluster.projections.queue_activity import sleeping_ids, used_slots
 from quorate.wire.workers import BUILT_IN_TASKS
 
 WORKERS_PER_YIELD = 50  # workers processed between yields to the event loop
@@ -185,11 +186,11 @@ def build_pools(state: State, relevant_labels: Set[str], now_ms: int) -> Yieldin
             continue
         pool.workers += 1
         pool.slots += row.spec.slots
-        pool.busy += len(row.running)
+        pool.busy += used_slots(state, row, now_ms)
         pool.newest_ms = max(pool.newest_ms, row.registered_ms)
         pools._queues.update(row.spec.queues)
         oldest = jobs.row(next(iter(row.running))) if row.running else None
-        if oldest is not None:
+        if oldest is not None and not sleeping_ids(state, [oldest.id], now_ms):
             name, ran_s = oldest.spec_row.spec.name, (now_ms - oldest.started_ms) / 1000
             pools.running_s[name] = max(pools.running_s.get(name, 0.0), ran_s)
     for spec in departed_specs:

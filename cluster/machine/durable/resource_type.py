@@ -115,6 +115,7 @@ RESOURCE_TYPE = ResourceType(
             "Call.stops_for_locks",
             "Function.only_listens",
             "Leave.only_listens",
+            "Leave.slotless_ms",
             "LockHolder.first_attempt",
             "LockHolder.only_locks",
             "Publish.types",

@@ -425,7 +425,9 @@ def _apply_control_move(
 
 def _suspend(state: State, job: Job, row: Function, move: Leave, effects: Effects) -> None:
     retained = retention_of(state, row, move)
-    suspend_attempt(state, job, move.run_at_ms, effects, retention=retained)
+    suspend_attempt(
+        state, job, move.run_at_ms, effects, retention=retained, slotless_ms=move.slotless_ms
+    )
     if retained is Retention.LOCKS:
         break_cycles(state, job.id, awaited_calls(state.tables, job.id), effects)
     if state.tables.lock_holders.by_job and state.level >= LEVEL_19 and awaits_sender(row):

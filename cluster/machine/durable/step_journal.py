@@ -6,6 +6,7 @@ them.
 """
 
 from collections.abc import Callable, Sequence
+from itertools import islice, takewhile
 from operator import attrgetter, indexOf
 from typing import TYPE_CHECKING, Annotated, Any
 from zlib import crc32
@@ -82,6 +83,8 @@ CALL_TO_REPEAT = b'{"tries":0,"is_call":true}'  # The value of the TRIED record 
 EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
+
+DELAYS_SCANNED_MAX = 20  # A function that polls may have thousands in a row.
 
 StepValueBytes = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
@@ -421,6 +424,23 @@ class Function(Struct, array_like=True, gc=False):
             record.kind in (SLEPT, TRIED) and record.at_ms > since_ms for record in self.records
         )
 
+    def sleeps_at(self, now_ms: int) -> bool:
+        """Return whether the function sleeps or waits, and so holds no slot on its worker."""
+        return bool(self.waits or self._open_delays(now_ms))
+
+    def sleeping_since_ms(self, now_ms: int) -> int:
+        """Return when the oldest open wait or sleep began. A retry delay records no beginning."""
+        sleeps = (each for each in self._open_delays(now_ms) if each.kind == SLEPT)
+        times_ms = [each.at_ms - each.took_ms for each in sleeps]
+        times_ms += [each.opened_ms for each in self.waits]
+        return min(times_ms, default=now_ms)
+
+    def _open_delays(self, now_ms: int) -> list[Record]:
+        """Return the sleeps and retry delays that have not ended. Those before another record are
+        left out, because no record says that the code has cancelled the loser of a race."""
+        delays = takewhile(lambda each: each.kind in (SLEPT, TRIED), reversed(self.records))
+        return [each for each in islice(delays, DELAYS_SCANNED_MAX) if each.at_ms > now_ms]
+
     def cancellation(self) -> Record | None:
         # Each move of a worker of an earlier release asks this, so the search runs in C.
         try:
@@ -471,7 +491,8 @@ class Leave(_Move, array_like=True, frozen=True, gc=False, tag=2):
     more, the move is rejected, because the function has to process them first. From level 18 on,
     `failed_tries` has those of the steps that wait for a retry, and `retains_locks` says that a
     step waits although the function's code has not asked for that. From level 19 on,
-    `only_listens` says that its waits for events and messages are in the background of other work.
+    `only_listens` says that its waits for events and messages are in the background of other work,
+    and `slotless_ms` is the time in which the attempt has held no slot.
     """
 
     known: Count
@@ -479,6 +500,7 @@ class Leave(_Move, array_like=True, frozen=True, gc=False, tag=2):
     failed_tries: FailedTries | None = None
     retains_locks: bool = False
     only_listens: bool = False
+    slotless_ms: Ms = 0
 
 
 class Close(_Move, array_like=True, frozen=True, gc=False, tag=3):

@@ -216,6 +216,8 @@ def apply_trim(state: State, row: Function, trim: Trim) -> None:
     row.cancelled_waits = ()
     row.restarts += 1
     row.away = 0
+    if (job := state.tables.jobs.get(row.job_id)) is not None:
+        job.spec_row.queue.suspended.discard(job.id)
 
 
 def _repeats_work(before: Sequence[Record], kept: Sequence[Record]) -> bool:

@@ -56,5 +56,6 @@ def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result
             and (job.attempt, job.worker_id) == (attempt, command.worker_id)
         ):
             facts = job_id in killed_children, job_id in read_public_id, job_id in saw_stop
-            spending.put_use(job_id, Use(attempt, *amounts, *facts))
+            unlisted_ms = spending.use_of(job).unlisted_ms
+            spending.put_use(job_id, Use(attempt, *amounts, *facts, unlisted_ms), state.level)
     return DONE

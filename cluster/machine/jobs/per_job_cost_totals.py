@@ -1,4 +1,7 @@
-"""Accumulates the cost and resource use of a job's attempts until the job ends.
+"""Accumulates the worker time, cost and resource use of a job's attempts until the job ends.
+
+A job's worker time is the time in which its attempts held a slot. Only what the job's list of
+attempts does not show is stored here: see `Use`.
 
 The cost of a successful attempt is added at completion, so most jobs never have a row here. The row
 is removed when the job ends, unless it becomes a dead letter. A replayed job starts at zero,
@@ -12,12 +15,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_11
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_11, LEVEL_19
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_dict
-from cluster.machine.workers.attempt_cost import Spent, Use
+from cluster.machine.workers.attempt_cost import Spent, Use, correction_ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Finished
+    from cluster.machine.shared_value_types import Attempt
     from cluster.machine.state import State
     from cluster.machine.tables import Job, Tables
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
@@ -59,11 +63,22 @@ class Spending(dict[int, SpentByJob]):
     def of(self, job_id: int) -> SpentByJob:
         return self.get(job_id) or SpentByJob(job_id)
 
-    def put_use(self, job_id: int, use: Use) -> None:
-        """Record an attempt's resource use, replacing an earlier report for the same attempt."""
+    def use_of(self, job: Job) -> Use:
+        """Return what is recorded about the job's latest attempt."""
+        uses = self.of(job.id).uses
+        return uses[-1] if uses and uses[-1].attempt == job.attempt else Use(job.attempt)
+
+    def put_use(self, job_id: int, use: Use, level: int) -> None:
+        """Record an attempt's resource use, replacing an earlier report for the same attempt. From
+        level 19 on, it takes over the times of the uses that are dropped."""
         row = self.of(job_id)
         other_uses = [each for each in row.uses if each.attempt != use.attempt]
-        self[job_id] = replace(row, uses=(*other_uses[1 - USES_KEPT_MAX :], use))
+        kept = other_uses[1 - USES_KEPT_MAX :]
+        if level >= LEVEL_19:
+            kept = [each for each in kept if not each.has_only_times]
+            dropped_ms = correction_ms(other_uses) - correction_ms(kept)
+            use = replace(use, unlisted_ms=use.unlisted_ms + dropped_ms)
+        self[job_id] = replace(row, uses=(*kept, use))
 
     def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because costs have no timestamps."""
@@ -83,7 +98,8 @@ def estimate_slotless_ms(state: State, worker: WorkerRow) -> dict[int, int]:
     If the worker had more attempts than slots, concurrent attempts are assumed to have shared the
     slots equally. The result maps each start time to milliseconds without a slot, and is empty if
     each attempt had its own. From level 11 on, it is computed once per batch and includes
-    cancelled attempts that are still stopping.
+    cancelled attempts that are still stopping. From level 19 on, it leaves out sleeping functions,
+    and needs no price.
     """
     if (cached := state.slotless_ms.get(worker.id)) is not None:
         return cached
@@ -92,8 +108,10 @@ def estimate_slotless_ms(state: State, worker: WorkerRow) -> dict[int, int]:
     if state.level >= LEVEL_11:
         stopping = tables.stopping.attempts_on_worker(worker.id)
     slotless_by_start: dict[int, int] = {}
-    if len(ids) + len(stopping) > slots and worker.id in tables.workers.rates:
+    is_recorded = state.level >= LEVEL_19 or worker.id in tables.workers.rates
+    if len(ids) + len(stopping) > slots and is_recorded:
         jobs = [job for job in map(tables.jobs.row, ids) if job is not None]
+        jobs = [job for job in jobs if not is_sleeping(state, job)]
         jobs += [tables.stopping.by_job[job_id].letter.job for job_id in stopping]
         slotless_by_start = _slotless_ms(
             Counter(job.started_ms for job in jobs), slots, state.now_ms
@@ -114,31 +132,74 @@ def _slotless_ms(start_counts: Counter[int], slots: int, now_ms: int) -> dict[in
     return slotless_by_start
 
 
+def is_sleeping(state: State, job: Job) -> bool:
+    """Return whether a running job is a function that sleeps or waits, from level 19 on."""
+    function = state.tables.functions.by_job.get(job.id)
+    return function is not None and state.level >= LEVEL_19 and function.sleeps_at(state.now_ms)
+
+
 def record_slotless_time(state: State, job: Job, slotless_ms: int) -> None:
-    """Record estimated time without a slot as if the worker had reported it."""
+    """Record the time without a slot of an attempt that ends now, unless more was reported."""
+    if state.level >= LEVEL_19 and not slotless_ms:
+        return
     if state.level >= LEVEL_10:
         spending = state.tables.spending
-        uses = spending.of(job.id).uses
-        reported = uses[-1] if uses and uses[-1].attempt == job.attempt else Use(job.attempt)
-        spending.put_use(
-            job.id, replace(reported, slotless_ms=max(reported.slotless_ms, slotless_ms))
-        )
+        reported = spending.use_of(job)
+        use = replace(reported, slotless_ms=max(reported.slotless_ms, slotless_ms))
+        spending.put_use(job.id, use, state.level)
 
 
-def charge_failed_attempt(
-    state: State, job: Job, *, is_wasted: bool = False, is_reported: bool = True
-) -> None:
-    """Charge a job for an attempt that ends without success. `is_reported` says whether the worker
-    reported the end."""
+def _record_open_wait(state: State, job: Job) -> None:
+    """Record the wait in which a function's attempt ends. A worker reports only ended waits."""
+    since_ms = state.tables.functions.by_job[job.id].sleeping_since_ms(state.now_ms)
+    open_ms = max(state.now_ms - max(since_ms, job.started_ms), 0)
+    record_slotless_time(state, job, state.tables.spending.use_of(job).slotless_ms + open_ms)
+
+
+def record_unreported_time(state: State, job: Job) -> None:
+    """Record the time without a slot of an attempt that ends without a report from its worker."""
+    workers = state.tables.workers
+    worker = workers.get(job.worker_id)
+    is_recorded = state.level >= LEVEL_19 or (
+        state.level >= LEVEL_11 and job.worker_id in workers.rates
+    )
+    if is_sleeping(state, job):
+        _record_open_wait(state, job)
+    elif worker is not None and is_recorded:
+        estimated_ms = estimate_slotless_ms(state, worker).get(job.started_ms)
+        if estimated_ms:
+            record_slotless_time(state, job, estimated_ms)
+
+
+def record_suspension(state: State, job: Job, slotless_ms: int) -> None:
+    """Record the time of an attempt that suspends, which the job's list of attempts leaves out.
+    `slotless_ms` is 0 if the worker has not reported it."""
+    if state.level < LEVEL_19:
+        return
+    if slotless_ms:
+        record_slotless_time(state, job, slotless_ms)
+    elif is_sleeping(state, job):
+        _record_open_wait(state, job)
+    spending = state.tables.spending
+    use = spending.use_of(job)
+    took_ms = max(state.now_ms - job.started_ms, use.slotless_ms)
+    use = replace(use, unlisted_ms=use.unlisted_ms + took_ms, has_suspended=True)
+    spending.put_use(job.id, use, state.level)
+
+
+def record_dropped_attempt(state: State, job: Job, dropped: Attempt) -> None:
+    """Record the time of an attempt that the job's list of attempts has no more room for."""
+    if state.level >= LEVEL_19:
+        spending = state.tables.spending
+        use = spending.use_of(job)
+        took_ms = max(dropped.ended_ms - dropped.started_ms, 0)
+        spending.put_use(job.id, replace(use, unlisted_ms=use.unlisted_ms + took_ms), state.level)
+
+
+def charge_failed_attempt(state: State, job: Job, *, is_wasted: bool = False) -> None:
+    """Charge a job for an attempt that ends without success."""
     rate = state.tables.workers.rates.get(job.worker_id)
     if rate is not None and state.level >= LEVEL_10:
-        worker = None if is_reported else state.tables.workers.get(job.worker_id)
-        if (
-            worker is not None
-            and state.level >= LEVEL_11
-            and (estimated_ms := estimate_slotless_ms(state, worker).get(job.started_ms))
-        ):
-            record_slotless_time(state, job, estimated_ms)
         spending = state.tables.spending
         row = spending.of(job.id)
         took_ms = state.now_ms - job.started_ms - slotless_ms(row.uses, job.attempt)

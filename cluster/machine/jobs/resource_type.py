@@ -156,6 +156,8 @@ RESOURCE_TYPE = ResourceType(
             "Dependents.supersedes",
         ),
         LEVEL_19: (
+            "Use.unlisted_ms",
+            "Use.has_suspended",
             "JobSpec.payload_types",
             "JobChanges.payload_types",
             "CompleteJobs.output_types",

@@ -157,6 +157,7 @@ def _postpone(state: State, entry: JobEntry) -> None:
 
 def _set_tables_back(state: State, shift: ClockCorrection) -> None:
     tables = state.tables
+    tables.index_suspended()
     for table in tables.standalone.values():
         table.set_back(shift)
     for keys in tables.key_tables.values():

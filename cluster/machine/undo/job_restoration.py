@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14, LEVEL_15, LEVEL_18
+from cluster.machine.base.feature_levels import LEVEL_11, LEVEL_14, LEVEL_15, LEVEL_18, LEVEL_19
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import CreatedId, Rejected, Result, UndoResult
 from cluster.machine.durable.declarations import Declaration
@@ -125,7 +125,7 @@ def _restore_page(
         if missing_ids:
             side_data.cancelled.update((yield from log.cancelled(missing_ids)))
     codes = yield from _restore_jobs(state, page, letters, side_data, effects)
-    _report_undone(page, codes, effects)
+    _report_undone(page, codes, effects, state.level)
     deferred_ids = {job_id for job_id, code in codes.items() if code in TEMPORARY_REJECTIONS}
     restored_count = [*codes.values()].count(0)
     log.count_undone(page.undo_id, restored_count, len(codes) - restored_count - len(deferred_ids))
@@ -150,15 +150,17 @@ def _restore_jobs(
     return codes
 
 
-def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:
+def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects, level: int) -> None:
     """Add an effect for each restored job that retracts its cancellation or skip. The effects use
     fresh copies of the jobs' rows."""
     for letter in page.before_image().jobs() if page.kind == "cancelled" else ():
         job = letter.job
         if codes[job.id]:
             continue
-        if job.state == lifecycle.RUNNING:
-            job.started_ms = 0  # this attempt did take place
+        attempts = job.extra.attempts if job.extra is not None else None
+        is_listed = any(each.number == job.attempt for each in attempts or ())
+        if job.state == lifecycle.RUNNING or (level >= LEVEL_19 and not is_listed):
+            job.started_ms = 0  # This attempt took place, and the job's next end will not list it.
         if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
             job.run_at_ms = letter.finished_ms
         is_skipped = letter.error_type == SKIPPED
@@ -749,7 +751,9 @@ def rejoin_workflow(
             ):
                 _withdraw_step(state, flow, dependent, to_cancel, started)
         if flow.plans[step_index].is_group:
-            flow.steps[step_index].bad[job_id] = b""  # The job holds the payload.
+            step = flow.steps[step_index]
+            step.bad[job_id] = b""  # The job holds the payload.
+            step.cancelled_items = max(step.cancelled_items - 1, 0)
             state.tables.workflows.update_size(flow)
     watched.add(job_id, JobWatcher(WORKFLOWS, flow_id, step_index))
     notify_revived(state, job_id)

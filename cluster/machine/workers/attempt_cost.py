@@ -1,6 +1,6 @@
-"""Computes the cost of an attempt from the hourly price in its worker's labels."""
+"""The resources that an attempt uses, and its cost by the hourly price in its worker's labels."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -38,7 +38,12 @@ class Spent(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Use(Struct, array_like=True, frozen=True, gc=False):
-    """The resources that one attempt used. 0 means unknown."""
+    """The resources that one attempt used. 0 means unknown.
+
+    From level 19 on, `unlisted_ms` is time that neither the job's list of attempts nor its other
+    uses show: the duration of this attempt if it `has_suspended`, the durations of attempts that
+    the list has dropped, and the `correction_ms` of dropped uses. So it can be negative.
+    """
 
     attempt: int
     cpu_us: int = 0
@@ -47,6 +52,19 @@ class Use(Struct, array_like=True, frozen=True, gc=False):
     killed_children: bool = False  # The function returned, but its processes could not finish.
     read_public_id: bool = False
     saw_stop: bool = False  # The function returned after it had seen its stop.
+    unlisted_ms: int = 0
+    has_suspended: bool = False
+
+    @property
+    def has_only_times(self) -> bool:
+        has_facts = self.killed_children or self.read_public_id or self.saw_stop
+        return not (self.cpu_us or self.memory_bytes or has_facts)
+
+
+def correction_ms(uses: Iterable[Use]) -> int:
+    """Return by how much a job's worker time differs from the durations of its listed attempts
+    and of the attempt that it ended in."""
+    return sum([use.unlisted_ms - use.slotless_ms for use in uses])
 
 
 class WorkerPrice(NamedTuple):

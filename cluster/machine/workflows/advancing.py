@@ -580,6 +580,7 @@ def retry_items(
         if step.tracks_items:
             step.retried.append(step.indexes.pop(job_id))
     step.bad = retried
+    step.cancelled_items = 0
     step.errors = []
     step.state = RUNNING
     step.reason = ""
@@ -665,6 +666,8 @@ def _item_ended(
         state.tables.warm.note_workflow(flow.id, len(step.bad[job.id]))
         if job.state == FAILED:
             watched.add(job.id, JobWatcher(WORKFLOWS, flow.id, step_index))
+        elif state.level >= LEVEL_19:
+            step.cancelled_items += 1
         if len(step.errors) < ERRORS_KEPT:
             step.errors.append((job.id, _error_of(flow, finished)[:REASON_CHARACTERS_MAX]))
     is_stopping = flow.cancelled is not None or (
@@ -686,7 +689,8 @@ def _end_map_step(state: State, flow: Workflow, step_index: int) -> None:
         state_after, reason = lifecycle.CANCELLED, flow.cancelled
     elif failed:
         state_after = FAILED
-        reason = f"{failed} of {step.total} items failed"
+        outcome = "failed or were cancelled" if step.cancelled_items else "failed"
+        reason = f"{failed} of {step.total} items {outcome}"
         if step.errors:
             reason += f", the first by {step.errors[0][1]}"
         elif step.unstarted_items:

@@ -401,6 +401,7 @@ def _mark(state: State, flow: Workflow, step_index: int, command: MarkStep) -> N
         errors=old.errors, done=old.done, done_bytes=old.done_bytes, marked=True,
         keeps_items=old.keeps_items, output_bytes=old.output_bytes, next_index=old.next_index,
         torn_down_by=old.torn_down_by, done_pages=old.done_pages,
+        cancelled_items=old.cancelled_items,
     )  # fmt: skip
     if not command.skips and (command.output or is_outcome_read(state, flow, step_index)):
         output = Raw(output_as_json(command.output or None))

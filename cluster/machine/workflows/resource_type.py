@@ -104,6 +104,7 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_19: (
             *("StepPlan.type_texts", "ResultPage.types"),
             *("Step.item_types", "Step.item_type_numbers", "Step.owed_types"),
+            "Step.cancelled_items",
         ),
     },
     counts_as="workflows",

@@ -119,6 +119,7 @@ class Step(Struct, array_like=True, gc=False):
     item_types: list[str] = []
     item_type_numbers: list[int] = []
     owed_types: str = ""  # of `owed_payload`
+    cancelled_items: int = 0  # from level 19 on: the items whose jobs were cancelled
 
     @property
     def tracks_items(self) -> bool:

@@ -36,6 +36,7 @@ class MapItemCounts(NamedTuple):
     completed: int
     failed: int
     open: int
+    cancelled: int
 
 
 class StepView(NamedTuple):
@@ -297,5 +298,6 @@ def _wait_reason(plan: StepPlan, step: Step) -> str:
 
 
 def _counts(step: Step) -> MapItemCounts:
-    failed = step.total - step.completed - step.open - step.unstarted_items
-    return MapItemCounts(step.total, step.completed, failed, step.open)
+    unsuccessful = step.total - step.completed - step.open - step.unstarted_items
+    cancelled = min(step.cancelled_items, unsuccessful)
+    return MapItemCounts(step.total, step.completed, unsuccessful - cancelled, step.open, cancelled)

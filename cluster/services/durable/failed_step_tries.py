@@ -80,6 +80,7 @@ def with_waiting_steps(leave: Leave, move: wire.Move, level: int) -> Leave:
         failed_tries=failed_tries,
         retains_locks=suspension.retains_locks,
         only_listens=suspension.only_listens and level >= LEVEL_19,
+        slotless_ms=suspension.slotless_ms if level >= LEVEL_19 else 0,
     )
 
 

@@ -132,10 +132,7 @@ def _warnings(view: JobView) -> list[str] | msgspec.UnsetType:
 def _cost(view: JobView) -> Any:
     spent = view.spent or Spent()
     measured = [use for use in view.uses if use.cpu_us or use.memory_bytes]
-    has_only_facts = any(
-        use.killed_children or use.read_public_id or use.saw_stop for use in view.uses[-1:]
-    )
-    if view.spent is None and not measured and has_only_facts:
+    if view.spent is None and not measured:
         return None
     uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]
     return wire.CostAnswer(to_micros(spent.paid), to_micros(spent.wasted), uses)

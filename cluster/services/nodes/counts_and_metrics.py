@@ -6,6 +6,7 @@ from contextlib import suppress
 from cluster.actors.node_parts import NodeParts
 from cluster.consensus import ReadError
 from cluster.machine import views
+from cluster.projections import queue_activity
 from cluster.services.base.decoding import encode_json
 from quorate.wire.stats import QueueCounts, StatsAnswer
 
@@ -18,20 +19,27 @@ async def encode_stats(node: NodeParts) -> bytes:
     queues."""
     raft = node.raft
     state = raft.state
-    queues, by_status, totals = (
-        views.queue_counts(state), views.jobs_by_status(state), views.totals(state)
-    )  # fmt: skip
+    now_ms = node.clock.now_ms()
+    queues = queue_activity.queues_later(state, now_ms)
+    by_status = views.jobs_by_status(state)
+    used_slots = queue_activity.total_used_slots(state, now_ms)
     other_fields = (
-        totals, views.total_slots(state), by_status["running"], views.dead_count(state),
+        views.totals(state), views.total_slots(state), used_slots, views.dead_count(state),
         raft.leader_http, raft.applied_index,
     )  # fmt: skip
     workers = views.active_worker_count(state)
 
     def write() -> bytes:
         found = queues()
-        counts = {q.name: QueueCounts(q.scheduled, q.ready, q.retrying, q.running) for q in found}
+        counts = {
+            q.name: QueueCounts(q.scheduled, q.ready, q.retrying, q.running, q.sleeping)
+            for q in found
+        }
         ready_count = sum(each.ready for each in counts.values())
-        return encode_json(StatsAnswer(ready_count, workers, by_status, counts, *other_fields))
+        sleeping = sum(each.sleeping for each in found)
+        return encode_json(
+            StatsAnswer(ready_count, workers, by_status, counts, *other_fields, sleeping)
+        )
 
     return await asyncio.to_thread(write) if views.queue_count(state) > QUEUES_MANY else write()
 

@@ -84,6 +84,11 @@ async def build_report(node: NodeParts, query: ReportQuery) -> ReportAnswer:
     # With a thousand tasks, this would block the event loop for too long.
     rows = await asyncio.to_thread(_rows, totals_by_key, query, tenants, throttle.throttled)
     notes = _notes(query.by, [*totals_by_key.values()])
+    if any(row.failed for row in rows):
+        notes.append(
+            "a job counts each time that it ends, so a failure still counts after the job has been "
+            "replayed"
+        )
     if len(rows) > query.limit:
         omitted_count = len(rows) - query.limit
         notes.append(f"{omitted_count:,} further rows are not shown; raise the limit to see them")

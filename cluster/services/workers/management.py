@@ -1,7 +1,6 @@
 """Lists, shows, drains and deregisters workers."""
 
 from collections import Counter
-from collections.abc import Iterable
 from functools import partial
 from itertools import chain
 
@@ -9,11 +8,11 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
-from cluster.machine.state import State
 from cluster.machine.views import WorkerView
 from cluster.machine.workers import table
 from cluster.machine.workers.capability_labels import own_labels
 from cluster.machine.workers.job_requirements import release_of
+from cluster.projections.queue_activity import sleeping_ids, used_slots
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.queue_scope import may_see_worker
 from cluster.services.access.tenant_name_prefixes import without_tenant
@@ -37,14 +36,6 @@ def unknown_worker(worker_id: int) -> ProblemError:
         "unknown_worker",
         f"no worker has the id w{worker_id}; a worker that had it must register again",
     )
-
-
-def waiting_functions(state: State, job_ids: Iterable[int]) -> int:
-    """Counts the durable functions among running jobs that have an open wait, and so no slot."""
-    functions = state.tables.functions.by_job
-    if not functions:
-        return 0
-    return sum(job_id in functions and bool(functions[job_id].waits) for job_id in job_ids)
 
 
 def _rests_from(node: NodeParts, worker_id: int) -> list[str]:
@@ -85,7 +76,7 @@ def render_worker(node: NodeParts, view: WorkerView) -> wire.WorkerView:
         overrunning_jobs=[str(job_id) for job_id in node.registry.overrunning_jobs(view.id)],
         cpu_cores=cpu_cores,
         memory_bytes=memory_bytes,
-        running_but_waiting=waiting_functions(node.raft.state, view.running),
+        running_but_waiting=len(sleeping_ids(node.raft.state, view.running, node.clock.now_ms())),
         rests_from=_rests_from(node, view.id),
         python=spec.labels.get(PYTHON_LABEL),
     )
@@ -156,7 +147,7 @@ async def list_releases(node: NodeParts) -> ReleasesAnswer:
         counts["workers"] += 1
         counts["draining"] += row.draining
         counts["slots"] += row.spec.slots
-        counts["running"] += len(row.running) - waiting_functions(state, row.running)
+        counts["running"] += used_slots(state, row, node.clock.now_ms())
     without_workers = dict[str, Counter[str]]()
     for lane in list(node.ready.all_placed()):  # Copy, because lanes change during awaits.
         await slicer.step()

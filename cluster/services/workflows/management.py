@@ -559,7 +559,8 @@ def render_step(step: StepView, reason: str | None, output: msgspec.Raw) -> wire
         output,
         wire.ItemCounts(
             counts.total, counts.completed, counts.failed, counts.open,
-            counts.total - counts.completed - counts.failed - counts.open,
+            counts.total - counts.completed - counts.failed - counts.open - counts.cancelled,
+            counts.cancelled,
         ) if counts is not None else None,
         [wire.ItemError(str(job_id), visible_cause(text)) for job_id, text in step.errors],
         wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,

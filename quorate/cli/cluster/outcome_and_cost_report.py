@@ -70,6 +70,8 @@ def run(args: argparse.Namespace) -> int:
     rows = msgspec.to_builtins(report.items)
     if not args.cost or wants_json(args):
         print_rows(args, rows, COLUMNS)
+        if not wants_json(args):
+            _print_notes(report.notes)
         return 0
     priced = [row for row in rows if row["priced"]]
     if not priced:
@@ -79,6 +81,10 @@ def run(args: argparse.Namespace) -> int:
         {**row, **{column: money(row[name]) for column, name in MONEY.items()}} for row in priced
     )
     print_rows(args, cost_rows, ("name", "priced", *MONEY))
-    for note in report.notes:
-        print(f"Note: {note}.")
+    _print_notes(report.notes)
     return 0
+
+
+def _print_notes(notes: list[str]) -> None:
+    for note in notes:
+        print(f"Note: {note}.")

@@ -221,7 +221,7 @@ class MeasuredItem(Struct, array_like=True, gc=False):
 
 class Measured(Struct, array_like=True, tag="measured"):
     """Reports the resource usage of attempts, before their results. `cpu_us` and the peak
-    `memory_bytes` are 0 if unknown. `slotless_ms` is time spent waiting for other jobs or sharing a
+    `memory_bytes` are 0 if unknown. `slotless_ms` is time spent sleeping, waiting or sharing a
     batched call, and is not billed. For a batched call, `took_ms` is the total time on the worker,
     so that network time is not billed either. `killed_children` says that the function returned,
     but its child processes could not finish. `read_public_id` says that the attempt has read its

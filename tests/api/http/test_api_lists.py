@@ -235,7 +235,13 @@ async def test_stats_count_jobs_workers_and_slots(api, node):
         "pending": 2, "running": 1, "completed": 2, "failed": 1, "cancelled": 0, "skipped": 0,
     }  # fmt: skip
     assert (stats["queue_length"], stats["active_workers"], stats["dead_letters"]) == (1, 1, 1)
-    assert stats["queues"]["a"] == {"scheduled": 1, "ready": 1, "retrying": 0, "running": 0}
+    assert stats["queues"]["a"] == {
+        "scheduled": 1,
+        "ready": 1,
+        "retrying": 0,
+        "running": 0,
+        "sleeping": 0,
+    }
     assert (stats["slots_total"], stats["slots_used"]) == (7, 1)
     await node.registry.fail(worker.id, [AttemptError(running, 1, "E", "m")])
     queue = (await api.get("/v1/stats"))["queues"]["b"]

@@ -279,7 +279,7 @@ async def test_checkpoints_are_sent_once_a_second_and_before_their_result() -> N
 
 
 async def test_measurements_of_an_attempt_add_up_and_are_resent_with_overruns() -> None:
-    outbox = ReportQueue(has_price=True)
+    outbox = ReportQueue()
     outbox.measures.is_supported = True
     for cpu_us, memory_bytes, seconds in ((10, 700, 1), (20, 300, 2)):
         outbox.measures.put((1, 1), cpu_us, memory_bytes)

@@ -56,7 +56,7 @@ class Parts(LinkParts):
     """A worker with three slots, whose task `work` runs until it is stopped."""
 
     def __init__(self, node: CannedNode) -> None:
-        app, reports = Scheduler(node.url, name="shop"), ReportQueue(has_price=True)
+        app, reports = Scheduler(node.url, name="shop"), ReportQueue()
         self.contexts: list[Context] = []
         self.task: asyncio.Task[None] | None = None
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Container, Iterable
 from itertools import groupby
 
 from cluster.machine.effects import Finished
+from cluster.machine.jobs.per_job_cost_totals import slotless_ms
 from cluster.policy.dispatch.fair_sharing import FairShares, Participant
 
 Payer = tuple[FairShares, Participant, int]  # The accounts, the participant, and its weight.
@@ -56,4 +57,6 @@ class ShareAccounts:
 def _ran_ms(ended: Finished) -> int:
     job = ended.job
     ran_ms = min(ended.finished_ms - job.started_ms, job.spec_row.spec.timeout_ms)
+    if ended.uses:
+        ran_ms -= slotless_ms(ended.uses, job.attempt)
     return max(ran_ms, 1) if job.started_ms else 0

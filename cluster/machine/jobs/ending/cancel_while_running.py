@@ -12,7 +12,11 @@ from cluster.machine.jobs.dead_letters import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
-from cluster.machine.jobs.per_job_cost_totals import charge_failed_attempt, with_cost
+from cluster.machine.jobs.per_job_cost_totals import (
+    charge_failed_attempt,
+    record_unreported_time,
+    with_cost,
+)
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Tables
@@ -23,8 +27,9 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
     """Mark a running job as cancelled, and move it to `stopping` until its worker confirms."""
     tables = state.tables
     finished = with_side_data(tables, Finished(job, state.now_ms, None, "cancelled", reason))
+    record_unreported_time(state, job)
     if tables.workers.rates or tables.spending:
-        charge_failed_attempt(state, job, is_reported=False)
+        charge_failed_attempt(state, job)
         finished = with_cost(tables, finished)
     effects.jobs_stopping.append((job.worker_id, job.id, job.attempt))
     effects.jobs_finished.append(finished)

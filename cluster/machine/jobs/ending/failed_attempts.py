@@ -33,7 +33,13 @@ from cluster.machine.jobs.ending.retry_limit import (
 )
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.lock_retention import Retention, retain_locks
-from cluster.machine.jobs.per_job_cost_totals import WASTED_OUTCOMES, charge_failed_attempt
+from cluster.machine.jobs.per_job_cost_totals import (
+    WASTED_OUTCOMES,
+    charge_failed_attempt,
+    record_dropped_attempt,
+    record_suspension,
+    record_unreported_time,
+)
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import adaptive_concurrency, circuit_breakers
 from cluster.machine.limits.table import LimitSubject
@@ -364,10 +370,17 @@ def _requeue(
 
 
 def suspend_attempt(
-    state: State, job: Job, run_at_ms: int, effects: Effects, *, retention: Retention
+    state: State,
+    job: Job,
+    run_at_ms: int,
+    effects: Effects,
+    *,
+    retention: Retention,
+    slotless_ms: int = 0,
 ) -> None:
     """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
     earlier deadline is handled by its own timer."""
+    record_suspension(state, job, slotless_ms)
     if state.tables.workers.rates:
         charge_failed_attempt(state, job)
     _end_without_failure(
@@ -468,9 +481,11 @@ def record_attempt(
     state: State, job: Job, outcome: str, error_type: str, error_message: str, log: str
 ) -> JobExtra:
     """Add an ended attempt to the job's history and charge its cost. Old attempts are dropped."""
+    if outcome == "lost":
+        record_unreported_time(state, job)
     if state.tables.workers.rates:
         is_wasted = outcome in WASTED_OUTCOMES or bool(error_type)
-        charge_failed_attempt(state, job, is_wasted=is_wasted, is_reported=outcome != "lost")
+        charge_failed_attempt(state, job, is_wasted=is_wasted)
     if outcome == "postponed":
         impose_missed_deadline(state, job)
     extra = extra_of(job)
@@ -484,7 +499,7 @@ def record_attempt(
         )
     )  # fmt: skip
     if len(attempts) > ATTEMPTS_KEPT_MAX:
-        del attempts[1]  # the first attempt is always kept
+        record_dropped_attempt(state, job, attempts.pop(1))  # the first attempt is always kept
     if log:
         _bound_logs(attempts)
     return extra

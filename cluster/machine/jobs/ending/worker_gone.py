@@ -30,7 +30,11 @@ from cluster.machine.jobs.ending.retry_limit import (
     retry_limit,
     tasks_without_retries,
 )
-from cluster.machine.jobs.per_job_cost_totals import estimate_slotless_ms, record_slotless_time
+from cluster.machine.jobs.per_job_cost_totals import (
+    estimate_slotless_ms,
+    is_sleeping,
+    record_slotless_time,
+)
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -71,7 +75,7 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yiel
         job = state.tables.jobs.row(job_id)
         if job is None:
             continue
-        if slotless_ms:
+        if slotless_ms and not is_sleeping(state, job):
             record_slotless_time(state, job, slotless_ms.get(job.started_ms, 0))
         if command.lost:
             record_retry_limit(state, job, without_retries)

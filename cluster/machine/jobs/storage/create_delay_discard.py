@@ -109,6 +109,8 @@ def _rows_due(state: State, due_ms: int, members: list[int], effects: Effects) -
             queue.scheduled -= 1
         else:
             queue.retrying -= 1
+            if queue.suspended:
+                queue.suspended.discard(job_id)
         queue.ready += 1
         job.timer = None
         job.state = WAKE[job.state]

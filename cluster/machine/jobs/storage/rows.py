@@ -21,7 +21,8 @@ from quorate.wire.schedule_logical_time import LogicalTime
 
 
 class QueueRow(Struct, gc=False):
-    """The live job counts of one queue. `specs` is the number of specs in use that name it."""
+    """The live job counts of one queue. `specs` is the number of specs in use that name it.
+    `suspended` has the ids of the suspended functions among the `retrying` jobs."""
 
     name: str
     scheduled: int = 0
@@ -29,6 +30,7 @@ class QueueRow(Struct, gc=False):
     retrying: int = 0
     running: int = 0
     specs: int = 0
+    suspended: set[int] = set()
 
 
 class TaskRow(Struct, gc=False):
