@@ -270,6 +270,7 @@ ROWS: Rows = {
     ),
     "DELETE /v1/tasks/{name}/options": PLAIN,
     "GET /v1/tasks/{name}": PLAIN,
+    "POST /v1/tasks/{name}/check": _bodies(Body("many items", {"payload": [1] * 30_000})),
     "POST /v1/tasks/{name}/pause": _bodies(Body("a note", {"note": "x" * 1000})),
     "POST /v1/tasks/{name}/resume": EMPTY,
     "PATCH /v1/tasks/{name}": _bodies(Body("a note", {"note": "x" * 1000})),

@@ -62,8 +62,8 @@ class SchemaViolation(NamedTuple):
 def find_schema_violation(schema: Schema, value: Any) -> SchemaViolation | None:
     """Returns the first validation error of `value`, or None if it is valid."""
     try:
-        return next(_Validator(schema).at(schema, value, "", 0), None)
-    except _BudgetExceeded:
+        return next(Validator(schema).at(schema, value, "", 0), None)
+    except BudgetExceeded:
         return SchemaViolation("", "this is too long, or nested too deeply: shorten the answer")
 
 
@@ -84,7 +84,7 @@ def unsupported_feature(schema: Any) -> str:
                 return f"$ref {argument!s:.60}"
             if name not in CHECKS and name not in SILENT:
                 return f"{name!s:.60}"
-            if not _has_valid_type(name, argument):
+            if not has_valid_type(name, argument):
                 return f"{name} of another type"
         parts += _subschemas(part)
     return ""
@@ -106,7 +106,7 @@ KINDS: dict[str, tuple[type, ...]] = {
 }
 
 
-def _has_valid_type(name: str, argument: Any) -> bool:
+def has_valid_type(name: str, argument: Any) -> bool:
     if name == "type":
         names = argument if isinstance(argument, list) else [argument]
         return all(isinstance(each, str) and each in TYPES for each in names)
@@ -141,11 +141,11 @@ class _ValidationContext(NamedTuple):
         return f"{self.place}/{str(name).replace('~', '~0').replace('/', '~1')}"
 
 
-class _BudgetExceeded(Exception):
+class BudgetExceeded(Exception):
     pass
 
 
-class _Validator:
+class Validator:
     def __init__(self, root: Schema) -> None:
         self.root = root
         self.steps = 0
@@ -156,14 +156,14 @@ class _Validator:
 
     def charge(self, *values: Any) -> None:
         """Charges the size of these values to the validation's work budget, which bounds its CPU
-        time. Raises _BudgetExceeded when the budget is used up."""
+        time. Raises BudgetExceeded when the budget is used up."""
         for each in values:
             if isinstance(each, str):
                 self._work += len(each) // CHARACTERS_PER_ITEM
             elif isinstance(each, list | dict):
                 self._work += len(each)
         if self._work > WORK_MAX:
-            raise _BudgetExceeded
+            raise BudgetExceeded
 
     def is_among(self, value: Any, choices: list[Any]) -> bool:
         """Returns whether `value` is in `choices`. Scalars are looked up in a cached set."""
@@ -189,7 +189,7 @@ class _Validator:
     def at(self, schema: Any, value: Any, pointer: str, depth: int) -> Misfits:
         self.steps += 1
         if self.steps > STEPS_MAX or depth > DEPTH_MAX:
-            raise _BudgetExceeded
+            raise BudgetExceeded
         if isinstance(schema, bool):
             if not schema:
                 yield SchemaViolation(pointer, "no value is allowed here")
@@ -202,7 +202,7 @@ class _Validator:
 
 
 def _expectation_error(
-    validator: _Validator, context: _ValidationContext, expected: str
+    validator: Validator, context: _ValidationContext, expected: str
 ) -> SchemaViolation:
     validator.charge(expected)
     return SchemaViolation(
@@ -210,14 +210,14 @@ def _expectation_error(
     )
 
 
-def _reference(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _reference(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     validator.charge(argument)
     yield from validator.at(
         _resolved(validator.root, argument), context.value, context.place, context.depth
     )
 
 
-def _type(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _type(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     names = argument if isinstance(argument, list) else [argument]
     validator.charge(names)
     for name in names:
@@ -230,7 +230,7 @@ def _type(validator: _Validator, argument: Any, context: _ValidationContext) -> 
     yield _expectation_error(validator, context, expected)
 
 
-def _format(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _format(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     kind, expected = FORMATS[argument]
     if isinstance(context.value, str):
         validator.charge(context.value)
@@ -240,7 +240,7 @@ def _format(validator: _Validator, argument: Any, context: _ValidationContext) -
             yield _expectation_error(validator, context, expected)
 
 
-def _enum(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _enum(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     if not validator.is_among(context.value, argument):
         choices = ", ".join(msgspec.json.encode(each).decode() for each in argument[:CHOICES_SHOWN])
         more = ", ..." if len(argument) > CHOICES_SHOWN else ""
@@ -249,12 +249,12 @@ def _enum(validator: _Validator, argument: Any, context: _ValidationContext) -> 
         )
 
 
-def _constant(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _constant(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     if type(argument) is not type(context.value) or argument != context.value:
         yield _expectation_error(validator, context, msgspec.json.encode(argument).decode())
 
 
-def _any_of(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _any_of(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     """Checks `anyOf`. Reports an error inside a nearly matching option, or else lists all
     options."""
     errors: list[SchemaViolation] = []
@@ -271,12 +271,12 @@ def _any_of(validator: _Validator, argument: Any, context: _ValidationContext) -
     yield _expectation_error(validator, context, " or ".join(dict.fromkeys(texts)))
 
 
-def _all_of(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _all_of(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     for each in argument:
         yield from validator.at(each, context.value, context.place, context.depth)
 
 
-def _required(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _required(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     validator.charge(argument)
     for name in argument if isinstance(context.value, dict) else ():
         # Earlier releases stored questions that require something other than names.
@@ -284,7 +284,7 @@ def _required(validator: _Validator, argument: Any, context: _ValidationContext)
             yield SchemaViolation(context.child_pointer(name), "this is missing")
 
 
-def _properties(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _properties(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     validator.charge(argument)
     for name, part in argument.items() if isinstance(context.value, dict) else ():
         if name in context.value:
@@ -294,7 +294,7 @@ def _properties(validator: _Validator, argument: Any, context: _ValidationContex
 
 
 def _additional_properties(
-    validator: _Validator, argument: Any, context: _ValidationContext
+    validator: Validator, argument: Any, context: _ValidationContext
 ) -> Misfits:
     properties = context.schema.get("properties", {})
     validator.charge(properties)
@@ -309,26 +309,26 @@ def _additional_properties(
             yield from validator.at(argument, value, context.child_pointer(name), context.depth)
 
 
-def _prefix_items(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _prefix_items(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     values = context.value if isinstance(context.value, list) else []
     for at, (part, value) in enumerate(zip(argument, values, strict=False)):
         yield from validator.at(part, value, context.child_pointer(at), context.depth)
 
 
-def _items(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+def _items(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
     first = len(context.schema.get("prefixItems", ()))
     values = context.value if isinstance(context.value, list) else []
     for at, value in enumerate(islice(values, first, None), first):
         yield from validator.at(argument, value, context.child_pointer(at), context.depth)
 
 
-Check = Callable[[_Validator, Any, _ValidationContext], Misfits]
+Check = Callable[[Validator, Any, _ValidationContext], Misfits]
 
 
 def _bound(
     value_types: tuple[type, ...], holds: Callable[[Any, Any], bool], expected: str
 ) -> Check:
-    def check(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
+    def check(validator: Validator, argument: Any, context: _ValidationContext) -> Misfits:
         applies = isinstance(context.value, value_types) and not isinstance(context.value, bool)
         if applies and not holds(context.value, argument):
             yield _expectation_error(validator, context, expected.format(argument))

@@ -17,6 +17,7 @@ from .limits import (
 )
 from .parsing.job_fields import (
     Label,
+    Payload,
     QueueName,
     TaskOptions,
 )
@@ -109,3 +110,10 @@ class NameChange(TaskChange, kw_only=True):
     breaker: BreakerCount | Unlimited | UnsetType | None = UNSET
     probe_seconds: ProbeSeconds | UnsetType | None = UNSET
     adaptive: Adaptive | UnsetType = UNSET
+
+
+class PayloadCheckRequest(Request):
+    """A payload to check. Without `queue`, the job would go to the task's default queue."""
+
+    payload: Payload = UNSET
+    queue: QueueName | None = None

@@ -31,6 +31,7 @@ from cluster.services.base.parameters import Query
 from cluster.services.jobs.submission import IdempotencyKey
 from cluster.services.jobs.submission_warnings import schedule_warnings
 from cluster.services.schedules import management as service
+from cluster.services.schedules.argument_checks import require_fitting_arguments
 from cluster.services.schedules.create_and_update import (
     UpdateResult,
     find,
@@ -76,6 +77,7 @@ async def create_once(
     node: NodeParts, request: wire.ScheduleRequest, key: IdempotencyKey
 ) -> web.Response:
     """Creates a schedule, also for the routes that submit a job or a template."""
+    await require_fitting_arguments(node, request)
     view, replayed = await service.create_idempotently(node, request, key)
     headers = {"Location": f"/v1/schedules/{without_tenant(view.id)}", **etag(view)}
     answer = replace(
@@ -124,6 +126,7 @@ async def put_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Res
     work = "workflow" if starts_workflow(call.body) else "name"
     with service.replacing_work(call.node, schedule_id, [work]):
         requested = service.requested_with_id(call.node, call.body, schedule_id)
+        await require_fitting_arguments(call.node, requested.request)
         condition = precondition_of(call.request)
         stored = await update(call.node, schedule_id, lambda _: requested, condition)
     return _change_response(call.node, stored)
@@ -151,6 +154,8 @@ async def change_schedule(call: ApiRequest[None, Query]) -> web.Response:
     fields = await _decode_fields.read(call.raw, content_type, call.node.clock)
     build = service.patch_builder(call.node, schedule_id, fields)
     with service.replacing_work(call.node, schedule_id, fields):
+        if fields.keys() & {"payload", "parameters"}:
+            await require_fitting_arguments(call.node, build(None).request)
         stored = await update(call.node, schedule_id, build, precondition_of(call.request))
     return _change_response(call.node, stored)
 

@@ -4,8 +4,10 @@ from cluster.api.http.cell_coverage import Cells
 from cluster.api.http.endpoint_framework import ApiRequest, Empty, Routes
 from cluster.api.http.named_writes import IF_NONE_MATCH, only_creates
 from cluster.api.limits.named_cell import names_cell
-from cluster.services.access.role_permissions import OPERATE_TENANT, READ_TENANT
+from cluster.services.access.role_permissions import OPERATE_TENANT, READ_QUEUE, READ_TENANT
+from cluster.services.base.name_validation import check_label
 from cluster.services.base.parameters import Query
+from cluster.services.jobs.argument_checks import require_fitting_payload
 from cluster.services.tasks import settings as service
 from cluster.services.tasks.settings import TasksQuery
 from quorate.wire import tasks as wire
@@ -31,6 +33,20 @@ async def list_tasks(call: ApiRequest[None, TasksQuery]) -> Page[wire.TaskNameVi
 )
 async def get_task(call: ApiRequest[None, Query]) -> wire.TaskNameView:
     return service.get_task(call.node, call.path("name"))
+
+
+@routes.add(
+    "POST", "/v1/tasks/{name}/check", "Check a payload against the task's contract", need=READ_QUEUE
+)
+async def check_payload(call: ApiRequest[wire.PayloadCheckRequest, Query]) -> None:
+    """Returns 422 for a payload that the task is certain to refuse. Only the tasks of a named
+    application have a contract, and a worker may still refuse a payload that passes."""
+    body = call.body
+    if body.queue is not None:
+        check_label(body.queue, "/queue")
+    require_fitting_payload(
+        call.node, call.path("name"), body.queue, body.payload, checks_names=True
+    )
 
 
 @routes.add(

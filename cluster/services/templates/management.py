@@ -56,6 +56,7 @@ from cluster.services.template_filling.lookup import (
     usable_templates,
     version_of,
 )
+from cluster.services.template_filling.parameter_checks import require_fitting_parameters
 from cluster.services.templates.validation import (
     digest_among,
     shown_content,
@@ -270,6 +271,7 @@ async def _instantiate_template(
         detail = f"{error.name:.64}{type_text} of template {label}: {why}"
         pointer = f"/parameters/{escape_pointer_segment(error.name)}"
         raise ProblemError("validation", detail, pointer=pointer) from None
+    await require_fitting_parameters(node, content, request.parameters)
     if content.workflow and "steps" in filled_fields:
         steps = with_constant_waits(content.workflow.get("steps"), filled_fields["steps"])
         filled_fields["steps"] = steps

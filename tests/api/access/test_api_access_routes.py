@@ -20,6 +20,7 @@ NEEDS = {f"{row.method} {row.path}": row.need for row in TABLE}
 READING_POSTS = {
     "POST /v1/jobs/status", "POST /v1/schedules/preview", "POST /v1/templates/{name}/preview",
     "POST /v1/templates/{name}/plan", "POST /v1/templates/compare", "POST /v1/apps/{name}/plan",
+    "POST /v1/tasks/{name}/check",
 }  # fmt: skip
 BODIES: dict[str, Any] = {
     "POST /v1/jobs": {"name": "t"},
