@@ -19,6 +19,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_14,
     LEVEL_16,
     LEVEL_18,
+    LEVEL_19,
 )
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable
@@ -62,6 +63,11 @@ class Event(Struct, array_like=True, frozen=True, gc=False):
     # From level 18 on: see `workflows/expected_events.py`.
     outlasts_ttl: bool = False
     is_overdue: bool = False  # Its ttl has passed, and `expires_ms` is the time of the next check.
+    types: str = ""  # See `quorate.wire.parsing.value_types`.
+
+    @property
+    def size(self) -> int:
+        return len(self.payload) + len(self.types)
 
 
 class SendEvent(Struct, array_like=True, frozen=True, gc=False, tag=84):
@@ -87,6 +93,7 @@ class PublishEvent(SendEvent, array_like=True, frozen=True, gc=False, tag=210):
     origin: EventOrigin | None = None
     sent_by: str = ""
     outlasts_ttl: bool = False  # from level 18 on: the sender has not chosen the ttl
+    types: str = ""
 
 
 class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
@@ -170,7 +177,7 @@ class Events(KeyedTable[str, Event]):
         if not self.has_room_for_name(state, name):
             return False
         old = self.by_name.get(name)
-        growth = size - (len(old.payload) if old is not None else 0)
+        growth = size - (old.size if old is not None else 0)
         return growth <= 0 or self._bytes.has_room(
             state, prefix_owner(name), growth, limit=BYTES_MAX, share=BYTES_SHARE
         )
@@ -217,7 +224,7 @@ class Events(KeyedTable[str, Event]):
     def _count(self, row: Event, sign: int) -> None:
         owner = prefix_owner(row.name)
         self._names.add(owner, sign)
-        self._bytes.add(owner, sign * len(row.payload))
+        self._bytes.add(owner, sign * row.size)
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((PREFIX + row.name, row.expires_ms) for row in self.by_name.values())
@@ -230,7 +237,7 @@ class Events(KeyedTable[str, Event]):
             )
 
     def check(self) -> None:
-        payload_bytes = sum(len(row.payload) for row in self.by_name.values())
+        payload_bytes = sum(row.size for row in self.by_name.values())
         assert payload_bytes == self._bytes.total, "the size of kept events is wrong"
         assert len(self.by_name) == self._names.total, "the count of kept events is wrong"
         assert self.handled.by_name.keys() <= self.by_name.keys(), "a dropped event has a mark"
@@ -252,6 +259,7 @@ RESOURCE_TYPE = ResourceType(
             "Event.is_overdue",
             "PublishEvent.outlasts_ttl",
         ),
+        LEVEL_19: ("Event.types", "PublishEvent.types"),
     },
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},

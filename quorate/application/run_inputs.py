@@ -6,17 +6,19 @@ the names of their parameters. A later step gets the fields that its remaining p
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
-from msgspec import UNSET, Raw
+from msgspec import UNSET, Raw, json
 
 from ..clients import payloads
-from ..clients.values.codec import Codec
+from ..clients.values.codec import Codec, types_of
+from ..clients.values.comparison import is_plain
 from ..clients.values.markers import validated
 from ..clients.values.type_hints import signature_of
 from ..clients.values.type_structure import fields_of, is_record
-from ..clients.values.value_types import parse_types
+from ..clients.values.value_types import by_keys, describe, parse_types
 from ..errors import PayloadInvalid
+from ..wire.parsing.value_types import types_from_event
 from .arguments.payload_binding import takes_event_fields
 lazy from .arguments.function_signatures import Signature
 lazy from .tasks import Task
@@ -36,6 +38,10 @@ class RunInput:
         if len(self.args) == 1 and not own:
             return signature.split(self.args, {}, task.name)[0]
         return signature.payload_of(self.args, own, task.name)
+
+    def types_for(self, task: Task[Any]) -> str:
+        """Returns the types of a payload that `of` has already encoded."""
+        return ""
 
     @property
     def whole(self) -> Any:
@@ -105,6 +111,12 @@ class PayloadInput(RunInput):
         return super().untaken(tasks, names)
 
 
+class _TypedBody(NamedTuple):
+    """The body of an event, which is not compared with the annotations of the steps."""
+
+    value: Any
+
+
 class EventInput(RunInput):
     """The event that starts a run. Its fields are `event` and `body`."""
 
@@ -112,20 +124,31 @@ class EventInput(RunInput):
         super().__init__((), {"event": event, "body": body})
 
     def of(self, task: Task[Any]) -> Any:
+        """Returns JSON, because a body may have fields that the parameter does not declare."""
+        payload = self._arguments(task)
+        if payload is UNSET:
+            return payload
+        if isinstance(payload, Mapping) or is_plain(payload):
+            return task.signature().given(payload)
+        return Raw(payloads.encode_payload(payload))
+
+    def types_for(self, task: Task[Any]) -> str:
+        types = types_of(self._arguments(task))
+        return "" if types is None else types_from_event(types.decode())
+
+    def _arguments(self, task: Task[Any]) -> Any:
         signature = task.signature()
         if signature.extra or takes_event_fields(signature.names, signature.takes_object):
-            payload = super().of(task)
-        else:
-            payload = signature.payload_of((self.whole,), {}, task.name)
-        # As JSON, because a body may have fields that the parameter's class does not declare.
-        return payload if payload is UNSET else signature.given(payload)
+            return super().of(task)
+        return signature.payload_of((self.whole,), {}, task.name)
 
     def fields(self, roots: Iterable[Task[Any]]) -> dict[str, Any]:
-        return dict(self.keywords)
+        body = self.keywords["body"]
+        return {**self.keywords, "body": body if is_plain(body) else _TypedBody(body)}
 
     def event_name(self, name_of: Callable[..., str], fields: Mapping[str, Any]) -> str:
         if "body" in parameter_names(name_of):
-            return super().event_name(name_of, fields)
+            return super().event_name(name_of, self.keywords)
         return name_of(self.whole)
 
     def untaken(self, roots: Iterable[Task[Any]], names: Collection[str]) -> list[str]:
@@ -170,6 +193,9 @@ def _arguments_in(signature: Signature, payload: Any) -> dict[str, Any]:
 def encoded_field(task: Task[Any], name: str, value: Any) -> tuple[Raw, Any]:
     """Returns a field's JSON for the parameter `name`, and the types that the JSON loses. Raises
     PayloadInvalid if the value would change."""
+    if isinstance(value, _TypedBody):
+        text = payloads.encode_payload(value.value)
+        return Raw(text), by_keys(describe(value.value), json.decode(text))
     codec = _codec_of(task, name)
     text = payloads.encode_payload(value)
     if codec.is_safe(value):

@@ -169,6 +169,8 @@ class Definition:
             payload = binding.payload(task, self._fields)
         elif place.task is not None:
             payload = self._input.of(task)
+            if isinstance(payload, Raw):
+                return payload, self._input.types_for(task)
         elif payload is UNSET:
             payload = None
         has_dependencies = step.fields["after"] or step.fields["each"] is not None

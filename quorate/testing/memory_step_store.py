@@ -13,7 +13,9 @@ from ..application.durable import step_names as names
 from ..application.durable.step_names import Name
 from ..application.durable.step_store_interface import DurableRequest, Store, SuspendTimeouts
 from ..clients import payloads
+from ..clients.payloads import PayloadWithTypes
 from ..clients.values.codec import types_of
+from ..clients.values.events import types_of_event
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
 from ..wire.shard_rules import SPANS_SHARDS
@@ -30,7 +32,7 @@ class EventFromTest(NamedTuple):
 
     number: int
     name: str
-    payload: Raw
+    payload: PayloadWithTypes
 
 
 class MemoryStepStore(Store):
@@ -98,9 +100,10 @@ class MemoryStepStore(Store):
 
     def send(self, event: str, payload: Any = None) -> None:
         """Sends an event. It is kept if the function does not wait for it yet."""
-        self.sent.append(
-            EventFromTest(len(self.sent) + 1, event, Raw(payloads.encode_payload(payload)))
-        )
+        if not isinstance(payload, PayloadWithTypes):
+            text = payloads.encode_payload(payload)
+            payload = payloads.with_payload_types(text, types_of_event(payload, text))
+        self.sent.append(EventFromTest(len(self.sent) + 1, event, payload))
         for wait in self.waiting:
             if self._take_event(wait):
                 break
@@ -274,7 +277,8 @@ class MemoryStepStore(Store):
         ]
         if matches:
             self._event_cursors[matches[0].name] = matches[0].number
-            self._end_wait(wait, "completed", matches[0].payload, matches[0].name)
+            self._end_wait(wait, "completed", Raw(matches[0].payload), matches[0].name)
+            self.ended[-1] = replace(self.ended[-1], result_types=matches[0].payload.types or UNSET)
         return bool(matches)
 
     def _end_wait(

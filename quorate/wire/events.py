@@ -5,6 +5,7 @@ from typing import Annotated, ClassVar
 from msgspec import UNSET, Meta
 
 from .base import Answer, Request, Time
+from .durable import ValueTypes
 from .parsing.job_fields import LogicalTimeRequest, Payload
 
 TTL_SECONDS = 86_400.0
@@ -26,6 +27,7 @@ class EventRequest(Request):
     logical_time: Annotated[
         LogicalTimeRequest | None, Meta(description="The jobs that rules start get this time.")
     ] = None
+    payload_types: ValueTypes = ""
 
 
 class SentEvent(Answer):

@@ -130,10 +130,13 @@ class AssignedJobs:
         checks: FitChecks | None = None,
         with_locks: Mapping[int, object] = {},
         without_retries: str = "",
+        hides_types: bool = False,
     ) -> None:
         """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
         job has a `JobTiming`. The keys of `with_locks` are the ids of the jobs that have locks.
-        `without_retries` is the result of `tasks_without_retries` for the worker."""
+        `without_retries` is the result of `tasks_without_retries` for the worker. With
+        `hides_types`, the jobs of events are sent without their types."""
+        self._hides_types = hides_types
         self._without_retries = without_retries
         self._with_locks = with_locks
         self._jobs = jobs
@@ -164,7 +167,7 @@ class AssignedJobs:
         """Return columns for the groups of jobs with the same spec, and rows for all other jobs."""
         jobs: Sequence[Job] = self._jobs
         special: list[Job] = []
-        if len(jobs) < HOMOGENEOUS_MIN:
+        if len(jobs) < HOMOGENEOUS_MIN or self._hides_types:
             return [], self.rows()
         if self._may_need_own_rows():
             special = [job for job in jobs if self._needs_own_row(job)]
@@ -224,18 +227,20 @@ class AssignedJobs:
             checkpoint,
             has_steps=self._has_steps(job),
         )
-        row = self._with_locks_and_overtime(job, row)
+        row = self._completed(job, row)
         if self._data_keys is None and row.logical is None:
             return row
         return _as_sent(row, self._data_keys)
 
     def _unread(self, job: Job) -> UnreadAssignment:
         row = _row(job, self._checks, self._without_retries, b"", has_steps=self._has_steps(job))
-        row = self._with_locks_and_overtime(job, row)
+        row = self._completed(job, row)
         checkpoint = self._checkpoint(job)
         return UnreadAssignment(job.id, job.attempt, row, job.payload, checkpoint, self._data_keys)
 
-    def _with_locks_and_overtime(self, job: Job, row: Assignment) -> Assignment:
+    def _completed(self, job: Job, row: Assignment) -> Assignment:
+        if self._hides_types:
+            row = replace(row, payload_types="")
         if job.id in self._with_locks:
             row = replace(row, has_locks=True)
         if row.deadline_ms:

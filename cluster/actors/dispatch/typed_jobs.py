@@ -4,6 +4,7 @@ Another worker would silently read such a job's values as plain JSON. The leader
 is about to send a job to such a worker, and then makes the job require `TYPES_LABEL`.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 from msgspec import DecodeError, Raw, json
@@ -12,6 +13,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
+from quorate.wire.parsing.value_types import EVENT_TYPES_PREFIX
 from quorate.wire.workers import CHECKPOINT_TYPES
 from quorate.wire.workflow_graphs import NOTE_PREFIX
 
@@ -19,13 +21,25 @@ from quorate.wire.workflow_graphs import NOTE_PREFIX
 def needs_types(state: State, job: Job, data_keys: DataKeys) -> bool:
     """Return whether the job has a value that is wrong without its types."""
     return (
-        job.spec_row.spec.payload_types != ""
+        _has_typed_arguments(state, job)
         or _has_typed_step(state, job.id)
         or _has_typed_call(state, job.id)
         or _has_typed_message(state, job.id)
         or _has_typed_checkpoint(state, job.id, data_keys)
         or _has_step_note(state, job.id, data_keys)
     )
+
+
+def has_typed_payload(jobs: Iterable[Job]) -> bool:
+    return any(job.spec_row.spec.payload_types for job in jobs)
+
+
+def _has_typed_arguments(state: State, job: Job) -> bool:
+    """An event may arrive as JSON, unless a durable function has begun with its types."""
+    types = job.spec_row.spec.payload_types
+    if types.startswith(EVENT_TYPES_PREFIX):
+        return job.id in state.tables.functions.by_job
+    return types != ""
 
 
 def _has_step_note(state: State, job_id: int, data_keys: DataKeys) -> bool:

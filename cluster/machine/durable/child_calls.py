@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cluster.machine.applications.tables import WorkerVersions
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_18, LEVEL_19
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_18
 from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import (
@@ -49,7 +49,7 @@ from cluster.machine.durable.steps_kept_on_retry import (
     records_before_last_step,
     trim_for_retry,
 )
-from cluster.machine.durable.wakeups import durable_functions, end_wait
+from cluster.machine.durable.wakeups import durable_functions, end_wait, restores_types
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import (
@@ -83,7 +83,6 @@ from cluster.machine.limits.budgets import exempt_undos
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import TYPES_LABEL
 
 JOBS_PER_YIELD = 100  # jobs created or cancelled before yielding to the event loop
 OUTCOME_TEXTS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has failed"}
@@ -157,12 +156,6 @@ def _adopt(state: State, caller: int, job_id: int, effects: Effects) -> None:
             callers.remove(row, job_id)
             _make_owner(callers.get(caller), job_id)
             _undo_abandoned(state, row, effects)
-
-
-def restores_types(state: State, job: Job) -> bool:
-    """Return whether the worker of a running job gets the types of values."""
-    worker = state.tables.workers.get(job.worker_id)
-    return state.level >= LEVEL_19 and worker is not None and TYPES_LABEL in worker.spec.labels
 
 
 def _make_owner(row: Caller, job_id: int) -> None:

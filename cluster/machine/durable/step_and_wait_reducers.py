@@ -61,7 +61,13 @@ from cluster.machine.durable.step_tokens import take_token
 from cluster.machine.durable.steps_kept_on_retry import is_lasting, is_random, seed_journal
 from cluster.machine.durable.streamed_calls import StreamedCalls
 from cluster.machine.durable.table import Functions
-from cluster.machine.durable.wakeups import durable_functions, end_wait, next_event, take_event
+from cluster.machine.durable.wakeups import (
+    durable_functions,
+    end_wait,
+    next_event,
+    restores_types,
+    take_event,
+)
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
@@ -84,6 +90,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.late_waits import end_wait_if_late
 from quorate.wire.durable import JOB_BYTES_MAX, RECORDS_MAX, STEPS_MAX, UNCLAIMED_EVENT
+from quorate.wire.parsing.value_types import EVENT_TYPES_PREFIX
 
 # Prefix of a record number in `Function.event_positions`. The value is the attempt that gave the
 # event back. No event name contains this character.
@@ -257,7 +264,10 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
     ):
         return Rejected.STALE_ATTEMPT
     table = state.tables.functions
-    row = table.by_job.get(job.id) or table.new(job)
+    if (row := table.by_job.get(job.id)) is None:
+        row = table.new(job)
+        if job.spec_row.spec.payload_types:
+            _drop_unseen_event_types(state, job)
     if isinstance(move, Declare):
         return _declare(state, job, row, move)
     if row.attempt == move.attempt and move.number <= row.move_number:
@@ -290,6 +300,13 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
         if state.tables.loose_ends.outlasting and _begins_wait(move):
             state.jobs_waiting.append(job.id)
     return code
+
+
+def _drop_unseen_event_types(state: State, job: Job) -> None:
+    """A function that begins with its event as plain JSON must get that JSON in every replay."""
+    spec = job.spec_row.spec
+    if spec.payload_types.startswith(EVENT_TYPES_PREFIX) and not restores_types(state, job):
+        state.tables.replace_spec(job, replace(spec, payload_types=""))
 
 
 def _begins_wait(move: JournalOperation) -> bool:
@@ -463,6 +480,8 @@ def _open_wait(
         retention.protect_topics(state, wait)
         if retention.report_loss(state, row, wait):
             return Rejected.EVENTS_LOST
+        if restores_types(state, job):
+            wait = replace(wait, takes_types=True)
     table.open(row, wait if question is None else store_question(state, job, wait, question))
     deliver_past_event(state, row, row.waits[-1], effects)
     return 0

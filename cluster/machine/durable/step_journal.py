@@ -144,6 +144,8 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     the question that the wait is for, and `weight` is the size of that question in bytes. If the
     name of a call is encrypted, `name_digest` is its keyed hash, from feature level 14 on. From
     that level on, a call also has a `payload_digest`, which is keyed if its payload is encrypted.
+    From level 19 on, `takes_types` says that a worker which restores types has opened the wait for
+    an event. Only then does its record get the event's types, so every replay reads the same value.
     """
 
     number: Id
@@ -157,6 +159,7 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     weight: Count = 0
     name_digest: Annotated[str, Meta(max_length=64)] = ""
     payload_digest: Annotated[str, Meta(max_length=64)] = ""
+    takes_types: bool = False
 
     @property
     def stable_name(self) -> bytes:

@@ -383,10 +383,11 @@ class PastEvent(Struct, array_like=True, frozen=True, gc=False):
     before_job: int
     expires_ms: int
     sent_by: str = ""
+    types: str = ""
 
     @property
     def size(self) -> int:
-        return len(self.name) + len(self.payload) + ROW_BYTES
+        return len(self.name) + len(self.payload) + len(self.types) + ROW_BYTES
 
 
 class EventColumns(Struct, array_like=True, gc=False):

@@ -1,7 +1,7 @@
 """Ends the waits of durable functions, delivers events, and resumes suspended functions."""
 
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_14, LEVEL_15
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_14, LEVEL_15, LEVEL_19
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import (
@@ -18,6 +18,7 @@ from cluster.machine.jobs.ending.failed_attempts import make_due_now
 from cluster.machine.published_event_table import Event
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import TYPES_LABEL
 
 DELIVERIES_PER_YIELD = 500
 
@@ -98,6 +99,7 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
         state.next_job_id,
         event.expires_ms,
         event.sent_by,
+        event.types,
     )
     if ttl_ms and state.level >= LEVEL_12:
         retention.append_event(state, past_event)
@@ -138,7 +140,22 @@ def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effect
         row.awaited[event.number] = wait.events
     retention.record_read(state, row.job_id, event.name, event.number)
     name = next(name for name in wait.events if name == event.name)  # Share one string object.
-    end_wait(state, row, wait, RECEIVED, event.payload, effects, name, event.number, event.sent_by)
+    types = event.types if wait.takes_types and _may_get_types(state, row.job_id) else ""
+    end_wait(
+        state, row, wait, RECEIVED, event.payload, effects, name, event.number, event.sent_by, types
+    )
+
+
+def _may_get_types(state: State, job_id: int) -> bool:
+    """The function may have moved to a worker that reads plain JSON since it began to wait."""
+    job = state.tables.jobs.get(job_id)
+    return job is None or job.state != lifecycle.RUNNING or restores_types(state, job)
+
+
+def restores_types(state: State, job: Job) -> bool:
+    """Return whether the worker of a running job gets the types of values."""
+    worker = state.tables.workers.get(job.worker_id)
+    return state.level >= LEVEL_19 and worker is not None and TYPES_LABEL in worker.spec.labels
 
 
 def drop_expired_events(state: State, name: str, due_ms: int, effects: Effects) -> None:

@@ -37,7 +37,7 @@ from cluster.machine.schedules.commands import (
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
-from cluster.machine.schedules.ledger import Interval, IntervalFacts, Ledger
+from cluster.machine.schedules.ledger import EventRecord, Interval, IntervalFacts, Ledger
 from cluster.machine.shared_value_types import JobChanges, JobSpec, KeyChange, RetrySpec
 from cluster.machine.task_declarations import Declaration
 from cluster.machine.undo.commands import BeginUndo, Undo
@@ -108,6 +108,7 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     RerunSteps: "workflow_ids steps downstream only_failed max_parallel",
     RerunWithGraph: "workflow_ids steps downstream only_failed max_parallel plans same_items",
     DeadColumns: "specs jobs finished_ms error_types error_messages logs",
+    EventRecord: "name step payload",
     Event: "name payload sent_ms expires_ms",
     PublishEvent: "name payload ttl_ms request_key fingerprint request_ttl_ms job_ids",
     Owned: "kind name stored_as stopped_ms was_running",

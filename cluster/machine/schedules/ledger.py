@@ -109,10 +109,11 @@ class EventRecord(Struct, array_like=True, frozen=True, gc=False):
     name: str
     step: str
     payload: bytes
+    types: str = ""
 
     @property
     def size(self) -> int:
-        return len(self.name) + len(self.payload)
+        return len(self.name) + len(self.payload) + len(self.types)
 
 
 class TrimmedUse(Struct, array_like=True, frozen=True, gc=False):

@@ -14,6 +14,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_13,
     LEVEL_14,
     LEVEL_15,
+    LEVEL_19,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -102,6 +103,7 @@ RESOURCE_TYPE = ResourceType(
             *("NoteInput.waiting_job_id", "IntervalFacts.unmet", "IntervalFacts.sent"),
             *("IntervalFacts.start_timezone", "LogicalTime.start_timezone"),
         ),
+        LEVEL_19: ("EventRecord.types",),
     },
     counts_as="schedules",
     tables=(

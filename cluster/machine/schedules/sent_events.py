@@ -47,7 +47,8 @@ def record_sent_event(state: State, event: Event, *, is_kept: bool) -> None:
     elif (sender := sender_of(state, event)) is not None:
         _take_over_records(state, sender, event.name)
         if is_kept:
-            _store(state, sender, EventRecord(event.name, event.origin.step, bytes(event.payload)))
+            record = EventRecord(event.name, event.origin.step, bytes(event.payload), event.types)
+            _store(state, sender, record)
 
 
 def _correct_records(state: State, event: Event) -> None:
@@ -55,7 +56,7 @@ def _correct_records(state: State, event: Event) -> None:
     unknown which one it corrects, so none of them answers any longer."""
     found = _records(state, event.name)
     for ledger, interval, old in found:
-        new = EventRecord(old.name, old.step, bytes(event.payload))
+        new = EventRecord(old.name, old.step, bytes(event.payload), event.types)
         if new == old:
             continue
         if len(found) > 1:
@@ -156,5 +157,7 @@ def recorded_event(state: State, name: str, waiting: Interval, *, is_repeat: boo
         is_meant = is_only_sender or sender.nominal_ms == waiting.nominal_ms
         if is_meant and sender.state in (COMPLETED, RUNNING):
             origin = EventOrigin(ledger.schedule_id, sender.nominal_ms, record.step)
-            return Event(name, record.payload, sender.started_ms, state.now_ms, origin)
+            return Event(
+                name, record.payload, sender.started_ms, state.now_ms, origin, types=record.types
+            )
     return None

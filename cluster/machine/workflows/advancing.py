@@ -58,7 +58,12 @@ from cluster.machine.workflows.compensation import (
     keep_for_undo,
     on_undo_ended,
 )
-from cluster.machine.workflows.input_types import keep_item_types, types_of_inputs, types_of_item
+from cluster.machine.workflows.input_types import (
+    keep_item_types,
+    types_of_inputs,
+    types_of_item,
+    types_of_job,
+)
 from cluster.machine.workflows.item_results import STEP_BYTES_MAX, read_block
 from cluster.machine.workflows.job_tags import with_workflow_tags
 from cluster.machine.workflows.step_contracts import note_writer, spec_of_step, writers_of_inputs
@@ -103,7 +108,6 @@ from cluster.machine.workflows.which_failures_are_handled import (
     is_unneeded_wait,
     would_begin_without,
 )
-from quorate.wire.parsing.value_types import types_with_inputs
 
 UNBOUNDED = 1 << 62
 # Limits the payloads of steps that start together, as each gets a copy of its inputs.
@@ -427,7 +431,9 @@ def _create_jobs(
         note_step(state, flow.name, plan.id, plan.spec.name, plan.spec.queue)
     spec = spec_of_step(state, flow, plan)
     if types:
-        spec = replace(spec, payload_types=types_with_inputs(types, spec.payload_types))
+        spec = replace(
+            spec, payload_types=types_of_job(state, flow, plan, types, spec.payload_types)
+        )
     options = StepGroup(
         with_workflow_tags(spec, flow, plan),
         [],

@@ -57,7 +57,8 @@ OUTAGE_GRACE_MS = 60_000  # extra time for an event to arrive after an outage
 def send_event(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
     if command.ttl_ms or state.level < LEVEL_10:
         origin = _origin(command)
-        rejection = yield from _make_room(state, command.name, len(command.payload), origin)
+        size = len(command.payload) + len(_types(command))
+        rejection = yield from _make_room(state, command.name, size, origin)
         if rejection is not None:
             return rejection
     return (yield from _deliver(state, command, effects))
@@ -132,6 +133,10 @@ def _origin(command: SendEvent) -> EventOrigin | None:
     return command.origin if isinstance(command, PublishEvent) else None
 
 
+def _types(command: SendEvent) -> str:
+    return command.types if isinstance(command, PublishEvent) else ""
+
+
 def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
     events, name = state.tables.events, command.name
     origin = _origin(command)
@@ -140,12 +145,14 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
     if state.level >= LEVEL_18:
         outlasts_ttl = isinstance(command, PublishEvent) and command.outlasts_ttl
         row = replace(row, before_job=state.next_job_id, outlasts_ttl=outlasts_ttl)
+    if types := _types(command):
+        row = replace(row, types=types)
     waiting, is_consumed = _receivers(state, name, origin)
     if is_consumed:
         events.drop(name)
     elif command.ttl_ms:
         has_jobs = isinstance(command, PublishEvent) and command.job_ids
-        mark = handled_events.mark_for(state, name, len(row.payload)) if has_jobs else None
+        mark = handled_events.mark_for(state, name, row.size) if has_jobs else None
         if (old := events.by_name.get(name)) is not None:
             state.timers.forget_key(EVENT + name, old.expires_ms)
         events.put(row)
@@ -161,7 +168,7 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
             continue  # An earlier delivery in this loop has ended the step.
         record_received_event(state, flow, row)
         flow.steps[step_index].sent_by = sent_by
-        complete_step(state, flow, step_index, command.payload)
+        complete_step(state, flow, step_index, command.payload, row.types)
         yield from advance(state, flow, effects, step_index)
     if (sender := sender_of(state, row)) is not None or origin is None:
         on_event_sent(state, sender, name)

@@ -17,7 +17,7 @@ from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan, parse_ref
 from cluster.machine.workflows.item_results import ResultPage, types_by_index
 from cluster.machine.workflows.step_readiness import StepStartError
 from cluster.machine.workflows.table import Step, Workflow
-from quorate.wire.parsing.value_types import types_of_outcome
+from quorate.wire.parsing.value_types import types_from_event, types_of_outcome, types_with_inputs
 
 TYPES_BYTES_MAX = 1 << 20  # of one payload, or of a map step's distinct payloads
 PLAIN = "null"  # the description of plain JSON
@@ -58,6 +58,23 @@ def types_of_item(step: Step, index: int) -> str:
     if step.item_type_numbers:
         return step.item_types[step.item_type_numbers[index]]
     return step.item_types[0] if step.item_types else ""
+
+
+def types_of_job(state: State, flow: Workflow, plan: StepPlan, description: str, own: str) -> str:
+    """Return the types of a step's job. If only events have types, any worker may run it."""
+    if own or _has_typed_result(state, flow, plan):
+        return types_with_inputs(description, own)
+    return types_from_event(description)
+
+
+def _has_typed_result(state: State, flow: Workflow, plan: StepPlan) -> bool:
+    """The sources of a map step may have been reset, so each one counts unless it is a wait."""
+    for ref in plan.inputs:
+        source = plan.each if ref == MAP_ITEM_REF else parse_ref(ref)[0]
+        is_result = source is not None and flow.plans[source].wait is None
+        if is_result and (plan.is_group or _input(state, flow, ref)):
+            return True
+    return False
 
 
 def _inputs(state: State, flow: Workflow, plan: StepPlan) -> dict[int, str]:

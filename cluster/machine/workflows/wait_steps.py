@@ -27,7 +27,7 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
             state.tables.events.drop(event.name)
         record_received_event(state, flow, event)
         step.sent_by = event.sent_by
-        complete_step(state, flow, step_index, bytes(event.payload))
+        complete_step(state, flow, step_index, bytes(event.payload), event.types)
         return
     if wait.event and "{{" not in wait.event:  # The leader fills in the date first.
         _record_unmet(state, flow, step_index, wait.event)

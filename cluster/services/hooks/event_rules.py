@@ -59,6 +59,7 @@ from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView
 from quorate.wire.parsing.encoded_attributes import RULE_TAG, queue_scoped_key
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, LogicalTimeRequest
+from quorate.wire.parsing.value_types import envelope_types
 from quorate.wire.schedule_logical_time import quote_placeholders
 from quorate.wire.shard_rules import decoded_definition
 from quorate.wire.workflows import Condition as ConditionView
@@ -211,6 +212,7 @@ async def start_jobs(
     matched_rules: Iterable[Rule],
     event: str,
     payload: bytes,
+    types: str,
     key: IdempotencyKey,
     logical_time: LogicalTimeRequest | None = None,
 ) -> list[str]:
@@ -239,6 +241,8 @@ async def start_jobs(
                 body,
                 f"{RULE_TAG}{without_tenant(row.name)}",
             )
+            if types:
+                request.payload_types = envelope_types(types)
             report_missing_key(node, f"rule {row.name}", definition, request)
             if logical_time is not None and request.payload is not msgspec.UNSET:
                 request.logical_time = logical_time
@@ -307,7 +311,7 @@ async def _start_for_retained_event(node: NodeParts, row: Rule, event: Event) ->
         f"{IDEMPOTENCY_PREFIX} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms
     )
     return await start_jobs(
-        node, [row], event.name, decrypt_payload(node, bytes(event.payload)), key
+        node, [row], event.name, decrypt_payload(node, bytes(event.payload)), event.types, key
     )
 
 

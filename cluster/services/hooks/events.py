@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine import published_event_table, views
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected, Result
 from cluster.machine.durable import event_retention as retention
@@ -13,7 +14,8 @@ from cluster.machine.workflows.event_delivery import has_room, stored_result
 from cluster.services.access.finished_jobs import queue_of_finished
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
-from cluster.services.base.errors import ProblemError, problem_from_rejection
+from cluster.services.base.errors import ProblemError, problem_from_rejection, require_level
+from cluster.services.base.name_validation import validation_error
 from cluster.services.base.times import time_field, to_ms
 from cluster.services.hooks.event_rules import (
     match_rules,
@@ -21,12 +23,14 @@ from cluster.services.hooks.event_rules import (
     start_for_new_rules,
     start_jobs,
 )
+from cluster.services.jobs.job_options import checked_types
 from cluster.services.jobs.request_to_job_groups import payload_of
 from cluster.services.jobs.submission import IdempotencyKey
 from cluster.services.schedules.run_of_request import event_origin
 from quorate.wire import events as wire
 from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
+from quorate.wire.parsing.value_types import PAYLOAD_TYPES_MAX, envelope_types
 
 SHORTER_TTL_ADVICE = (
     "Send events with a shorter ttl, or with ttl 0 if nothing waits for them later."
@@ -45,6 +49,7 @@ async def publish_event(
     `count_bytes` charges the payloads of the jobs that it starts to the caller's quota."""
     state = node.raft.state
     payload = _payload(node, request)
+    types = _types(node, request)
     ttl_ms = to_ms(wire.TTL_SECONDS if request.ttl_seconds is None else request.ttl_seconds)
     # The state machine checks this, too, but a repetition must not start the job of a new rule.
     if key.key and (earlier := stored_result(state, key.key, key.fingerprint)) is not None:
@@ -58,9 +63,11 @@ async def publish_event(
     if matching_rules and key.key not in state.tables.requests:
         count_bytes(len(matching_rules) * len(payload))
         if ttl_ms:
-            await _require_room(node, name, len(payload))
+            await _require_room(node, name, len(payload) + len(types))
     origin = event_origin(state, request.logical_time, sender)
-    started = await start_jobs(node, matching_rules, name, payload, key, request.logical_time)
+    started = await start_jobs(
+        node, matching_rules, name, payload, types, key, request.logical_time
+    )
     job_ids = [*map(int, started)]
     command = PublishEvent(
         name,
@@ -73,12 +80,13 @@ async def publish_event(
         origin,
         sent_by=PRINCIPAL.get().label,
         outlasts_ttl=request.ttl_seconds is None,
+        types=types,
     )
     result = await _propose(node, command)
     if isinstance(result, EventAlreadyDelivered):
         return _answer(name, result, await _readable(node, result.job_ids))
     assert isinstance(result, EventDelivered)
-    event = Event(name, payload, result.expires_ms - ttl_ms, result.expires_ms)
+    event = Event(name, payload, result.expires_ms - ttl_ms, result.expires_ms, types=types)
     return _answer(name, result, [*job_ids, *await start_for_new_rules(node, rules, event)])
 
 
@@ -104,6 +112,21 @@ def _payload(node: NodeParts, request: wire.EventRequest) -> bytes:
         )
         raise ProblemError("payload_too_large", text, pointer="/payload")
     return EXPLICIT_NULL if payload == NO_PAYLOAD else payload
+
+
+def _types(node: NodeParts, request: wire.EventRequest) -> str:
+    """Below level 19, the SDK repeats the request without types. If they were ignored instead, a
+    retry at a node of the last release would need another body for the same idempotency key."""
+    if not (types := request.payload_types):
+        return ""
+    require_level(node.raft.state.level, LEVEL_19, "the types of an event need")
+    if len(envelope_types(types)) > PAYLOAD_TYPES_MAX:
+        text = (
+            "The event has too many parts of different types, such as Decimal or datetime. Send "
+            "less data, or send those parts as strings."
+        )
+        raise validation_error("/payload_types", text)
+    return checked_types(types, "/payload_types")
 
 
 async def _require_room(node: NodeParts, name: str, payload_bytes: int) -> None:

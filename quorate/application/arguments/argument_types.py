@@ -35,6 +35,9 @@ def restore_arguments(
     match parse_types(payload.types):
         case ["inputs", results, own]:
             _apply(signature, arguments, types_by_argument(signature, arguments, payload, results))
+        case ["event", sent]:
+            _apply(signature, arguments, types_by_argument(signature, arguments, payload, sent))
+            return
         case own:
             pass
     match own:

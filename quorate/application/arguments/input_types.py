@@ -10,10 +10,10 @@ from msgspec import json
 
 from ...clients.values.value_types import Description, by_keys
 from ...errors import PayloadInvalid
-from ...wire.parsing.encoded_attributes import SINGLE_ARGUMENT
+from ...wire.parsing.encoded_attributes import EVENT_ENVELOPE, SINGLE_ARGUMENT
 from ...wire.workflow_graphs import INPUT_NOTE
 from .fixed_arguments import sent_payload
-from .payload_binding import NAMED_STARTS, is_ended_job
+from .payload_binding import NAMED_STARTS, is_ended_job, takes_event_fields
 lazy from .function_signatures import Signature
 
 
@@ -53,6 +53,8 @@ def _is_by_name(
         return False
     if text.startswith(NAMED_STARTS) or signature.extra:
         return True
+    if text.startswith(EVENT_ENVELOPE):
+        return takes_event_fields(signature.names, signature.takes_object)
     first = signature.names[0]
     if first not in arguments or any(is_ended_job(p.annotation) for p in signature.parameters[:1]):
         return True

@@ -3,11 +3,15 @@
 from typing import Any
 from uuid import uuid4
 
-from msgspec import UNSET
+from msgspec import UNSET, Raw
 
+from ...errors import QuorateError
 from ...wire.events import JOB_HEADER, EventRequest, SentEvent
+from ...wire.fork_safety import late_import
+from .. import payloads
 from ..current_job import CURRENT, inherited_time
 from ..durations import Duration, to_seconds
+from ..values.comparison import is_plain
 from .base import Resource
 
 __all__ = ["Events", "SentEvent"]
@@ -36,6 +40,22 @@ class Events(Resource[SentEvent]):
         headers = {"Idempotency-Key": uuid4().hex}
         if body.logical_time is not None:
             headers[JOB_HEADER] = CURRENT.get()().job_id
+        if payload is not UNSET and not is_plain(payload):
+            with late_import():
+                from ..values.events import types_of_event
+            text = payloads.encode_payload(payload)
+            body.payload = Raw(text)
+            body.payload_types = types_of_event(payload, text)
+        try:
+            return await self._send(name, body, headers)
+        except QuorateError as error:  # Nodes of 0.8.0 call the field unknown.
+            is_too_old = error.code == "feature_level" or "`payload_types`" in str(error)
+            if not (body.payload_types and is_too_old):
+                raise
+        body.payload_types = ""
+        return await self._send(name, body, headers)
+
+    async def _send(self, name: str, body: EventRequest, headers: dict[str, str]) -> SentEvent:
         return await self._request(
             SentEvent, "POST", self._item_path(name), body, headers=headers, may_arrive_late=True
         )

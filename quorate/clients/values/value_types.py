@@ -12,6 +12,7 @@ receiver decodes by its annotation first. `restored` then changes only the parts
     ["dict", {name: description}]       some fields of an object, which `describe` never writes
     ["class", path, {field: description}, unset fields]     a record, named tuple or enum
     ["named", "Colour", description]    an enum or named tuple that the receiver must annotate
+    ["event", description]              a job's payload that comes from an event (events.py)
 
 `items` and `keys` have one description for all, or else an entry for each. An entry that is a
 number stands for the entry at that position.

@@ -4,6 +4,7 @@ They are the JSON text of a description, whose format `clients/values/value_type
 node validates it, and keeps it in step with an edited payload. The types of a payload describe
 arguments by name (`Named`), or else the payload as the task's first argument. If the node has put
 results into a payload, its types are `Inputs`: those of the payload's JSON, and the job's own.
+If only events have put types into a payload, they are `_Event`: those of the payload's JSON.
 """
 
 from typing import Annotated, Any, Literal, Union
@@ -16,6 +17,7 @@ from .nesting_depth import is_too_deep
 
 PAYLOAD_TYPES_MAX = 16 << 10  # They are among a job's options, which stay in memory.
 OUTPUT_TYPES_MAX = 256 << 10
+EVENT_TYPES_PREFIX = '["event",'  # A worker without types may run such a job, and gets the JSON.
 LEAVES = (
     *("Decimal", "UUID", "bytes", "bytearray", "date", "time", "datetime", "timedelta"),
     *("Path", "PurePosixPath", "PureWindowsPath", "int", "float"),
@@ -58,8 +60,12 @@ class _Record(_Part, tag="class"):
     unset: tuple[()]
 
 
+class _Event(_Part, tag="event"):
+    payload: Description
+
+
 _PARTS = (
-    *(_Zone, _Object, _Map, _Named, _Record),
+    *(_Zone, _Object, _Map, _Named, _Record, _Event),
     *(msgspec.defstruct(name, [], bases=(_Part,), tag=name) for name in LEAVES),
     *(
         msgspec.defstruct(name, [], bases=(_Array,), tag=name)
@@ -104,6 +110,16 @@ def types_of_follow_up(output_types: str, own: str) -> str:
     return types_with_inputs(f'["dict",{{"job":{types_of_outcome(output_types)}}}]', own)
 
 
+def envelope_types(body_types: str) -> str:
+    """Returns the types of the job that a rule starts for an event with these types."""
+    return types_from_event(f'["dict",{{"body":{body_types}}}]')
+
+
+def types_from_event(types: str) -> str:
+    """Marks the types of a job's payload as those of an event."""
+    return f"{EVENT_TYPES_PREFIX}{types}]"
+
+
 def types_after_edit(types: str, old_payload: bytes, new_payload: bytes) -> str:
     """Returns the types of the parts that are the same in both payloads."""
     try:
@@ -133,6 +149,9 @@ def _kept(part: Any, old: Any, new: Any) -> Any:
             parts = dict(zip(old, _expanded(part.items, old), strict=True))
             items = [_kept(parts.get(key), old.get(key), new[key]) for key in new]
             return _Map(_shortened([*map(keys.get, new)]), _shortened(items))
+        case _Event(), _:
+            kept = _kept(part.payload, old, new)
+            return None if kept is None else _Event(kept)
         case _Named() | _Record(), dict() if old != new:
             return _kept_fields(part, old, new)
     return part if old == new else None
