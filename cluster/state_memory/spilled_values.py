@@ -96,7 +96,7 @@ class _LetterHead(Struct, array_like=True, gc=False):
     log_characters: int
     attempts: tuple[int, int] | None  # their number and characters
     spec: JobSpec | None  # None if it is the spec of the source
-    checkpoint: tuple[int, str] | None  # its attempt and owner
+    checkpoint: tuple[int, str, bool] | None  # its attempt, owner and `has_types`
     sizes: list[int]  # of the parts that follow
 
 
@@ -131,7 +131,9 @@ def _pack_letter(letter: DeadJob, shared: SpecRow) -> bytes:
         len(letter.log),
         None if attempts is None else (len(attempts), text_length(attempts)),
         None if job.spec_row is shared else job.spec_row.spec,
-        None if checkpoint is None else (checkpoint.attempt, checkpoint.owner),
+        None
+        if checkpoint is None
+        else (checkpoint.attempt, checkpoint.owner, checkpoint.has_types),
         [*map(len, parts)],
     )
     encoded = msgpack.encode(head)

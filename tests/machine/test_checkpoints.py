@@ -3,8 +3,10 @@
 import pytest
 from machine_replicas import dump
 
+from cluster.actors.workers.checkpoint_commands import checkpoint_command
 from cluster.machine import commands as c
 from cluster.machine import snapshot
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.command_results import Settled
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs import checkpoints, lifecycle
@@ -100,6 +102,21 @@ def test_a_dead_letter_keeps_its_checkpoint_for_a_retry(state: State) -> None:
     assert left(state) == b"1"
     tell(state, c.FailJobs(1, [c.JobFailure(1, 2, "E", "m", 0)]), c.PurgeDead([1]))
     assert len(state.tables.checkpoints) == 0
+
+
+def test_a_checkpoint_records_whether_it_has_types(state: State) -> None:
+    typed = b'{"state":"1","$quorate_types":{}}'
+    lookalike = b'{"state":{"$quorate_types":1}}'
+    tell(state, c.RaiseLevel(LEVEL_19))
+    tell(state, checkpoint_command(LEVEL_19, 1, [(1, 1, typed), (2, 1, lookalike)]))
+    assert snapshot.load([dump(state)]).tables.checkpoints.with_types == {1}
+    tell(state, c.FailJobs(1, [c.JobFailure(1, 1, "E", "m", 0)]))
+    assert not state.tables.checkpoints.with_types
+    tell(state, c.RetryJobs([1]), c.AssignJobs(1, [1]))
+    assert state.tables.checkpoints.with_types == {1}
+    tell(state, checkpoint_command(LEVEL_19, 1, [(1, 2, typed), (1, 2, b"1")]))
+    assert not state.tables.checkpoints.with_types
+    assert not checkpoint_command(LEVEL_19 - 1, 1, [(1, 2, typed)]).with_types
 
 
 def test_the_total_size_of_checkpoints_is_bounded(

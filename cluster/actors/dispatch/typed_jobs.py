@@ -7,14 +7,11 @@ is about to send a job to such a worker, and then makes the job require `TYPES_L
 from collections.abc import Iterable
 from contextlib import suppress
 
-from msgspec import DecodeError, Raw, json
-
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import WORKFLOWS
 from quorate.wire.parsing.value_types import EVENT_TYPES_PREFIX
-from quorate.wire.workers import CHECKPOINT_TYPES
 from quorate.wire.workflow_graphs import NOTE_PREFIX
 
 
@@ -25,7 +22,7 @@ def needs_types(state: State, job: Job, data_keys: DataKeys) -> bool:
         or _has_typed_step(state, job.id)
         or _has_typed_call(state, job.id)
         or _has_typed_message(state, job.id)
-        or _has_typed_checkpoint(state, job.id, data_keys)
+        or job.id in state.tables.checkpoints.with_types
         or _has_step_note(state, job.id, data_keys)
     )
 
@@ -66,13 +63,3 @@ def _has_typed_call(state: State, job_id: int) -> bool:
 def _has_typed_message(state: State, job_id: int) -> bool:
     mailbox = state.tables.mailboxes.by_job.get(job_id)
     return mailbox is not None and any(each.payload_types for each in mailbox.unread.values())
-
-
-def _has_typed_checkpoint(state: State, job_id: int, data_keys: DataKeys) -> bool:
-    if not (stored := state.tables.checkpoints.states.get(job_id)):
-        return False
-    try:
-        text = data_keys.decrypt(bytes(stored)) if data_keys.is_on else bytes(stored)
-        return CHECKPOINT_TYPES in json.decode(text, type=dict[str, Raw])
-    except DataKeyMissing, DecodeError, UnicodeError:  # Other workers save any bytes.
-        return False

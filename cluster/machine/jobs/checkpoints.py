@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.column_validation import check_same_length
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_14, LEVEL_19
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.snapshot_record_splitting import DictRows
@@ -37,16 +37,19 @@ class Checkpoint(Struct, array_like=True, omit_defaults=True, frozen=True, gc=Fa
     state: ColdBytes
     attempt: int = 0  # the attempt that saved it
     owner: str = ""  # the tenant whose share it uses; empty below level 12
+    has_types: bool = False  # from level 19 on: only a worker that restores types can read it
 
 
 class SaveCheckpoints(Struct, array_like=True, frozen=True, gc=False, tag=41):
     """Save the checkpoints of running attempts. `worker_id` 0 accepts any worker that holds the
-    attempt. An empty state deletes the checkpoint."""
+    attempt. An empty state deletes the checkpoint. The jobs `with_types` have saved values whose
+    types the JSON does not show."""
 
     worker_id: int
     job_ids: list[int]
     attempts: list[int]
     states: list[Annotated[bytes, Meta(max_length=STORED_BYTES_MAX)]]
+    with_types: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         check_same_length(self.job_ids, self.attempts, self.states)
@@ -62,6 +65,7 @@ class Checkpoints:
         self.states: dict[int, ColdBytes] = {}  # by job; read-only outside this class and spilling
         self._attempts: dict[int, int] = {}  # by job: the attempt that saved it
         self._owners: dict[int, str] = {}  # by job, unless the owner is ""
+        self.with_types: set[int] = set()  # job ids; read-only outside this class
         self.usage = TenantUsage()  # in bytes
         self.warm = WarmRows()  # shared with `Tables`
 
@@ -76,7 +80,8 @@ class Checkpoints:
 
     def row_of(self, job_id: int) -> Checkpoint:
         owner = self._owners.get(job_id, "")
-        return Checkpoint(job_id, self.states[job_id], self._attempts[job_id], owner)
+        has_types = job_id in self.with_types
+        return Checkpoint(job_id, self.states[job_id], self._attempts[job_id], owner, has_types)
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
@@ -123,6 +128,10 @@ class Checkpoints:
         self.states[row.job_id], self._attempts[row.job_id] = row.state, row.attempt
         if row.owner:
             self._owners[row.job_id] = row.owner
+        if row.has_types:
+            self.with_types.add(row.job_id)
+        else:
+            self.with_types.discard(row.job_id)
         if len(row.state) >= LARGE_BYTES:
             self.warm.checkpoints.add(row.job_id)
             self.warm.size += len(row.state)  # An undo restores it without a log entry of its size.
@@ -131,6 +140,7 @@ class Checkpoints:
         if job_id in self.states:
             self.usage.add(self._owners.pop(job_id, ""), -len(self.states.pop(job_id)))
             del self._attempts[job_id]
+            self.with_types.discard(job_id)
 
     def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because checkpoints have no timestamps."""
@@ -139,6 +149,7 @@ class Checkpoints:
         assert self.usage.total == sum(map(len, self.states.values())), "bytes of checkpoints"
         assert all(self.states.values()), "an empty checkpoint"
         assert self.states.keys() == self._attempts.keys(), "a checkpoint has no attempt"
+        assert self.with_types <= self.states.keys(), "a dropped checkpoint has types"
 
 
 def checkpoint_of(state: State, job_id: int) -> Checkpoint | None:
@@ -162,6 +173,7 @@ def move_checkpoint_to_letter(state: State, job_id: int) -> None:
 def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -> Result:
     table, jobs = state.tables.checkpoints, state.tables.jobs
     refused = []
+    with_types = {*command.with_types}
     for job_id, attempt, saved in zip(
         command.job_ids, command.attempts, command.states, strict=True
     ):
@@ -175,7 +187,7 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
             refused.append(job_id)
             continue
         owner = prefix_owner(job.spec_row.spec.queue) if state.level >= LEVEL_12 else ""
-        if not table.put(state, Checkpoint(job_id, saved, attempt, owner)):
+        if not table.put(state, Checkpoint(job_id, saved, attempt, owner, job_id in with_types)):
             refused.append(job_id)
     return Settled(refused) if refused else NONE_REFUSED
 
@@ -186,4 +198,5 @@ RESOURCE_TYPE = ResourceType(
     counts_as="steps",
     tables=(Checkpoints,),
     commands=(SaveCheckpoints,),
+    later={LEVEL_19: ("Checkpoint.has_types", "SaveCheckpoints.with_types")},
 )

@@ -19,6 +19,7 @@ from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.durable import step_journal
 from cluster.machine.durable.child_call_table import Called
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
+from cluster.machine.jobs.checkpoints import Checkpoint, SaveCheckpoints
 from cluster.machine.jobs.commands import ChangeJob, CompleteJobs, CompleteMany, FailByOutage
 from cluster.machine.jobs.dead_letters import DeadColumns, RetryFunctions
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -148,6 +149,8 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     "aging_ms by_deadline sticky_by",
     SetLimit: "kind name value concurrency rate weight fair_by paused note breaker probe_ms "
     "aging_ms by_deadline sticky_by",
+    Checkpoint: "job_id state attempt owner",
+    SaveCheckpoints: "worker_id job_ids attempts states",
     Declaration: "name definition version changed_ms",
 }
 # For each type, the defaults of its later fields, last field first.

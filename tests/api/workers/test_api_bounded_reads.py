@@ -348,20 +348,18 @@ async def test_the_stream_reads_a_checkpoint_when_it_sends_it(
 ) -> None:
     saved = await leave_checkpoints(api, disk, count)
     async with linked(api) as link:
-        await link.register(slots=count, tasks=["resume"], speaks=["secrets", "stored", "types"])
+        await link.register(slots=count, tasks=["resume"], speaks=["secrets", "stored"])
         await link.send("credit", count)
         rows = list[Any]()
         while len(rows) < count:
-            frame = await link.next()
-            if frame[0] != "speaks":
-                rows += frame[1]
+            rows += (await link.next())[1]
     assert 0 < max(read_per_frame) <= PAGE_BYTES
     assert [row[9] for row in rows] == saved
 
 
 async def test_a_poll_reads_only_the_checkpoints_that_it_returns(api: Api, disk: Disk) -> None:
     await leave_checkpoints(api, disk, 10)
-    worker = await api("POST", "/v1/workers", WORKER | {"tasks": ["resume"], "speaks": ["types"]})
+    worker = await api("POST", "/v1/workers", WORKER | {"tasks": ["resume"]})
     jobs = await poll(api, "/v1/workers/" + worker.json["worker_id"])
     assert 0 < disk.read_bytes <= PAGE_BYTES
     assert [job["checkpoint"] for job in jobs] == [payload_of(JOBS + n) for n in range(1, 5)]
