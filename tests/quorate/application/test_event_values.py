@@ -288,8 +288,8 @@ async def test_the_steps_of_a_workflow_get_an_event_on_every_worker(is_new: bool
 
     flow = app.workflow("flow")
     shipped = flow.wait("shipped", event="shipped", after=flow.add(first))
-    flow.add(take, id="whole", after=shipped)
-    flow.add(take, id="items", each=shipped)
+    flow.add(take, "whole", after=shipped)
+    flow.add(take, "items", each=shipped)
     app.on("paid")(flow)
     async with local_node() as url:
         app.use_nodes([url])
