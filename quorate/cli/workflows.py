@@ -13,7 +13,7 @@ from .repairs import add_repair_options, preview_field, repair
 lazy from ..clients.client import Client
 lazy from ..clients.resources.workflows import RerunAnswer, StepView, WorkflowView
 
-COLUMNS = ("id", "name", "status", "created_at", "finished_at", "steps", "reason")
+COLUMNS = ("id", "name", "status", "created_at", "finished_at", "steps", "failed_undos", "reason")
 MARKS = {
     "waiting": "○", "running": "◐", "completed": "●", "failed": "✗", "cancelled": "-",
     "skipped": "·",

@@ -502,6 +502,9 @@ ScheduleOfRun = Annotated[str | None, Meta(description="The schedule that starte
 RunDate = Annotated[
     str | None, Meta(description="The date of `nominal_at` in the schedule's time zone.")
 ]
+FailedUndos = Annotated[
+    list[str], Meta(description="The steps whose undo has failed or was cancelled.")
+]
 
 
 class _Workflow(Answer):
@@ -535,6 +538,7 @@ class WorkflowSummary(_Workflow):
     run_date: RunDate = None
     nominal_at: Time | None = None
     interval_start: Time | None = None
+    failed_undos: FailedUndos = []
 
 
 class WorkflowView(_Workflow):
@@ -554,6 +558,7 @@ class WorkflowView(_Workflow):
         JsonValue,
         Meta(description="With `?payload=true`, its arguments, unless they are above 64 KiB."),
     ] = UNSET
+    failed_undos: FailedUndos = []
 
     @property
     def finished(self) -> bool:

@@ -80,6 +80,7 @@ class WorkflowView(NamedTuple):
     logical: LogicalTime | None = None
     schedule_id: str = ""
     graph_version: str = ""
+    failed_undos: tuple[str, ...] = ()
 
 
 class WorkflowSummary(NamedTuple):
@@ -97,6 +98,7 @@ class WorkflowSummary(NamedTuple):
     queues: set[str]
     logical: LogicalTime | None = None
     schedule_id: str = ""
+    failed_undos: tuple[str, ...] = ()
 
 
 def workflow(state: State, workflow_id: int) -> WorkflowView | None:
@@ -213,7 +215,7 @@ def _view(state: State, flow: Workflow) -> WorkflowView:
         flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
         flow.deadline_ms, flow.ended_ms,
         [_step_view(state.level, flow, step_index) for step_index in range(len(flow.steps))],
-        flow.logical, flow.schedule_id, version_of(flow.plans),
+        flow.logical, flow.schedule_id, version_of(flow.plans), failed_undos(flow),
     )  # fmt: skip
 
 
@@ -222,8 +224,16 @@ def _summary(state: State, flow: Workflow) -> WorkflowSummary:
         flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
         flow.deadline_ms, flow.ended_ms,
         dict(Counter(map(_step_status, flow.steps))), {plan.spec.queue for plan in flow.plans},
-        flow.logical, flow.schedule_id,
+        flow.logical, flow.schedule_id, failed_undos(flow),
     )  # fmt: skip
+
+
+def failed_undos(flow: Workflow) -> tuple[str, ...]:
+    """Return the ids of the steps whose undo has failed or was cancelled."""
+    if not flow.undoes:
+        return ()
+    pairs = zip(flow.plans, flow.steps, strict=True)
+    return tuple(plan.id for plan, step in pairs if step.undo in FAILED_STATES)
 
 
 def step_statuses(state: State, workflow_id: int) -> dict[str, str] | None:

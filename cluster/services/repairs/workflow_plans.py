@@ -21,17 +21,19 @@ from cluster.machine.durable.repair_decisions import (
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import RetryJobs, can_resume
 from cluster.machine.schedules.ledger import Interval
+from cluster.machine.state import State
 from cluster.machine.workflows.commands import RetryWorkflow
 from cluster.machine.workflows.submit_pause_cancel_retry import (
     steps_to_retry,
     workflow_retry_refusal,
 )
 from cluster.machine.workflows.table import RUNNING, Workflow
+from cluster.machine.workflows.views import failed_undos
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.repairs.alternatives import alternatives_of
 from cluster.services.repairs.job_plans import JobPlan, Options, plan_job
 from cluster.services.repairs.new_jobs import NewJobs, row_of_step, status_of
-from cluster.services.repairs.preview import ALTERNATIVES_MAX, UNLESS_MARKED, Preview
+from cluster.services.repairs.preview import ALTERNATIVES_MAX, EXAMPLES_MAX, UNLESS_MARKED, Preview
 from cluster.services.repairs.refusals import explain_refusal
 from cluster.services.repairs.step_selection import steps_of_retry
 from cluster.services.repairs.workflow_handlers import has_run_handler, maybe_compensated
@@ -53,6 +55,23 @@ def kept_rows(flow: Workflow, index: int, *, only_items: bool = False) -> list[R
     if flow.plans[index].is_group and step.completed:
         return [replace(row, status="completed", count=step.completed)]
     return [row] if step.job_id and not only_items else []
+
+
+def _failed_undo_warning(state: State, flow: Workflow) -> str:
+    """Returns "" unless an undo has failed or was cancelled."""
+    if not (step_ids := failed_undos(flow)):
+        return ""
+    names = ", ".join(map(repr, step_ids[:EXAMPLES_MAX]))
+    if len(step_ids) > EXAMPLES_MAX:
+        names += f" and {len(step_ids) - EXAMPLES_MAX:,} more"
+    warning = (
+        f"The undo of {names} (workflow {flow.id}) has not succeeded, so running that work again "
+        "may charge twice."
+    )
+    undo_ids = (job_id for step in flow.steps for job_id in (step.undo_id, *step.undo_bad))
+    if dead_id := next(filter(state.tables.dead.__contains__, undo_ids), 0):
+        return f"{warning} First finish each failed undo, as with `quorate jobs retry {dead_id}`."
+    return f"{warning} First reverse its effect yourself."
 
 
 class WorkflowPlan:
@@ -87,6 +106,7 @@ class WorkflowPlan:
         is_handled = has_run_handler(flow, repeated)
         unfinished = repeated.union(self._retry.unskipped)
         fit = self._node.registry.code_fit
+        self.preview.warn(_failed_undo_warning(state, flow))
         self.preview.warn(retry_warning(state, fit, flow, unfinished))
         flow = self._copy(flow)
         for index, step in enumerate(flow.steps):
@@ -118,6 +138,7 @@ class WorkflowPlan:
 
     async def add_rerun(self, flow: Workflow, selected: ClearedSteps) -> None:
         """Raises ProblemError if a function cannot simply be continued."""
+        self.preview.warn(_failed_undo_warning(self._node.raft.state, flow))
         cleared = {*selected.cleared}
         continued = {*selected.continued.values()}
         safer = [*self._safer_retry(flow, cleared - continued)]

@@ -445,6 +445,7 @@ def summary_fields(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]
         "created_at": time_field(view.created_ms),
         "deadline": time_field(view.deadline_ms),
         "finished_at": time_field(view.ended_ms),
+        "failed_undos": list(view.failed_undos),
     }
 
 

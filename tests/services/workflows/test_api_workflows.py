@@ -59,7 +59,8 @@ async def test_a_job_for_each_item_and_a_join_that_counts(api: Api) -> None:
         "total": 2, "completed": 1, "failed": 1, "errors": None, "tag": f"workflow:{flow}/shrink",
     }  # fmt: skip
     shown = (await api.get(f"/v1/workflows/{flow}"))["steps"][1]
-    assert shown["counts"] == {"total": 2, "completed": 1, "failed": 1, "running": 0, "waiting": 0}
+    counts = {"total": 2, "completed": 1, "failed": 1, "running": 0, "waiting": 0, "cancelled": 0}
+    assert shown["counts"] == counts
     assert shown["errors"][0]["error"] == "OSError: no picture"
     (listed,) = (await api.get("/v1/workflows?status=failed"))["items"]
     assert listed["steps"] == {"completed": 2, "failed": 1}
@@ -102,6 +103,46 @@ async def test_a_failed_order_is_undone(api: Api) -> None:
     shown = await api.get(f"/v1/workflows/{flow}")
     assert (shown["status"], shown["steps"][0]["undo"]["status"]) == ("failed", "completed")
     assert shown["reason"] == "step ship failed: error: no stock"
+
+
+@pytest.mark.parametrize("each", [{}, {"each": [1]}])
+@pytest.mark.parametrize("ending", ["fails", "is cancelled"])
+async def test_a_retry_past_an_unfinished_undo_needs_a_confirmation(
+    api: Api, each: dict[str, Any], ending: str
+) -> None:
+    await anybody(api)
+    queue = "default" if ending == "fails" else "unserved"
+    charge = {"id": "charge", **each, "undo": {"name": "refund", "max_retries": 0, "queue": queue}}
+    flow = await begin(api, charge, {"id": "ship", "after": ["charge"]})
+    await end(api, "charge")
+    await end(api, "ship", error="no stock")
+    (refund,) = (await api.get("/v1/jobs?name=refund"))["items"]
+    if ending == "fails":
+        await end(api, "refund", error="the bank is closed")
+    else:
+        await api("POST", "/v1/jobs/cancel", {"ids": [refund["id"]]})
+    assert (await api.get(f"/v1/workflows/{flow}?wait=100"))["status"] == "failed"
+    refused = await api("POST", f"/v1/workflows/{flow}/retry", {})
+    assert (refused.status, refused.json.get("code")) == (409, "confirmation_required")
+    assert "The undo of 'charge'" in refused.json["detail"]
+    assert (f"quorate jobs retry {refund['id']}" in refused.json["detail"]) == (ending == "fails")
+    confirm = {"confirm": refused.json["preview"]["digest"]}
+    assert (await api("POST", f"/v1/workflows/{flow}/retry", confirm)).json["status"] == "running"
+
+
+async def test_a_retry_needs_no_confirmation_once_the_undo_has_succeeded(api: Api) -> None:
+    await anybody(api)
+    charge = {"id": "charge", "undo": {"name": "refund", "max_retries": 0}}
+    flow = await begin(api, charge, {"id": "ship", "after": ["charge"]})
+    await end(api, "charge")
+    await end(api, "ship", error="no stock")
+    await end(api, "refund", error="the bank is closed")
+    (listed,) = (await api.get("/v1/workflows"))["items"]
+    assert listed["failed_undos"] == ["charge"]
+    await api("POST", "/v1/jobs/retry", {"filter": {"name": "refund"}})
+    await end(api, "refund")
+    assert (await api.get(f"/v1/workflows/{flow}"))["failed_undos"] == []
+    assert (await api("POST", f"/v1/workflows/{flow}/retry", {})).status == 200
 
 
 async def test_undo_jobs_have_the_priority_and_keys_of_their_workflow(api: Api) -> None:

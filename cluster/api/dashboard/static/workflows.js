@@ -108,15 +108,26 @@ function itemsText({ completed, failed, total }) {
 const awaits = (reason) =>
   reason.startsWith(AWAITED) ? reason.replace(AWAITED, "waits for ") : reason.replaceAll("_", " ");
 
+// The style and the text of a step, by the status of its undo.
+const UNDO_STATES = {
+  running: { style: "running", text: "undoing" },
+  completed: { style: "cancelled", text: "undone" },
+  failed: { style: "failed", text: "undo failed" },
+  cancelled: { style: "failed", text: "undo cancelled" },
+};
+
+const stateOf = (step) => UNDO_STATES[step.undo?.status] ?? { style: step.status, text: step.status };
+
 /** A step with many items is one box with a bar. */
 function Step({ step, place, isChosen, open }) {
   const { x, y, width } = place;
   const { counts } = step;
   const done = counts?.total ? (counts.completed + counts.failed) / counts.total : 0;
-  const told = counts ? itemsText(counts) : step.status === "running" && step.reason ? awaits(step.reason) : step.status;
-  return html`<g class=${`step ${step.status} ${isChosen ? "chosen" : ""}`} transform=${`translate(${x} ${y + 1})`} tabindex="0" role="button"
+  const state = stateOf(step);
+  const told = step.undo ? state.text : counts ? itemsText(counts) : step.status === "running" && step.reason ? awaits(step.reason) : step.status;
+  return html`<g class=${`step ${state.style} ${isChosen ? "chosen" : ""}`} transform=${`translate(${x} ${y + 1})`} tabindex="0" role="button"
       onClick=${() => open(step)} onKeyDown=${(event) => event.key === "Enter" && open(step)}>
-    <title>${`${step.id}: ${step.status}${step.reason ? `, ${step.reason}` : ""}`}</title>
+    <title>${`${step.id}: ${state.text}${step.reason ? `, ${step.reason}` : ""}`}</title>
     <rect class="box" width=${width} height=${BOX} rx="6" />
     <circle cx="13" cy="14" r="3.5" />
     <text x="23" y="18">${cut(step.id, width)}</text>
@@ -185,7 +196,7 @@ function Chosen({ workflow, step }) {
   const facts = [step.name && `${step.name} in ${step.queue}`, step.counts && itemsText(step.counts), took, step.reruns > 0 && `rerun ${counted(step.reruns, "time")}`, step.reason];
   return html`<section class="block chosen-step" aria-label=${`Step ${step.id}`}><header><h3>${step.id}</h3>
       <button class="quiet" onClick=${() => go({ step: "" }, false)}>Hide</button></header>
-    <p><span class=${`status ${step.status}`}>${step.status}</span> <span class="soft">${facts.filter(Boolean).join(" · ")}</span></p>
+    <p><span class=${`status ${stateOf(step).style}`}>${stateOf(step).text}</span> <span class="soft">${facts.filter(Boolean).join(" · ")}</span></p>
     ${step.after.some((after) => after.on !== "success" || after.when) && html`<p class="soft">Begins when ${step.after.map(condition).join(", ")}</p>`}
     <div class="buttons">
       <${Action} to=${routes.rerunWorkflow(workflow.id)} opens=${RerunWorkflow}
@@ -193,6 +204,7 @@ function Chosen({ workflow, step }) {
       <${Action} to=${routes.markStep(workflow.id)} opens=${Mark}
         given=${{ workflow, step }}>Mark as…<//>
       ${step.job_id && html`<button onClick=${() => go({ job: step.job_id })}>Job ${step.job_id} and logs</button>`}
+      ${step.undo?.job_id && html`<button onClick=${() => go({ job: step.undo.job_id })}>Undo job ${step.undo.job_id} and logs</button>`}
       ${!step.counts && (step.reruns > 0 || step.marked) && html`<${EarlierJobs} key=${`${workflow.id}/${step.id}/${step.job_id}`} workflow=${workflow} step=${step} />`}
       ${step.counts && html`<a href=${link("jobs", { filter: write({ tag: `workflow:${workflow.id}/${step.id}` }) })}>All ${brief(step.counts.total)} jobs</a>`}</div>
     ${step.errors.map((each) => html`<p class="error"><button class="link" onClick=${() => go({ job: each.job_id })}>${each.job_id}</button> ${each.error}</p>`)}
@@ -210,7 +222,8 @@ function Timing({ workflow, ...given }) {
   const bars = workflow.steps.map((step) => {
     const from = Date.parse(step.started_at);
     const until = endOf(step);
-    const bar = { id: step.id, status: step.status, from, until, runsFrom: from };
+    const name = step.undo ? `${step.id} (${stateOf(step).text})` : step.id;
+    const bar = { id: step.id, name, status: step.status, from, until, runsFrom: from };
     if (step.name === "wait_for" && !step.job_id) return { ...bar, isWait: true };
     if (step.counts && data && !data.next_cursor) {
       const tag = `workflow:${workflow.id}/${step.id}`;
@@ -266,6 +279,8 @@ export function Workflow({ fields }) {
     </div>
     <${Trouble} error=${poll.error} />
     ${workflow.reason && html`<p class="why">${workflow.reason}</p>`}
+    ${workflow.failed_undos?.map((stepId) => html`<p class="error">The undo of
+      ${" "}<button class="link" onClick=${() => choose(stepId)}>${stepId}</button> has not succeeded, so that step is still in effect.</p>`)}
     <section class="block"><header><h3>Steps</h3><div class="choice">${VIEWS.map(([view, title]) => html`<button
         aria-pressed=${view === (fields.view || "")} onClick=${() => go({ view }, false)}>${title}</button>`)}</div></header>
       ${fields.view === "gantt" ? html`<${Timing} key=${isOver} workflow=${workflow} chosen=${fields.step} choose=${choose} />`
@@ -321,7 +336,7 @@ export function Workflows({ fields }) {
           <th class="right wide">Duration</th><th class="right">Started</th></tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.id} tabindex="0"
             onClick=${(event) => event.target.closest("button") || go({ workflow: each.id, step: "" })}>
-          <td><span class=${`status ${each.status}`}>${each.status}</span></td>
+          <td><span class=${`status ${each.status}`}>${each.status}${each.failed_undos?.length > 0 && ", undo failed"}</span></td>
           <td class="text name" title=${each.reason}>${each.name} ${each.run_date} <span class="soft">${each.reason || each.key}</span>
             <span class="narrow soft">${parametersOf(each)}</span></td>
           <td class="text wide soft" title=${parametersOf(each)}>
