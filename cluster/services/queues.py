@@ -67,6 +67,7 @@ def _queue_view(node: NodeParts, view: QueueActivity, due_ms: int | None) -> wir
         setting.jobs_max or None, *limit_fields(limit), without_tenant(limit.fair_by) or None,
         limit.weight or None, limit.aging_ms / 1000 or None, limit.by_deadline,
         without_tenant(limit.sticky_by) or None, sleeping=view.sleeping,
+        all_paused=ALL_QUEUES in node.raft.state.tables.controls.paused_queues,
     )  # fmt: skip
 
 

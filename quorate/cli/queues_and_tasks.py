@@ -26,11 +26,12 @@ lazy from ..clients.client import Client
 
 COLUMNS = (
     "name", "ready", "scheduled", "retrying", "running", "sleeping", "oldest_ready_seconds",
-    "paused", "jobs_max", "concurrency", "rate", "fair_by", "sticky_by", "weight", "note",
+    "paused", "all_paused", "jobs_max", "concurrency", "rate", "burst", "fair_by", "sticky_by",
+    "weight", "note",
 )  # fmt: skip
 TASK_COLUMNS = (
-    "name", "paused", "paused_at", "concurrency", "rate", "breaker", "breaker_opened_at", "note",
-    "default_queue", "options",
+    "name", "paused", "paused_at", "concurrency", "rate", "burst", "breaker", "breaker_opened_at",
+    "note", "default_queue", "options",
 )  # fmt: skip
 OVERRIDE_HELP = (
     "Each flag overrides the limit that the code declares, until you remove the override. With the "
@@ -145,6 +146,9 @@ async def run_pause(client: Client, args: Namespace) -> Printer:
 async def run_resume(client: Client, args: Namespace) -> Printer:
     """Runs `quorate queues resume`."""
     view = await client.queues.resume(args.name)
+    if view.all_paused:
+        text = f"queue {view.name} is resumed, but its jobs wait until `quorate queues resume '*'`"
+        return text_printer(text, view)
     return text_printer(
         f"queue {view.name} is resumed, with {format_count(view.ready, 'job')} ready", view
     )

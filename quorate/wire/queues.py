@@ -25,7 +25,8 @@ class QueueView(Answer):
     """A queue's counts and settings. `ready` jobs wait for a worker, the oldest for
     `oldest_ready_seconds`. `jobs_max` limits pending jobs, in addition to the setting
     queue_jobs_max. `sleeping` counts the durable functions that sleep or wait, which are neither
-    `running` nor `retrying`."""
+    `running` nor `retrying`. `all_paused` means that all queues are paused, which also holds this
+    queue's jobs."""
 
     name: str
     scheduled: int = 0
@@ -46,6 +47,7 @@ class QueueView(Answer):
     by_deadline: bool = False
     sticky_by: str | None = None
     sleeping: int = 0
+    all_paused: bool = False
 
 
 class PurgedQueue(Answer):

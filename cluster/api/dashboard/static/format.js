@@ -90,3 +90,5 @@ export function celeryArguments(payload) {
 /** Describes a job's payload on one line. */
 export const payloadLine = (payload) => celeryArguments(payload) || inLine(payload);
 export const pretty = (value) => writeJson(value, 2);
+/** Describes a rate limit, with the number of jobs that it lets start at once. */
+export const rateLimit = (limit) => limit.rate && `${limit.rate}${limit.burst ? `, burst ${count(limit.burst)}` : ""}`;

@@ -2,7 +2,7 @@
 import { Action, Dialog } from "./actions.js";
 import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
-import { brief } from "./format.js";
+import { brief, rateLimit } from "./format.js";
 import { html } from "./html.js";
 import { ListSearch, Paged, useList } from "./lists.js";
 import { Time, link } from "./parts.js";
@@ -103,7 +103,7 @@ function Spending({ each }) {
 function phrasesOf(each) {
   return [
     each.concurrency && `${brief(each.concurrency)} at a time`,
-    each.current_concurrency ? `adaptive, now ${brief(each.current_concurrency)}` : each.adaptive && "adaptive", each.rate,
+    each.current_concurrency ? `adaptive, now ${brief(each.current_concurrency)}` : each.adaptive && "adaptive", rateLimit(each),
     each.breaker && `circuit breaker after ${each.breaker} ${each.breaker === 1 ? "failure" : "failures"}`, each.weight && `weight ${each.weight}`,
     each.budget && budgetText(each),
   ].filter(Boolean);

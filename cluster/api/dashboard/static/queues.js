@@ -1,10 +1,10 @@
 // The Queues screen: the backlog, limits and pauses of each queue.
-import { Action, Dialog } from "./actions.js";
+import { Action, Dialog, review } from "./actions.js";
 import { CancelSelection } from "./bulk.js";
 import { Spark } from "./chart.js";
 import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
-import { brief, duration } from "./format.js";
+import { brief, duration, rateLimit } from "./format.js";
 import { html } from "./html.js";
 import { Limits as Others } from "./limits.js";
 import { ListSearch, Paged, useList } from "./lists.js";
@@ -37,19 +37,26 @@ function Limits({ queue }) {
 const Purge = ({ to, queue }) => html`<${CancelSelection} to=${to} selection=${{}}
   about=${`This cancels the waiting jobs of ${queue.name}. Running jobs continue.`} />`;
 
+async function resume(run) {
+  const queue = await run.send();
+  if (!queue.all_paused) return undefined;
+  return review(`Resumed the queue ${queue.name}, but everything is still paused, so its jobs do not start.`);
+}
+
 function Row({ queue, line }) {
   const isEvery = queue.name === EVERY;
   if (isEvery && !queue.paused) return null;
   return html`<tr>
     <td class="text name"><a href=${link("jobs", isEvery ? {} : { filter: write({ queue: queue.name }) })}>${nameOf(queue)}</a>
-      ${queue.paused && html` <span class="status held" title=${queue.note || ""}>paused</span> <span class="soft">${queue.note} <${Time} at=${queue.paused_at} /></span>`}</td>
+      ${queue.paused && html` <span class="status held" title=${queue.note || ""}>paused</span> <span class="soft">${queue.note} <${Time} at=${queue.paused_at} /></span>`}
+      ${queue.all_paused && !queue.paused && html` <span class="status held">everything is paused</span>`}</td>
     <td class="right">${brief(waiting(queue))}${queue.jobs_max && html`<span class="soft"> of ${brief(queue.jobs_max)}</span>`}</td>
     <td class="wide">${line && html`<${Spark} values=${line} label=${`Waiting in ${queue.name}, last five minutes`} />`}</td>
-    <td class="right">${brief(queue.running)}<span class="soft">${queue.concurrency && ` of ${brief(queue.concurrency)}`}${queue.rate && ` · ${queue.rate}`}</span></td>
+    <td class="right">${brief(queue.running)}<span class="soft">${queue.concurrency && ` of ${brief(queue.concurrency)}`}${queue.rate && ` · ${rateLimit(queue)}`}</span></td>
     <td class="right">${queue.oldest_ready_seconds == null ? html`<span class="soft">–</span>` : duration(queue.oldest_ready_seconds)}</td>
     <td class="right buttons">
       <${PauseOrResume} name=${nameOf(queue)} isPaused=${queue.paused}
-        pause=${routes.pauseQueue(queue.name)} resume=${routes.resumeQueue(queue.name)} />
+        pause=${routes.pauseQueue(queue.name)} resume=${routes.resumeQueue(queue.name)} resumeAct=${resume} />
       ${!isEvery && html`<${Action} to=${routes.changeQueue(queue.name)}
           opens=${Limits} given=${{ queue }}>Limits…<//>
         <${Action} to=${routes.purgeQueue(queue.name)} opens=${Purge}
@@ -58,9 +65,11 @@ function Row({ queue, line }) {
 
 export function Queues() {
   const poll = useList("queue", "/v1/queues");
-  const isAllPaused = poll.data?.items.some((queue) => queue.name === EVERY && queue.paused);
+  const isAllPaused = poll.data?.items.some((queue) => queue.all_paused || (queue.name === EVERY && queue.paused));
   const lines = usePoll("/v1/stats/series/queues", 10_000, "local").data?.queues || {};
   return html`
+    ${isAllPaused && html`<p class="warning">Everything is paused, so no job starts.
+      ${isScoped() ? " Only a key for all queues can resume everything." : " To resume, use the row “everything” on the first page."}</p>`}
     <div class="toolbar"><${ListSearch} list=${poll} /></div>
     <${Paged} list=${poll} empty="No queues yet. A queue is created by its first job.">
       <table class="list">
