@@ -220,11 +220,13 @@ class AppReleaseView(Answer):
 
 
 class DeployView(Answer):
-    """A moment at which a version became current."""
+    """A moment at which a version became current. `is_rollback` says that it had been current
+    before the version that it replaced."""
 
     version: str
     release: str | None = None
     at: Time | None = None
+    is_rollback: bool = False
 
 
 class OwnedView(Answer):

@@ -102,6 +102,9 @@ class TaskNameView(Answer):
     unlimited: UnlimitedFields = []
     declared_limits: list[DeclaredLimitView] = []
     for_all_tenants: SharedTaskLimits | None = None
+    task: Annotated[
+        str, Meta(description="The name that the task's jobs have, which is without a tenant.")
+    ] = ""
 
 
 class NameChange(TaskChange, kw_only=True):

@@ -35,7 +35,10 @@ def canonical_content(request: TemplateContent) -> bytes:
     full_content = TemplateContent(
         request.description, request.parameters, **{kind: minimal_definition}
     )
-    return msgspec.json.encode(full_content, order="deterministic")
+    fields = msgspec.to_builtins(full_content, order="deterministic")
+    if "parameters" in fields:  # A form shows them in the author's order. The digest sorts them.
+        fields["parameters"] = {name: fields["parameters"][name] for name in request.parameters}
+    return msgspec.json.encode(fields)
 
 
 def _without_defaults(fields: dict[str, Any], request: type[Struct]) -> dict[str, Any]:

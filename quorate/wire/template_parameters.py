@@ -7,6 +7,7 @@ which rules out injection. `{"$value": X}` stands for the literal X.
 import re
 from collections.abc import Iterable, Mapping
 from datetime import date, datetime
+from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, UnsetType
@@ -125,13 +126,18 @@ def _is_date_or_time(text: str, kind: str) -> bool:
         return False
 
 
+def number_text(number: float) -> str:
+    """Writes a number with all its digits, and without an exponent."""
+    return f"{Decimal(str(number)).normalize():f}"
+
+
 def _bounds_error(
     value: float, minimum: float | None, maximum: float | None, message_format: str
 ) -> str:
     if minimum is not None and value < minimum:
-        return message_format.format(f"at least {minimum:g}")
+        return message_format.format(f"at least {number_text(minimum)}")
     if maximum is not None and value > maximum:
-        return message_format.format(f"at most {maximum:g}")
+        return message_format.format(f"at most {number_text(maximum)}")
     return ""
 
 

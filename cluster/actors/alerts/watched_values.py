@@ -256,18 +256,10 @@ class AlertMeasurements:
         return MetricReading(count, text, {missing: ""})
 
     def _utilisation(self, alert: Alert, subject: str) -> MetricReading:
-        slots = views.total_slots(self._state) - self._notifier_slots
+        slots = views.total_slots(self._state)
         running = sum(queue.running for queue in self._queues.values())
         utilisation = running / slots if slots else 0.0
         return MetricReading(utilisation, f"{running} of {slots} slots are taken")
-
-    @cached_property
-    def _notifier_slots(self) -> int:
-        """The slots of the leader's temporary notification worker."""
-        if not self._state.tables.workers.totals.serving_count("", NOTIFY):
-            return 0
-        rows = self._state.tables.workers.values()
-        return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
 
     def _problems(self, alert: Alert, subject: str) -> MetricReading | None:
         if self.problems is None:

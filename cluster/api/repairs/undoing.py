@@ -15,7 +15,7 @@ routes = Routes("undo", {"undo_id": UndoId})
     "GET", "/v1/undo", "List the operations that can be undone, newest first", need=READ_QUEUE
 )
 async def list_undo(call: ApiRequest[None, ReadQuery]) -> Items[UndoableView]:
-    return service.list_undoable(call.node)
+    return await service.list_undoable(call.node)
 
 
 @routes.add(

@@ -225,6 +225,11 @@ RESOURCE_TYPE = ResourceType(
             "this attempt is no longer running: the job has ended or was given to another attempt",
         ),
         Rejected.NOT_READY: ("conflict", "the job has begun already"),
+        Rejected.CONFLICT: (
+            "conflict",
+            "Another job or workflow now holds the unique key of this job, or of its workflow. "
+            "Wait until that work has ended, or cancel it.",
+        ),
         Rejected.FINISHED: ("not_cancellable", "the job is finished already"),
         Rejected.NOT_DEAD: (
             "not_retryable",

@@ -21,7 +21,7 @@ from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.snapshot_record_splitting import DictRows, rows_of_dict
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.jobs.storage.running_jobs import RunningJobs
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, QueueSet
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.attempt_cost import WorkerPrice, price_of
 from cluster.machine.workers.remembered_pools import PastPools
@@ -100,9 +100,15 @@ class ReclaimAttempts(Struct, array_like=True, frozen=True, gc=False, tag=380):
     attempts: list[tuple[int, int]]
 
 
+def is_notifier(spec: WorkerSpec) -> bool:
+    """Return whether this is the leader's sender of notifications, which users do not see."""
+    return spec.tasks == NOTIFICATION_LANE[1:]
+
+
 class WorkerTotals:
     """Totals over all registered workers, updated incrementally because there may be many
-    thousands. Draining workers count only towards `total_slots`."""
+    thousands. Draining workers count only towards `slots`, and the leader's sender of
+    notifications towards neither `slots` nor `active`."""
 
     __slots__ = ("_offers", "active", "slots")
 
@@ -119,10 +125,11 @@ class WorkerTotals:
 
     def _count(self, row: WorkerRow, delta: int) -> None:
         spec = row.spec
-        self.slots += delta * spec.slots
+        counted = 0 if is_notifier(spec) else delta
+        self.slots += counted * spec.slots
         if row.draining:
             return
-        self.active += delta
+        self.active += counted
         offer = (spec.queues, spec.tasks)
         count = self._offers.get(offer, 0) + delta
         if count:
@@ -360,7 +367,9 @@ def workers(
     rows = (
         row
         for row in state.tables.workers.values()
-        if row.id > after_id and (queues is None or all(map(queues.includes, row.spec.queues)))
+        if row.id > after_id
+        and not is_notifier(row.spec)
+        and (queues is None or all(map(queues.includes, row.spec.queues)))
     )
     return [_view(row) for row in islice(rows, limit)]
 
@@ -381,7 +390,8 @@ def _view(row: WorkerRow) -> WorkerView:
 
 
 def worker_count(state: State) -> int:
-    return len(state.tables.workers)
+    workers = state.tables.workers
+    return len(workers) - workers.totals.serving_count(*NOTIFICATION_LANE)
 
 
 def active_worker_count(state: State) -> int:

@@ -127,14 +127,19 @@ def workflows(
         yield _summary(state, flow) if flow is not None and matches else None
 
 
-def start_payload(state: State, workflow_id: int) -> bytes:
-    """Return the arguments that a workflow was started with: the payload of its first step that
-    has one and reads no other step's result. Return b"" if there is no such step."""
+def start_step(state: State, workflow_id: int) -> StepPlan | None:
+    """Return the step whose payload has the arguments that a workflow was started with: the first
+    one that has a payload and reads no other step's result."""
+    for plan in job_steps(state, workflow_id):
+        if not plan.inputs and not plan.texts[0].startswith(b"null"):
+            return plan
+    return None
+
+
+def job_steps(state: State, workflow_id: int) -> Iterator[StepPlan]:
     flow = state.tables.workflows.by_id.get(workflow_id)
-    for plan in flow.plans if flow is not None else ():
-        if plan.has_job and not plan.inputs and not plan.texts[0].startswith(b"null"):
-            return plan.texts[0]
-    return b""
+    if flow is not None:
+        yield from (plan for plan in flow.plans if plan.has_job)
 
 
 def template_of(state: State, workflow_id: int) -> str:

@@ -58,6 +58,7 @@ from quorate.wire import alerts as wire
 from quorate.wire.alerts import AlertView, EscalationView, IncidentView
 from quorate.wire.base import Page
 from quorate.wire.cross_field_rules import GIVEN, NULL, FieldRule, FieldRules, Schema, object_schema
+from quorate.wire.template_parameters import number_text
 
 OPEN_SHOWN = 20
 
@@ -279,8 +280,8 @@ def _build_alert(node: NodeParts, name: str, request: AlertRequest) -> Alert:
     if not watch.least <= request.limit <= watch.most:
         raise validation_error(
             "/limit",
-            f"the threshold (`limit`) of an alert on {request.watch} must be {watch.least:g} to "
-            f"{watch.most:g}",
+            f"the threshold (`limit`) of an alert on {request.watch} must be "
+            f"{number_text(watch.least)} to {number_text(watch.most)}",
         )
     if request.window_seconds is not None and not watch.window_ms:
         names = ", ".join(name for name, each in WATCHES.items() if each.window_ms)

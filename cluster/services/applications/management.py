@@ -194,10 +194,7 @@ def _view(node: NodeParts, row: Application, lanes: Counter[tuple[str, str]]) ->
         versions=versions,
         deployed=bool(row.releases),
         accepted=[*row.accepted],
-        deploys=[
-            wire.DeployView(each.version_id, each.release or None, time_field(each.at_ms))
-            for each in reversed(row.deploys)
-        ],
+        deploys=_deploy_views(row),
         declarations=[
             wire.OwnedView(
                 each.kind,
@@ -232,3 +229,14 @@ def _version_view(node: NodeParts, row: Application, version: Version) -> wire.A
         failure_rate=failed / (completed + failed) if completed + failed else None,
         first_seen_at=time_field(version.created_ms),
     )
+
+
+def _deploy_views(row: Application) -> list[wire.DeployView]:
+    """Returns the newest first."""
+    ids = [each.version_id for each in row.deploys]
+    views = []
+    for position, each in enumerate(row.deploys):
+        is_rollback = position > 0 and ids.index(each.version_id) < ids.index(ids[position - 1])
+        at = time_field(each.at_ms)
+        views.append(wire.DeployView(each.version_id, each.release or None, at, is_rollback))
+    return views[::-1]

@@ -131,7 +131,7 @@ def _decide(node: NodeParts, plan: JobPlan, options: Options) -> None:
         work = RepairedWork(job.spec_row.spec.name, "job", "failed", OLD_KEY, [], str(job.id))
         plan.work = [replace(work, attempt=job.attempt, error=error)]
     if letter is not None and (rejection := own_replay_refusal(state, letter)):
-        raise problem_from_rejection(rejection)
+        raise problem_from_rejection(rejection, about=RetryJobs([job.id], 0))
     if plan.obstacle is not None:
         raise explain_refusal(node, job.id, plan.obstacle, plan.work)
 

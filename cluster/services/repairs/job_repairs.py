@@ -15,7 +15,7 @@ from cluster.machine import views
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.repair_decisions import related_jobs
-from cluster.machine.jobs.dead_letters import RetryFunctions
+from cluster.machine.jobs.dead_letters import RetryFunctions, RetryJobs
 from cluster.machine.jobs.keys.argument_keys import changed_keys
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.workers.job_requirements import with_release
@@ -211,7 +211,9 @@ class JobRepairs:
                     elif code in OUTDATED:
                         plan.problem = keeps_changing()
                     elif code:
-                        plan.problem = problem_from_rejection(Rejected(code))
+                        plan.problem = problem_from_rejection(
+                            Rejected(code), about=RetryJobs([plan.job_id], 0)
+                        )
             plans = await self._decide_again(waiting)
 
     async def _decide_again(self, waiting: set[int]) -> list[JobPlan]:

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from cluster.actors.chore_scheduler import next_slice
 from cluster.actors.node_parts import NodeParts
 from cluster.actors.proposals.audit_context import single_audit_entry
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.undo.before_image import BeforeImage, ids_in, interrupted_calls
@@ -74,13 +76,32 @@ REPLAYED_REASON = (
 LISTED_MAX = 500
 
 
-def list_undoable(node: NodeParts) -> Items[UndoableView]:
+async def list_undoable(node: NodeParts) -> Items[UndoableView]:
     """Lists the operations that the caller may see, newest first."""
     log = node.raft.state.tables.undo_log
     visible = [
         entry for entry in log.entries.values() if entry.jobs and is_visible_to_caller(entry)
     ]
-    return Items([_undo_view(log, entry) for entry in visible[: -LISTED_MAX - 1 : -1]])
+    newest = visible[: -LISTED_MAX - 1 : -1]
+    slicer = TimeSlicer(node.clock)
+    return Items(
+        [
+            _undo_view(log, each)
+            for each in newest
+            if not await slicer.run(_is_finished_replay(node, each))
+        ]
+    )
+
+
+def _is_finished_replay(node: NodeParts, entry: UndoEntry) -> Yielding[bool]:
+    """Returns whether an operation has replayed jobs, and all of them have finished since."""
+    tables = node.raft.state.tables
+    pages = [page for page in tables.undo_log.restorable_pages(entry.id) if page.kind != "followed"]
+    for page in reversed(pages):  # The last jobs are the likeliest to wait.
+        if page.kind != "replayed" or any(each in tables.jobs for each in ids_in(bytes(page.data))):
+            return False
+        yield
+    return bool(pages)
 
 
 def _undo_view(log: UndoLog, entry: UndoEntry) -> UndoableView:

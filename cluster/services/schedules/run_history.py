@@ -255,5 +255,6 @@ def _text(event: ScheduleEventRecord | ScheduleEvent) -> str:
     what = KINDS.get(event.kind, event.kind)
     if event.kind in LAUNCH_KINDS:
         return f"{what}: job {event.job_id}"
-    why = REASONS.get(event.reason, event.reason)
+    is_note = event.kind == "paused"  # A person has written it.
+    why = event.reason if is_note else REASONS.get(event.reason, event.reason)
     return f"{what}: {why}" if why else what

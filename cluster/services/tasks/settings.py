@@ -83,6 +83,7 @@ def _render_task(node: NodeParts, name: str) -> wire.TaskNameView:
         unlimited=[*limit.unlimited],
         declared_limits=declared_limit_views(node, limit.subject),
         for_all_tenants=_shared_limits(node, task) if tenant else None,
+        task=task,
     )  # fmt: skip
 
 

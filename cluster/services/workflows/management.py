@@ -15,7 +15,6 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views as job_views
-from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.workflows import views
 from cluster.machine.workflows.advancing import waits_for_memory
@@ -40,7 +39,6 @@ from cluster.services.access.tenant_name_prefixes import with_tenant, without_te
 from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.parameters import PageQuery, WaitQuery, WhileConnected
 from cluster.services.base.times import time_field, to_ms
-from cluster.services.bulk.argument_matching import Term, has_arguments
 from cluster.services.jobs.admission import admit, ahead_of_backlog, reserve_job_quota
 from cluster.services.jobs.declared_task_defaults import declared_argument_keys
 from cluster.services.jobs.keys_in_shared_queues import separated_workflow
@@ -62,6 +60,7 @@ from cluster.services.jobs.tenant_placement import placed
 from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.workflow_plans import TRIES_MAX, WorkflowPlan, keeps_changing
 from cluster.services.workflows.key_holders import require_same_workflow
+from cluster.services.workflows.list_search import SearchedWorkflow
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
 from quorate.wire import workflows as wire
@@ -84,8 +83,9 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
         str,
         Meta(
             max_length=1_000,
-            description="Text in the name, key or `payload`, in any case. Or an "
-            "argument, such as `customer=4711`.",
+            description="Words that must all match. Each is an id, an argument such as "
+            "`customer=4711`, a filter such as `queue:mail`, `name:load` or `tag:nightly`, or text "
+            "in the name, key, run date or `payload`, in any case.",
         ),
     ] = ""
     template: Annotated[str, Meta(description="A template's name, or name@version.")] = ""
@@ -272,9 +272,10 @@ def _list_entry(
     if view.logical is not None:
         payload = view.logical.filled(payload)
     if query.search:
-        texts = (view.name, key_as_given(view.key), payload.decode(errors="replace"))
-        has_text = any(query.search.casefold() in text.casefold() for text in texts)
-        if not has_text and not _has_argument(payload, query.search):
+        specs = [plan.spec for plan in views.job_steps(node.raft.state, view.id)]
+        start = views.start_step(node.raft.state, view.id)
+        contract = start.spec.contract if start else ""
+        if not SearchedWorkflow(view, specs, payload, contract).matches(query.search):
             return None
     preview = output_json(truncated_text(node, payload, PREVIEW_BYTES) if payload else None)
     return wire.WorkflowSummary(
@@ -282,16 +283,11 @@ def _list_entry(
     )
 
 
-def _has_argument(payload: bytes, search: str) -> bool:
-    if not payload or "=" not in search:
-        return False
-    return bool(run_to_end(has_arguments(payload, "", (), [Term.parse(search)])))
-
-
 def _start_payload(node: NodeParts, workflow_id: int) -> bytes:
     """Returns the decrypted arguments of a workflow, or b"" if the list cannot show them. A key
     that may not see payloads gets b"", so that it cannot learn them by searching."""
-    payload = views.start_payload(node.raft.state, workflow_id)
+    start = views.start_step(node.raft.state, workflow_id)
+    payload = start.texts[0] if start else b""
     if not PRINCIPAL.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
         return b""
     try:

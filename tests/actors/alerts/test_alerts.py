@@ -175,7 +175,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"watch": "failures", "limit": 1}, "give exactly one of schedule, task, queue"),
     (
         {"watch": "failures", "limit": 0.5, "task": "x"},
-        "the threshold (`limit`) of an alert on failures must be 1 to 1e",
+        "the threshold (`limit`) of an alert on failures must be 1 to 1000000",
     ),
     ({"watch": "waiting", "limit": 1, "task": "x"}, "waiting can be watched only for: queue"),
     ({"watch": "silence", "limit": 1, "task": "*"}, "give its name"),
