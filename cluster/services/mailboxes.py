@@ -40,6 +40,7 @@ from cluster.services.base.times import time_field, to_ms
 from cluster.services.jobs.admission import admit, ahead_of_backlog, count_by_queue, quotas_of
 from cluster.services.jobs.description_and_metadata import notes_of
 from cluster.services.jobs.job_dependencies import with_resolved_dependencies
+from cluster.services.jobs.job_options import require_valid_types
 from cluster.services.jobs.keys_and_worker_requirements import keys_of
 from cluster.services.jobs.keys_in_shared_queues import separated_jobs
 from cluster.services.jobs.lookup_and_listing import find_job
@@ -134,6 +135,7 @@ def _command(
     payload = EXPLICIT_NULL if payload == NO_PAYLOAD else escape_secret_refs(payload)
     if body.payload_types:
         require_level(node.raft.state.level, LEVEL_19, "the types of a message need")
+        require_valid_types(body.payload_types, "/payload_types")
     key = read_key(queues)
     return SendMessage(
         0,

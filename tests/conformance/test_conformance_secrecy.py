@@ -44,7 +44,6 @@ PLAIN: dict[str, str] = {
     ),
     **dict.fromkeys(("note", "description", "metadata", "reason"), NOTE),
     "type": "It is a digest of a parameter's type, by which versions of a task are compared.",
-    **dict.fromkeys(("types", "payload_types"), "It has the names of types, fields and zones."),
     "contract": "It has digests and the names of parameters, and decides where a job runs.",
     "error_type": "Dead letters are grouped by it.",
 }  # fmt: skip

@@ -68,7 +68,7 @@ from cluster.services.durable.step_outages import StepOutages, step_error, with_
 from cluster.services.durable.step_tokens import answer_token_moves, needs_tokens
 from cluster.services.durable.undos_at_stake import starts_undos
 from cluster.services.durable.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
-from cluster.services.jobs.job_options import checked_types
+from cluster.services.jobs.job_options import checked_types, require_valid_types
 from cluster.services.jobs.lookup_and_listing import find_job, parse_worker_id
 from cluster.services.jobs.request_to_job_groups import payload_of
 from cluster.services.jobs.shards_of_stored_jobs import LINKING_MOVES, check_move
@@ -314,6 +314,7 @@ async def _prepare_move(
         raise ProblemError("payload_too_large", message)
     if move.types:
         require_level(node.raft.state.level, LEVEL_19, "the types of a value need")
+        require_valid_types(move.types, "/types", with_classes=move.kind == "completed")
     if move.kind in MAILBOX_KINDS:
         return mailbox_operation(now_ms, job_id, move), 0, ()
     if move.kind == "begin":

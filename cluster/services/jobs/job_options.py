@@ -29,6 +29,7 @@ from cluster.settings import Settings
 from quorate.wire.jobs import RetryAnswer
 from quorate.wire.parsing.encoded_attributes import creator_tags
 from quorate.wire.parsing.job_fields import TAGS_MAX, LaterRequest, RetryRequest
+from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.parsing.value_types import PAYLOAD_TYPES_MAX, problem_with_types
 from quorate.wire.schedules import CallbackAnswer
 
@@ -150,9 +151,17 @@ def checked_types(types: str, pointer: str) -> str:
     """Returns the types of a payload. Raises ProblemError if they are malformed."""
     if len(types) > PAYLOAD_TYPES_MAX:
         raise validation_error(pointer, f"the types may have {PAYLOAD_TYPES_MAX} characters")
-    if types and (problem := problem_with_types(types)):
-        raise validation_error(pointer, problem)
+    if is_too_deep(types.encode()):
+        raise validation_error(pointer, "the types are nested too deeply")
+    if types:
+        require_valid_types(types, pointer)
     return types
+
+
+def require_valid_types(types: str, pointer: str, *, with_classes: bool = False) -> None:
+    """Types are not encrypted, so a field that took any text would store data in plain."""
+    if problem := problem_with_types(types, with_classes=with_classes):
+        raise validation_error(pointer, problem)
 
 
 def require_level_for_types(level: int, definition: object) -> None:

@@ -20,6 +20,7 @@ from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Ack
 from quorate.wire.frames.from_worker import Completed, Failed, Held, Released
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES
+from quorate.wire.parsing.value_types import problem_with_types
 
 RESULTS_MERGED_MAX = 5_000  # items in one command, unless a single frame has more
 FRAME_RESULTS_MAX = 16_384  # the most that our workers send; larger frames are split
@@ -207,6 +208,8 @@ class ResultCommitter:
 
     def _needs_slow_check(self, successes: Completed) -> bool:
         """Returns whether the slow path is needed: an output is invalid or slow to check."""
+        if successes.output_types and _faults_of_types(successes):
+            return True
         if not successes.outputs:
             return False
         sizes = [len(output) for output in successes.outputs if output]
@@ -269,7 +272,7 @@ class ResultCommitter:
 
     async def _faults(self, successes: Completed) -> dict[int, OutputRejection]:
         """Checks the outputs without blocking, and returns the faults by index."""
-        faults: dict[int, OutputRejection] = {}
+        faults = _faults_of_types(successes)
         checked_bytes = 0
         for index, output in enumerate(successes.outputs or ()):
             checked_bytes += len(output or b"")
@@ -280,6 +283,16 @@ class ResultCommitter:
             if fault is not None:
                 faults[index] = fault
         return faults
+
+
+def _faults_of_types(successes: Completed) -> dict[int, OutputRejection]:
+    all_types = successes.output_types or ()
+    problems = {types: problem_with_types(types) for types in {*all_types} if types}
+    return {
+        index: OutputRejection("validation", problems[types])
+        for index, types in enumerate(all_types)
+        if types and problems[types]
+    }
 
 
 def _merge_successes(frames: Sequence[ResultFrame]) -> Completed | None:

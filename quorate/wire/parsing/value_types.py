@@ -7,13 +7,12 @@ results into a payload, its types are `Inputs`: those of the payload's JSON, and
 If only events have put types into a payload, they are `_Event`: those of the payload's JSON.
 """
 
+import re
 from typing import Annotated, Any, Literal, Union
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
-
-from .nesting_depth import is_too_deep
 
 PAYLOAD_TYPES_MAX = 16 << 10  # They are among a job's options, which stay in memory.
 OUTPUT_TYPES_MAX = 256 << 10
@@ -55,9 +54,14 @@ class _Named(_Part, tag="dict"):
 
 
 class _Record(_Part, tag="class"):
-    path: Literal[""]  # Only an annotation can name a class.
-    fields: dict[str, Description]
-    unset: tuple[()]
+    path: str
+    fields: dict[str, Description | None]
+    unset: list[str]
+
+
+class _NeedsAnnotation(_Part, tag="named"):
+    name: str
+    value: Description | None
 
 
 class _Event(_Part, tag="event"):
@@ -65,7 +69,7 @@ class _Event(_Part, tag="event"):
 
 
 _PARTS = (
-    *(_Zone, _Object, _Map, _Named, _Record, _Event),
+    *(_Zone, _Object, _Map, _Named, _Record, _NeedsAnnotation, _Event),
     *(msgspec.defstruct(name, [], bases=(_Part,), tag=name) for name in LEAVES),
     *(
         msgspec.defstruct(name, [], bases=(_Array,), tag=name)
@@ -81,17 +85,20 @@ class _Inputs(_Part, tag="inputs"):
     own: Description | None
 
 
+_CLASS_PATH = re.compile(rb'\["class","[^"]')
 _decode = msgspec.json.Decoder(Description | _Inputs).decode
 
 
-def problem_with_types(types: str) -> str:
-    """Returns why the text is no description, or ""."""
-    if is_too_deep(types.encode()):
-        return "the types are nested too deeply"
+def problem_with_types(types: str, *, with_classes: bool = False) -> str:
+    """Returns why the text is no description, or "". Only the result of a step may name a class."""
     try:
-        _decode(types)
+        description = _decode(types)
     except msgspec.DecodeError as error:
         return f"the types are malformed: {error}"
+    except RecursionError:
+        return "the types are nested too deeply"
+    if not with_classes and _CLASS_PATH.search(msgspec.json.encode(description)):
+        return "the types are malformed: only an annotation can name a class"
     return ""
 
 

@@ -23,11 +23,15 @@ from quorate import (
     MessageRejected,
     NonRetryable,
     PayloadInvalid,
+    QuorateError,
     RetryLater,
     Scheduler,
     SyncContext,
+    ValidationError,
     Worker,
 )
+from quorate.clients.values import value_types
+from quorate.clients.values.codec import Codec
 from quorate.testing import (
     ContextStub,
     eager,
@@ -230,10 +234,43 @@ async def test_a_sender_cannot_make_a_worker_import_a_module() -> None:
     with eager(app):
         job = await task.submit()
         body = {"payload": {}, "payload_types": '["class","this:X",{},[]]', "expects_reply": True}
-        sent = await app.client.transport.json("POST", f"/v1/jobs/{job.id}/messages", body)
-        with pytest.raises(MessageRejected, match="only an annotation can name the class"):
-            await app.messages.reply(job.id, sent["id"])
+        with pytest.raises(ValidationError, match="only an annotation can name a class"):
+            await app.client.transport.json("POST", f"/v1/jobs/{job.id}/messages", body)
+    with pytest.raises(PayloadInvalid, match="only an annotation can name the class"):
+        Codec(Any).restore({}, body["payload_types"])
     assert "this" not in sys.modules
+
+
+@pytest.mark.parametrize("route", ["step", "reply", "state", "message", "result"])
+async def test_the_node_stores_no_other_text_as_types(route: str) -> None:
+    app = Scheduler(name="shop")
+
+    @app.task(max_retries=0)
+    async def order(ctx: Context) -> Any:
+        if route == "step":
+            await ctx.run("price", lambda: PRICE["price"])
+        if route == "state":
+            await ctx.publish("price", PRICE["price"])
+        if route == "reply":
+            await ctx.reply(await ctx.receive("order", timeout="1h"), PRICE["price"])
+        return PRICE["price"]
+
+    problem = "has stopped" if route == "step" else "the types are malformed"
+
+    async def run() -> None:
+        job = await order.submit(delay=1)
+        await job.send(PRICE["price"] if route == "message" else 1)
+        await job.result(60)
+
+    async with local_node() as url:
+        app.use_nodes([url])
+        async with app.client, Worker(app):
+            with (
+                patch.dict(value_types._NAMES, {Decimal: "the card 4242"}),
+                patch.dict(value_types.LEAVES, {"the card 4242": Decimal}),
+                pytest.raises(QuorateError, match=problem),
+            ):
+                await run()
 
 
 @simulation()
