@@ -6,6 +6,7 @@ dies at any point, another can safely resend its batch.
 
 import asyncio
 import atexit
+import math
 import re
 import time
 from collections.abc import Callable, Sequence
@@ -42,6 +43,11 @@ POLL_SECONDS = 5.0  # Interval of the checks for abandoned batches and a backlog
 BACKLOG_LOG_SECONDS = 60.0
 OLD_SECONDS = 10.0
 RETRY_SECONDS = 2.0  # For one request. The relay itself retries forever.
+UPGRADE_CHECK_SECONDS = 60.0
+AWAITS_UPGRADE = (  # It is stored in the rows, and later releases find them by it.
+    "An argument needs its Python type, which a cluster stores from feature level 19 on. Run "
+    "`quorate cluster upgrade`. The relay tries this job again every minute."
+)
 LAST_SECONDS = 3.0  # For the batch in flight when the relay is stopped.
 CLOSE_SECONDS = 1.0  # after that, the thread closes a silent connection by itself
 TROUBLE_PAUSE_MIN_SECONDS, TROUBLE_PAUSE_MAX_SECONDS = 0.1, 5.0
@@ -82,6 +88,7 @@ class Relay:
         self._thread: LoopThread | None = None
         self._name, self._batch_number = uuid4().hex, 0
         self._backlog_logged_at = self._takeover_check_at = 0.0
+        self._upgrade_check_at = math.inf  # when to try the rows that await an upgrade again
         self._cells: CellBatches | None = None  # It is set once a cell has refused a batch.
         self._in_flight_batch = (
             ""  # a batch that this relay may have claimed, and has no outcome for
@@ -188,6 +195,7 @@ class Relay:
         rows_max = 1  # It doubles after each batch.
         outage_log = RelayOutageLog(self)
         last_busy_at = loop.time()
+        self._upgrade_check_at = loop.time() + UPGRADE_CHECK_SECONDS  # for those of other relays
         while not self._is_stopped.is_set() or outcome is not None:
             claim: ClaimedBatch | None = None
             is_takeover_due = loop.time() >= self._takeover_check_at or bool(self._in_flight_batch)
@@ -244,6 +252,9 @@ class Relay:
             self._in_flight_batch = ""
         # Set first, so that new rows get their turn even if taking over keeps failing.
         self._takeover_check_at = asyncio.get_running_loop().time() + POLL_SECONDS
+        if asyncio.get_running_loop().time() >= self._upgrade_check_at:
+            await in_thread(self._claims.retry_refused_for, AWAITS_UPGRADE)
+            self._upgrade_check_at = math.inf
         claim: ClaimedBatch | None = await in_thread(self._claims.take_over)
         if claim is None:
             await self._log_backlog(in_thread)
@@ -312,6 +323,9 @@ class Relay:
             for row_id, reason in outcome.refused.items():
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)
+            if AWAITS_UPGRADE in outcome.refused.values():
+                check_at = asyncio.get_running_loop().time() + UPGRADE_CHECK_SECONDS
+                self._upgrade_check_at = min(self._upgrade_check_at, check_at)
             return outcome
 
     def _log_waiting(self, outcome: Outcome) -> None:
@@ -449,12 +463,18 @@ def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -
         return Outcome(claim, {}, ids, no_room=str(error), is_misplaced=True)
     is_forbidden = error.status == FORBIDDEN and not _forbids_queue(str(error), first)
     if len(ids) == 1 and (is_invalid or is_forbidden):
-        return Outcome(claim, {first.id: str(error)})
+        return Outcome(claim, {first.id: _reason(error, first)})
     if error.code == "spans_cells" and len({ordering_key_of(r.job).queue for r in claim.rows}) > 1:
         return Outcome(claim, {}, ids, no_room=str(error))  # Each queue gets its own batches.
     if is_invalid:
         return Outcome(claim, {}, ids, needs_smaller_batch=True)
     return Outcome(claim, {}, ids, no_room=str(error))
+
+
+def _reason(error: QuorateError, row: OutboxRow) -> str:
+    """Returns why a row is refused. Nodes of 0.8.0 call the field of the types unknown."""
+    is_too_old = error.code == "feature_level" or "unknown field `payload_types`" in str(error)
+    return AWAITS_UPGRADE if is_too_old and '"payload_types":' in row.job else str(error)
 
 
 def _forbids_queue(detail: str, row: OutboxRow) -> bool:
@@ -506,7 +526,7 @@ def _outcome_of(claim: ClaimedBatch, response: BatchAnswer) -> Outcome:
             if item.code == PayloadTooLarge.code:
                 detail = f"{detail.partition(': ')[0]}: {SMALLER}"
             problem = {"code": item.code, "detail": detail, "pointer": pointer}
-            refused[row.id] = str(error_from_problem(0, problem))
+            refused[row.id] = _reason(error_from_problem(0, problem), row)
     retry_ids = [
         row.id
         for row, job_id in zip(claim.rows, response.ids, strict=True)

@@ -394,6 +394,15 @@ class RowClaimer:
                 f"WHERE {IS_REFUSED}{id_filter}"
             )
 
+    def retry_refused_for(self, reason: str) -> None:
+        """Like `retry`, for the rows that were refused for this reason."""
+        with self._connection.transaction():
+            self._execute(
+                f"UPDATE {TABLE} SET batch = '', claimed_at = NULL, error = NULL "
+                f"WHERE {IS_REFUSED} AND error = {self._dialect.mark}",
+                reason,
+            )
+
     # -- outcomes --------------------------------------------------------------------------------
 
     def _record(self, outcome: Outcome) -> None:

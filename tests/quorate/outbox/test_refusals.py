@@ -3,6 +3,7 @@
 import json
 import logging
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -88,6 +89,31 @@ async def test_jobs_wait_for_a_full_queue_with_one_line_in_the_log(
         assert await shop.submitted() == [0, 1]
         await shop.app.close()
     assert len(caplog.messages) == 2
+
+
+@pytest.mark.real
+async def test_a_job_with_types_is_submitted_after_the_upgrade(
+    shop: Any, caplog: pytest.LogCaptureFixture, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr("quorate.contrib.outbox.relay.UPGRADE_CHECK_SECONDS", 0.05)
+
+    @shop.app.task()
+    async def pay(amount): ...
+
+    async with local_node(feature_level_max=18) as old, local_node() as upgraded:
+        shop.app.use_nodes(old)
+        await pay.submit(Decimal("2.50"), outbox=shop.database)
+        shop.write(range(2))
+        async with Relay(shop.address, shop.app):
+            await shop.emptied(1)
+            await until(lambda: caplog.text.count("quorate cluster upgrade") > 1)
+        assert await shop.submitted() == [0, 1]
+        shop.app.use_nodes(upgraded)
+        async with Relay(shop.address, shop.app):
+            await shop.emptied()
+        (job,) = [job async for job in shop.app.client.jobs.iterate()]
+        assert (job.payload, job.payload_types) == ("2.50", '["Decimal"]')
+        await shop.app.close()
 
 
 @pytest.mark.real
