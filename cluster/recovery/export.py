@@ -105,9 +105,11 @@ def workflow_request(
 
 def message_record(item: StoredMessage) -> Request:
     message = item.message
+    types = {"payload_types": message.payload_types} if message.payload_types else {}
     return {
         "message_id": str(message.id),
         "job_id": str(item.job_id),
         "topic": message.topic,
         "payload": Raw(bytes(message.payload) or NO_PAYLOAD),
+        **types,
     }

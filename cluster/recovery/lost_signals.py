@@ -57,7 +57,9 @@ def list_signals(tail: Tail) -> dict[str, list[dict[str, Any]]]:
 def signal_record(signal: Signal) -> dict[str, Any]:
     """Return a line of `--export-events`. The caller decrypts it."""
     if isinstance(signal, LostEvent):
-        return _description(signal) | {"payload": Raw(signal.event.payload or NO_PAYLOAD)}
+        event = signal.event
+        types = {"payload_types": event.types} if event.types else {}
+        return _description(signal) | {"payload": Raw(event.payload or NO_PAYLOAD), **types}
     return _description(signal) | {"value": Raw(signal.answer.value or NO_PAYLOAD)}
 
 

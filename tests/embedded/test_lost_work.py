@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections import Counter
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -121,6 +122,40 @@ async def test_lost_events_and_answers_reach_their_functions(disaster: Disaster)
         assert (event["payload"], answer["value"]) == (7, True)
         async with Worker(app):
             assert [await each.result(60) for each in handles] == [7, True]
+
+
+async def test_lost_work_keeps_its_types_in_imports_and_exports(disaster: Disaster) -> None:
+    app, price = Scheduler(disaster.urls, name="shop", retry_seconds=60), Decimal("19.90")
+
+    @app.task()
+    async def echo(value):
+        return value
+
+    @app.task()
+    async def listen(ctx: Context):
+        event = await ctx.event("paid", timeout="1h")
+        return [event.payload, (await ctx.receive("next", timeout="1h")).payload]
+
+    flow = app.workflow("flow")
+    flow.add(echo, "second", after=flow.add(echo))
+    async with app.client:
+        listener = await listen.submit()
+        await until(lambda: len(disaster.primary.raft.state.tables.jobs) == 1)
+        await disaster.cut()
+        job, run = await echo.submit(price), await flow.submit(price)
+        await app.client.events.send("paid", price)
+        await listener.send(price)
+        await disaster.fail_over()
+        flags = ("--export", "--export-workflows", "--export-messages", "--export-events")
+        paths = {flag: disaster.site.folder / f"{flag}.ndjson" for flag in flags}
+        code, _, _ = await disaster.recover(*(f"{flag}={path}" for flag, path in paths.items()))
+        assert code == 0
+        for flag, path in paths.items():
+            (line,) = map(json.loads, path.read_text().splitlines())
+            assert line.get("steps", [line])[0]["payload_types"] == '["Decimal"]', flag
+        async with Worker(app):
+            results = [await each.result(60) for each in (job, run, listener)]
+    assert repr(results) == repr([price, price, [price, price]])
 
 
 async def test_jobs_keep_their_options_and_run_once(disaster: Disaster) -> None:

@@ -3,8 +3,10 @@
 import asyncio
 from argparse import ArgumentParser
 from contextlib import suppress
+from datetime import datetime
 from typing import Any
 from unittest import mock
+from zoneinfo import ZoneInfo
 
 import pytest
 from erasure_stories import ALICE, everything, post, start_with_echo, two_steps
@@ -53,6 +55,29 @@ async def start_family(cluster: ObservedCluster) -> dict[str, str]:
     jobs = await asyncio.gather(*(parent.submit(each, metadata={"user": each}) for each in users))
     await asyncio.sleep(5)
     return {user: job.id for user, job in zip(users, jobs, strict=True)}
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@simulation()
+async def test_an_erasure_leaves_no_types(cluster: ObservedCluster, fails: bool) -> None:
+    at = datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))
+
+    @cluster.app.task()
+    async def visit(ctx: Context, when):
+        ctx.checkpoint(when)
+        await ctx.publish("when", await ctx.run("when", lambda: when))
+        await ctx.receive("next", timeout="1h")
+        if fails:
+            raise NonRetryable("closed")
+        return when
+
+    await cluster.start_worker()
+    job = await visit.submit(at, metadata=ALICE)
+    await job.send(at)
+    await job.wait()
+    assert "Paris" in await everything(cluster)
+    assert (await cluster.app.client.jobs.erase(metadata=ALICE)).complete
+    assert "Paris" not in await everything(cluster)
 
 
 @pytest.mark.parametrize("parent_goes_first", [False, True])
