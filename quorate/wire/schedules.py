@@ -31,6 +31,7 @@ from .parsing.schedule_fields import Note as NoteText
 from .repairs import Confirm, RepairPreview
 from .workflows import RerunRequest
 
+NEW_TYPES_HEADER = "X-Quorate-New-Types"  # The types in a PUT were made for its payloads.
 COUNT_DEFAULT, COUNT_MAX = 10, 500
 Count = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 ScheduleId = Annotated[

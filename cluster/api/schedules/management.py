@@ -1,5 +1,7 @@
 """/v1/schedules: creates, lists, changes, pauses and deletes schedules (recurring work)."""
 
+from functools import partial
+
 from aiohttp import web
 from msgspec import UNSET, Raw
 from msgspec.structs import replace
@@ -39,6 +41,7 @@ from cluster.services.schedules.create_and_update import (
     starts_workflow,
     update,
     with_default_failure_rule,
+    without_stale_types,
 )
 from cluster.services.schedules.query_parameters import SchedulesQuery
 from cluster.services.schedules.render import render_resumed, render_schedule
@@ -48,6 +51,10 @@ from quorate.wire.base import Page
 routes = Routes("schedules", cells=Cells.NAMED)
 
 
+NEW_TYPES = Header(
+    wire.NEW_TYPES_HEADER,
+    "The SDK has made `payload_types` for this payload. Otherwise, edited parts lose their types.",
+)
 IF_NONE_MATCH = Header(
     "If-None-Match", "With `*`, the request succeeds only if no schedule has this id."
 )
@@ -114,7 +121,7 @@ async def get_schedule(call: ApiRequest[None, Query]) -> web.Response:
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleChange,
     other_responses=(ExtraResponse(201, wire.ScheduleChange, "The schedule was created"),),
-    headers=(IF_MATCH, IF_NONE_MATCH),
+    headers=(IF_MATCH, IF_NONE_MATCH, NEW_TYPES),
     response_headers=(ETAG,),
     path_parameters={"schedule_id": wire.ScheduleId},
     problems=("conflict", "version_mismatch"),
@@ -128,7 +135,11 @@ async def put_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Res
         requested = service.requested_with_id(call.node, call.body, schedule_id)
         await require_fitting_arguments(call.node, requested.request)
         condition = precondition_of(call.request)
-        stored = await update(call.node, schedule_id, lambda _: requested, condition)
+        if NEW_TYPES.name in call.request.headers:
+            stored = await update(call.node, schedule_id, lambda _: requested, condition)
+        else:
+            build = partial(without_stale_types, requested)
+            stored = await update(call.node, schedule_id, build, condition)
     return _change_response(call.node, stored)
 
 

@@ -52,7 +52,7 @@ from cluster.services.jobs.declared_task_defaults import (
     given_options,
     with_defaults,
 )
-from cluster.services.jobs.job_options import spec_of
+from cluster.services.jobs.job_options import render_callback, spec_of
 from cluster.services.jobs.own_retries import without_own_retries
 from cluster.services.jobs.request_to_job_groups import (
     ADVICE_SEND_ADDRESS,
@@ -605,6 +605,28 @@ def patched_request(
         _follow_start(request, view.plan.start_ms)
     requested = partial_update(node, view, require_matching_id(request, view.id), fields.keys())
     return requested if view.workflow is None else _with_author(node, view, requested, fields)
+
+
+def without_stale_types(
+    requested: RequestedSchedule, view: ScheduleView | None
+) -> RequestedSchedule:
+    """Drops the types of the changed parts, if a request repeats the stored types of a payload."""
+    if view is None or view.workflow is not None:
+        return requested
+    request = _without_stale_types(requested.request, view.spec.payload_types, view.payload)
+    for name in FOLLOW_UPS:
+        if (new := getattr(request, name)) and (old := getattr(view, name)):
+            shown = render_callback(old)
+            follow_up = _without_stale_types(new, shown.payload_types, encode_json(shown.payload))
+            request = replace(request, **{name: follow_up})
+    return requested._replace(request=request)
+
+
+def _without_stale_types(request: Any, types: str, payload: bytes) -> Any:
+    if not types or request.payload_types != types:
+        return request
+    edited = b"null" if request.payload is UNSET else bytes(request.payload)
+    return replace(request, payload_types=types_after_edit(types, payload, edited) or UNSET)
 
 
 def _kept_types(view: ScheduleView, patched: dict[str, Raw]) -> dict[str, Raw]:

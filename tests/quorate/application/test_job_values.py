@@ -273,6 +273,25 @@ async def test_a_schedule_in_code_passes_its_types_also_after_a_change() -> None
     assert exact(shop.arrived) == exact([{PRICE}, {PRICE}, {PRICE}, {"5"}])
 
 
+async def test_a_put_of_an_edited_schedule_drops_the_types_of_what_has_changed() -> None:
+    shop = Shop()
+    two, follow = shop.tasks["two"], shop.tasks["follow"]
+    async with serving(shop.app, "stream"):
+        schedules, call = shop.app.client.schedules, shop.app.client.transport.json
+        for price in (Decimal(1), PRICE):  # The second payload has the types of the first.
+            payload = {"number": 1, "item": {"a": price, "c": price}}
+            await schedules.put("s", two, every="1d", payload=payload, on_success=follow.job(price))
+        shown = await call("GET", "/v1/schedules/s")
+        fields = ("name", "every_seconds", "payload", "payload_types", "on_success")
+        edited = {name: shown[name] for name in fields}
+        edited["payload"]["item"] |= {"a": "free", "b": "5"}
+        edited["on_success"]["payload"] = {"item": "free"}
+        await call("PUT", "/v1/schedules/s", edited)
+        await schedules.trigger("s")
+        await asyncio.sleep(1)
+    assert exact(shop.arrived) == exact([{"a": "free", "c": PRICE, "b": "5"}, "free"])
+
+
 def test_a_schedule_refuses_a_set_whose_order_would_decide_the_types() -> None:
     shop = Shop()
     with pytest.raises(PayloadInvalid, match="set with items of several types"):
@@ -380,7 +399,32 @@ async def test_readers_without_the_sdk_see_the_json() -> None:
 async def test_large_values_keep_their_types(tmp_path) -> None:
     shop = Shop(large_outputs=f"file://{tmp_path}")
     async with serving(shop.app, "stream", payload_max_bytes=70_000, output_max_bytes=70_000):
-        await check_route(shop, "caller", {"text": "a" * 100_000, "at": PARIS})
+        for route in ("caller", "durable", "rows", "group", "chain"):
+            await check_route(shop, route, {"text": "a" * 100_000, "at": PARIS})
+    assert any(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+async def test_large_steps_and_inputs_keep_their_types(tmp_path) -> None:
+    app, seen = Scheduler(name="shop", large_outputs=f"file://{tmp_path}"), []
+    large = {"text": "a" * 2_000_000, "at": PARIS, "sizes": {7: PRICE}}
+
+    @app.task()
+    async def make(ctx: Context):
+        value = await ctx.run("make", lambda: large)
+        await ctx.sleep("rest", 200)
+        seen.append(value)
+        return value
+
+    @app.task()
+    async def take(value):
+        seen.append(value)
+
+    flow = app.workflow("flow")
+    flow.add(take, after=flow.add(make))
+    async with serving(app, "stream"):
+        await (await flow.submit()).result()
+    assert exact(seen) == exact([large, large])
     assert any(tmp_path.iterdir())
 
 
