@@ -11,13 +11,14 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from test_job_values import PRICE, old_worker, samples, serving
 from typed_values import PARIS, Box, Colour, exact
+from value_workers import old_worker, samples, serving
 
 from quorate import Client, Context, Scheduler, ValidationError, Worker
 from quorate.clients.resources.workflow_events import Events
 from quorate.testing import local_node, run_task, survives_interruptions
 
+PRICE = Decimal("19.90")
 INVOICE = {"amount": PRICE, "at": PARIS, "lines": {7: UUID(int=7)}}
 AS_JSON = {"amount": "19.90", "at": PARIS.isoformat(), "lines": {"7": str(UUID(int=7))}}
 

@@ -1,7 +1,6 @@
 """Standard values keep their types as arguments and results, with or without annotations."""
 
 import asyncio
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -10,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import pytest
-from hypothesis import HealthCheck, Phase, given, settings
 from pydantic import BaseModel
-from typed_values import PARIS, STANDARD, Box, Colour, Model, Status, exact
+from typed_values import PARIS, Box, Colour, Model, Status, exact
+from value_workers import old_worker, samples, serving
 
 from quorate import (
     Batch,
@@ -29,34 +28,14 @@ from quorate import (
     Worker,
 )
 from quorate.clients.values import value_types
-from quorate.testing import eager, local_node, run_task, survives_interruptions
-from quorate.wire.frames import TYPES
+from quorate.testing import local_node, run_task, survives_interruptions
 from quorate.wire.parsing import value_types as wire_types
-from quorate.worker import frame_decoding
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    pass
 
 PRICE = Decimal("19.90")
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
-
-
-def samples(count: int) -> list[Any]:
-    found: list[Any] = []
-
-    @settings(
-        max_examples=count,
-        derandomize=True,
-        database=None,
-        phases=[Phase.generate],
-        suppress_health_check=[*HealthCheck],
-    )
-    @given(STANDARD)
-    def collect(value: Any) -> None:
-        found.append(value)
-
-    collect()
-    return found
 
 
 def as_result(value: Any) -> Any:
@@ -64,18 +43,6 @@ def as_result(value: Any) -> Any:
     if isinstance(value, dict):
         return {key: as_result(item) for key, item in value.items()}
     return [*map(as_result, value)] if isinstance(value, list | tuple) else value
-
-
-@asynccontextmanager
-async def serving(app: Scheduler, where: str, **settings: Any) -> AsyncIterator[None]:
-    if where == "kit":
-        with eager(app):
-            yield
-        return
-    async with local_node(**settings) as url:
-        app.use_nodes([url])
-        async with app.client, Worker(app, protocol=where), asyncio.timeout(7_200):
-            yield
 
 
 class Shop:
@@ -426,20 +393,6 @@ async def test_large_steps_and_inputs_keep_their_types(tmp_path) -> None:
         await (await flow.submit()).result()
     assert exact(seen) == exact([large, large])
     assert any(tmp_path.iterdir())
-
-
-@asynccontextmanager
-async def old_worker(app: Scheduler, **options: Any) -> AsyncIterator[None]:
-    """Runs a worker that, like those of 0.8.0, does not list the capability."""
-    frame_decoding.CAPABILITIES.remove(TYPES)
-    try:
-        async with Worker(app, **options) as worker:
-            await worker.registered.wait()
-            frame_decoding.CAPABILITIES.append(TYPES)
-            yield
-    finally:
-        if TYPES not in frame_decoding.CAPABILITIES:
-            frame_decoding.CAPABILITIES.append(TYPES)
 
 
 @pytest.mark.slow

@@ -7,8 +7,8 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from test_job_values import old_worker, serving
 from typed_values import PARIS, exact
+from value_workers import old_worker, serving
 
 from quorate import (
     Batch,
