@@ -275,8 +275,11 @@ class LockLost(QuorateError):
         self.name = name
 
 
-class WorkflowFailed(QuorateError):
-    """The workflow ended as failed or cancelled; the message names the step.
+class WorkflowFailed(JobFailed):
+    """A workflow, chain or group failed; the message names the step.
+
+    The attributes of `JobFailed` describe the job of that step, or of its first failed item. If no
+    job has failed, as when a wait timed out, `job_id` is the run's id and `error_type` is None.
 
     Attributes:
         workflow_id: The id of the workflow's run.
@@ -284,22 +287,31 @@ class WorkflowFailed(QuorateError):
 
     code = "workflow_failed"
 
-    def __init__(self, message: str, workflow_id: str) -> None:
-        super().__init__(message)
+    def __init__(
+        self,
+        message: str,
+        workflow_id: str,
+        *,
+        job_id: str | None = None,
+        error_type: str | None = None,
+        attempt: int = 0,
+    ) -> None:
+        job_id = job_id or workflow_id
+        super().__init__(message, job_id=job_id, error_type=error_type, attempt=attempt)
         self.workflow_id = workflow_id
 
 
 class JobCancelled(QuorateError):
-    """The job was cancelled before it completed.
+    """The job, or the run of a workflow, was cancelled before it completed.
 
     Attributes:
-        job_id: The id of the job.
+        job_id: The id of the job or run.
     """
 
     code = "job_cancelled"
 
-    def __init__(self, job_id: str) -> None:
-        super().__init__(f"job {job_id} was cancelled")
+    def __init__(self, job_id: str, message: str | None = None) -> None:
+        super().__init__(message or f"job {job_id} was cancelled")
         self.job_id = job_id
 
 

@@ -7,7 +7,7 @@ text as the `__cause__` of its own exception, as with `concurrent.futures`.
 import re
 from contextlib import suppress
 
-from ..errors import QuorateError
+from ..errors import QuorateError, WorkflowFailed
 from ..wire.jobs import JobView, Logs
 from ..wire.parsing.logged_tracebacks import last_traceback
 from ..wire.workflows import WorkflowView
@@ -38,15 +38,21 @@ async def worker_traceback(
     return None
 
 
-async def step_traceback(transport: Transport, workflow: WorkflowView) -> WorkerTraceback | None:
-    """Returns the traceback of the step that has failed the workflow, or of its first item."""
+async def failure_of_workflow(transport: Transport, workflow: WorkflowView) -> WorkflowFailed:
+    """Returns the error of the step that has failed the workflow, or of its first item."""
     failed = [step for step in workflow.steps if step.status == "failed"]
     named = [step for step in failed if f"step {step.id} " in (workflow.reason or "")]
     step = next(iter(named), None)
-    job_id = step and (step.errors[0].job_id if step.errors else step.job_id)
-    if not job_id:
-        return None
-    with suppress(QuorateError):
+    job_id = None
+    if step is not None:
+        job_id = step.errors[0].job_id if step.errors else step.job_id
+    message = workflow.reason or f"workflow {workflow.id} failed"
+    error = WorkflowFailed(message, workflow.id, job_id=job_id)
+    if job_id is None:
+        return error
+    with suppress(QuorateError):  # The history may have dropped the job.
         job = read((await transport.request("GET", path_of("jobs", job_id))).body, JobView, "GET")
-        return await worker_traceback(transport, job_id, job.attempt, job.error_type)
-    return None
+        error.error_type = job.error_type
+        error.attempt = job.attempt
+        error.__cause__ = await worker_traceback(transport, job_id, job.attempt, job.error_type)
+    return error

@@ -553,7 +553,7 @@ async def test_a_workflows_result_is_the_output_of_its_last_completed_steps(
     run = Run(client.workflows, "7")
     assert await run.result() == "b"
     assert await run.result() == {"b": "b", "e": "e"}
-    with pytest.raises(errors.WorkflowFailed, match="workflow 7 cancelled"):
+    with pytest.raises(errors.JobCancelled, match="workflow 7 was cancelled"):
         await run.result()
 
 
