@@ -1,7 +1,8 @@
 """Numbers the repeats of a name, as in a polling loop: `poll`, then `poll / (repeat 2)`.
 
 A number is a position, so a replay in another order would give a call the result of another one.
-A name may therefore repeat only for equal calls that follow each other.
+A name may therefore repeat only for equal calls that follow each other. A sleep has no result, so
+its duration may change, unless the sleeps overlap and one could end the other early.
 """
 
 from collections import deque
@@ -31,6 +32,7 @@ class Uses(Struct, eq=False):
     first: Fingerprint
     owner: Owner
     last_key: bytes
+    kind: str
     count: int = 1
     # A step or another job may change an argument, such as a client. That is no reason to refuse a
     # repeat, so the latest names are watched. `latest` is from when the function's code resumed.
@@ -65,7 +67,7 @@ class RepeatedNames:
         owner = self._owner()
         uses = self._uses.get(key)
         if uses is None or (uses.count == 1 and not self._is_taken(key)):
-            uses = self._uses[key] = Uses(fingerprint, owner, key)
+            uses = self._uses[key] = Uses(fingerprint, owner, key, kind)
             self._watch(uses, call)
             return name
         if function.is_refused:
@@ -83,6 +85,8 @@ class RepeatedNames:
         self.first_keys[uses.last_key] = key
         self._previous_owners[uses.last_key] = uses.owner
         uses.owner = owner
+        if kind == "sleep":
+            uses.first = fingerprint
         for new, old in pairwise((key, *function.journal.earlier_names(key))):
             function.journal.rename(decision_name(old, mark), decision_name(new, mark))
         self._watch(uses, call)
@@ -99,6 +103,8 @@ class RepeatedNames:
 
     def _obstacle(self, uses: Uses, kind: str, fingerprint: Fingerprint, owner: Owner) -> str:
         function = self._function
+        if kind == uses.kind == "sleep" and not self._is_parallel(uses, owner):
+            return ""
         if fingerprint.tokens is None:
             return "and their arguments cannot be compared"
         if not uses.matches(fingerprint):

@@ -183,7 +183,7 @@ async def test_different_calls_are_refused(difference: str, has_step_between: bo
                 case "function":
                     await run([lambda: use(1), lambda: use(2)][item])
                 case "duration":
-                    await ctx.sleep("step", item + 1)
+                    await asyncio.gather(ctx.sleep("step", 1), ctx.sleep("step", 2))
                 case "topic":
                     await ctx.receive("step", timeout=1, topic="ab"[item])
                 case "question":
@@ -213,6 +213,16 @@ async def test_equal_values_and_a_client_that_changes_by_itself_repeat() -> None
         return found
 
     assert await ended("node", order) == [1, 3, 5]
+
+
+async def test_a_repeated_sleep_may_have_another_duration() -> None:
+    async def order(ctx: Context) -> float:
+        began = await ctx.now()
+        for attempt in range(4):
+            await ctx.sleep("backoff", 2 * 2**attempt)
+        return round((await ctx.now() - began).total_seconds(), -1)
+
+    assert await ended("node", order) == 30
 
 
 async def test_an_argument_is_not_kept_alive() -> None:
