@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from copy import copy
+from inspect import Parameter
 from types import GenericAlias
 from typing import Any, NamedTuple, cast
 
@@ -14,13 +15,15 @@ from ..clients.job_request_builder import JobRequest, job_request
 from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..clients.values.markers import split_object
-from ..errors import TaskDefinitionError
+from ..errors import PayloadInvalid, TaskDefinitionError
 from .arguments.function_signatures import read_signature
 from .arguments.step_notes import InputNote, SourceNote, noted_payload, written_list
 from .computed_limit_keys import options_for_later
 from .incomplete_jobs import IncompleteJob
 from .lost_result_types import check_payload, inherited_annotations
 from .option_validation import require_no_outbox
+from .possible_results import may_fit, returns_nothing
+from .run_inputs import check_field
 from .tasks import Task
 from .typed_references import result_type, typed_reference
 lazy from .app import Scheduler
@@ -164,6 +167,8 @@ def _flattened(given: Iterable[Link | Iterable[Link]]) -> Iterator[Link]:
 def _with_result(app: Scheduler, link: Link, producer: Link, reference: Any) -> Link:
     """Returns the link as a job whose payload has the `reference` to the producer's result, unless
     the link needs no further argument."""
+    if isinstance(link, JobRequest) and link.payload is not UNSET:
+        link = _with_gap(app, link, producer) or link
     if isinstance(link, IncompleteJob) and link.task.signature().is_named:
         return _completed(app, link, producer, reference)
     if isinstance(link, IncompleteJob):
@@ -176,6 +181,42 @@ def _with_result(app: Scheduler, link: Link, producer: Link, reference: Any) -> 
         payload = _result_as_payload(app, app.tasks[link.name], producer, reference)
         return replace(link, payload=payload, contract=None)
     return link
+
+
+def _with_gap(app: Scheduler, job: JobRequest, producer: Link) -> IncompleteJob | None:
+    """Returns a complete job without its first argument, if that is meant to be the producer's
+    result. Raises TaskDefinitionError if the job makes sense both with and without that result."""
+    if (found := IncompleteJob.of_complete(job)) is None:
+        return None
+    link, moved = found
+    first, *later = link.task.signature().parameters
+    name = getattr(producer, "name", "")
+    source = producer if isinstance(producer, Task) else app.tasks.get(name)
+    if source is not None and returns_nothing(source):
+        return None
+    if not may_fit(_result_type(app, producer), first.annotation):
+        return None
+    if not moved:
+        return link
+    if not all(_accepts(link, each) for each in later[:moved]):
+        return None
+    raise TaskDefinitionError(
+        f"the first argument of the link {link.name}.job(...) could be {first.name}, or "
+        f"{later[0].name} after the previous result. Pass the arguments by name: the link gets "
+        f"that result if you leave out {first.name}"
+    )
+
+
+def _accepts(link: IncompleteJob, parameter: Parameter) -> bool:
+    """Returns whether an argument fits its parameter's annotation, or else its default."""
+    value = link.arguments.get(parameter.name)
+    if parameter.annotation is Any:
+        return may_fit(type(value), type(parameter.default))
+    try:
+        check_field(link.task, parameter.name, value)
+    except PayloadInvalid:
+        return False
+    return True
 
 
 def _result_as_payload(

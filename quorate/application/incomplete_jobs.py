@@ -5,9 +5,11 @@ from typing import Any, NoReturn, Self
 
 from ..clients.job_request_builder import JobRequest
 from ..errors import PayloadInvalid
+from .arguments.payload_binding import is_ended_job
 lazy from .tasks import Task
 
 PREVIOUS_RESULT = sentinel("PREVIOUS_RESULT")
+CALL = "call"  # Under this name, a complete job with room for another argument keeps its call.
 
 
 class IncompleteJob:
@@ -40,13 +42,41 @@ class IncompleteJob:
         signature = task.signature()
         given = {*signature.names[: min(len(args), signature.positional)], *kwargs}
         missing = [name for name in signature.needed if name not in given]
-        if len(missing) != 1 or ("payload" in kwargs and "payload" not in signature.names):
+        if len(missing) != 1:
+            return None
+        return cls._with_gap(task, signature.names[0] if args else missing[0], args, kwargs, error)
+
+    @classmethod
+    def of_complete(cls, request: JobRequest) -> tuple[Self, int] | None:
+        """Returns a complete job as it would be with the previous result as its first argument, and
+        how many positional arguments that moves. Returns None if there is no room for it."""
+        if CALL not in vars(request):
+            return None
+        task, args, kwargs = vars(request)[CALL]
+        first = task.signature().parameters[:1]
+        if not first or task.signature().rest or is_ended_job(first[0].annotation):
+            return None
+        if first[0].name in kwargs:
+            return None
+        error = PayloadInvalid(f"the link {task.name} has no link before it")
+        link = cls._with_gap(task, first[0].name, args, kwargs, error)
+        return None if link is None else (link, len(args))
+
+    @classmethod
+    def _with_gap(
+        cls,
+        task: Task[Any],
+        parameter: str,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        error: PayloadInvalid,
+    ) -> Self | None:
+        signature = task.signature()
+        if "payload" in kwargs and "payload" not in signature.names:
             return None
         if args:
-            parameter = signature.names[0]
             args = (PREVIOUS_RESULT, *args)
         else:
-            (parameter,) = missing
             kwargs = {**kwargs, parameter: PREVIOUS_RESULT}
         try:
             payload, options = signature.split(args, kwargs, task.name)

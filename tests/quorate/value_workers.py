@@ -14,6 +14,13 @@ from quorate.wire.frames import TYPES
 from quorate.worker import frame_decoding
 
 
+def as_result(value: Any) -> Any:
+    """Applies the one conversion of a result: a tuple outside a set arrives as a list."""
+    if isinstance(value, dict):
+        return {key: as_result(item) for key, item in value.items()}
+    return [*map(as_result, value)] if isinstance(value, list | tuple) else value
+
+
 def samples(count: int) -> list[Any]:
     found: list[Any] = []
 

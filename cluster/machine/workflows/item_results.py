@@ -52,7 +52,7 @@ def read_block(pages: Iterable[ResultPage]) -> list[ItemResult]:
 
 def types_by_index(pages: Iterable[ResultPage]) -> dict[int, str]:
     """Return the types of each result, which are "" for plain JSON."""
-    found = {}
+    found: dict[int, str] = {}
     for page in pages:
         first = page.block_number * BLOCK_ITEMS
         for types, offsets in (("", page.offsets), *page.types.items()):

@@ -238,7 +238,8 @@ class _Reader(msgspec.Struct, frozen=True):
             return _decoded(LEAVES[name], got) if is_json else got
         if name == "class":
             return self._instance(got, member, is_json, *details)
-        if name == "dict" and types.is_record(cls := type(got)):
+        cls: Any = type(got)
+        if name == "dict" and types.is_record(cls):
             (parts,) = details
             fields = types.fields_of(cls).values()
             named = {each.name: parts.get(each.key) or parts.get(each.name) for each in fields}

@@ -226,7 +226,7 @@ def chains_and_groups(app: Scheduler) -> Check:
         assert await run(four, subtract.job(y=1)) == 3
         assert await run(four, subtract.job(x=1)) == -3
         assert await run(four, subtract.job(1, scale=2, priority="high")) == 6
-        assert await run(four, subtract.job(9, 1)) == 8
+        assert await run(four, subtract.job(x=9, y=1)) == 8
         assert await run(four, twice.job(priority="high")) == 8
         assert await run(four, echo) == [4]
         assert await run(app.group(four, four), plain_total.job()) == 8

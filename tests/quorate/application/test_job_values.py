@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel
 from typed_values import PARIS, Box, Colour, Model, Status, exact
-from value_workers import old_worker, samples, serving
+from value_workers import as_result, old_worker, samples, serving
 
 from quorate import (
     Batch,
@@ -36,13 +36,6 @@ if TYPE_CHECKING:
 
 PRICE = Decimal("19.90")
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
-
-
-def as_result(value: Any) -> Any:
-    """Applies the one conversion of a result: a tuple outside a set arrives as a list."""
-    if isinstance(value, dict):
-        return {key: as_result(item) for key, item in value.items()}
-    return [*map(as_result, value)] if isinstance(value, list | tuple) else value
 
 
 class Shop:

@@ -8,19 +8,24 @@ from typing import Any
 
 import pytest
 from typed_values import PARIS, exact
-from value_workers import old_worker, serving
+from value_workers import as_result, old_worker, samples, serving
 
 from quorate import (
     Batch,
+    Client,
     Context,
     EndedJob,
     JobFailed,
     NonRetryable,
+    PayloadInvalid,
     Results,
     Scheduler,
     Worker,
     WorkflowFailed,
+    current,
 )
+from quorate.clients.payloads import with_payload_types
+from quorate.executors.external_engine_function import DelegatedFunction
 from quorate.testing import local_node
 
 PRICE = Decimal("1.5")
@@ -162,6 +167,62 @@ async def test_each_item_has_its_own_types(where: str) -> None:
         await run.retry()
         await run.result(600)
     assert exact(got["list"]) == exact(got["stream"]) == exact(VALUES)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_random_values_pass_through_items_lists_and_steps(is_encrypted: bool) -> None:
+    values = samples(60)
+    async with local_node(encryption_key=f"red={'ab' * 32}") as url:
+        async with Client(url) as anybody:
+            first = await anybody.access.init()
+        async with Client(url, key=first.key) as admin:
+            if is_encrypted:
+                await admin.access.encrypt("red")
+            key = (await admin.access.create("lead", "admin", tenant="red")).key
+        app = Scheduler(url, name="shop", key=key)
+        flow = app.workflow("random")
+
+        @flow.task
+        async def drawn():
+            return values
+
+        @flow.task(each=drawn)
+        async def boxed(value):
+            return [value]
+
+        @flow.task
+        async def both(drawn, boxed):
+            return [drawn, [value for (value,) in boxed]]
+
+        async with app.client, Worker(app):
+            assert exact(await result_of(flow)) == exact(as_result([values, values]))
+
+
+@pytest.mark.slow
+async def test_below_level_19_a_result_that_needs_types_stops_its_job() -> None:
+    app, give, take, got = shop()
+    async with serving(app, "stream", feature_level_max=18):
+        await result_of(app.chain(give.job(2), take))
+        with pytest.raises(TimeoutError, match="it has stopped"):
+            await result_of(app.chain(give.job(6), take))
+    assert got == ["plain"]
+
+
+def test_an_external_engine_takes_no_input_that_only_types_restore() -> None:
+    engine = object.__new__(DelegatedFunction)
+    payload = with_payload_types(b'"1.5"', '["inputs",["Decimal"],null]')
+
+    def annotated(amount: Decimal) -> None: ...
+
+    def plain(amount) -> None: ...
+
+    app = Scheduler(name="shop")
+    engine._signature = app.task(annotated).signature()
+    engine._require_annotations(payload)
+    engine._signature = app.task(plain).signature()
+    with pytest.raises(PayloadInvalid, match="`amount` would reach the external engine as plain"):
+        engine.start(payload, current)
 
 
 async def test_the_items_of_an_annotated_list_keep_their_zones() -> None:
