@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from cell_rig import ADMIN, running_cells, until
 
-from tests.api.dashboard.browser import browsing, needs_chromium
+from tests.api.dashboard.browser import browsing, expect, needs_chromium
 
 pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), needs_chromium]
 
@@ -49,3 +49,23 @@ async def test_the_overview_has_a_line_for_each_other_cell_with_problems(tmp_pat
             await at.click("Cell c3")
             await at.sees("The cell c3 is not available.")
             assert await at.page.get_by_text("This node does not answer").count() == 0
+
+
+async def test_everything_means_all_cells_whichever_cell_is_shown(tmp_path: Path) -> None:
+    async with running_cells(tmp_path, "c2", has_tls=False) as cells:
+
+        async def pauses() -> list[bool]:
+            keys = (f"{ADMIN}@home", f"{ADMIN}@c2")
+            queues = [await cells.must("home", "GET", "/v1/queues/*", key=key) for key in keys]
+            return [each["paused"] for each in queues]
+
+        await cells.must("home", "POST", "/v1/queues/*/pause", {})
+        async with browsing(cells.url("home")) as at:
+            await at.open("#queues", f"{ADMIN}@c2")
+            await expect(at.page.get_by_label("Cell", exact=True)).to_have_value("c2")
+            for action, is_paused in (("Resume…", False), ("Pause everything…", True)):
+                await at.click(action)
+                await at.sees("This applies to all cells: home, c2.")
+                await at.page.locator("dialog [type=submit]").click()
+                await at.closes_dialog()
+                assert await pauses() == [is_paused, is_paused]

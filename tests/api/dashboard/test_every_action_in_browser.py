@@ -11,6 +11,7 @@ from typing import Any, Literal
 import pytest
 from browser import IN_SHARED_BROWSER, Browsing, browsing, expect
 from dashboard_actions import CASES, LARGE, MARKUP, WITH_FORM, Scene, application, dashboard_routes
+from dashboard_rivals import RIVALS
 
 from chaos.live.processes import loopback_places
 from cluster import Node, Settings
@@ -25,7 +26,15 @@ pytestmark = [
     *IN_SHARED_BROWSER,
 ]
 
-Mishap = Literal["none", "double click", "lost response", "new leader", "viewer"]
+Mishap = Literal[
+    "none",
+    "double click",
+    "lost response",
+    "new leader",
+    "viewer",
+    "slow network",
+    "second operator",
+]
 MIXED = {"id": LARGE, "lowest": -(2**63), "price": 1.0, "none": None, "text": MARKUP}
 # Reports the response to each request that changes something, and loses it if the test says so.
 WATCH_WRITES = """
@@ -39,14 +48,23 @@ window.fetch = async (path, options) => {
   return response;
 };
 """
+DELAY_REQUESTS = """
+const sendAtOnce = window.fetch;
+window.fetch = async (path, options) => {
+  await new Promise((resolve) => setTimeout(resolve, 100));
+  return sendAtOnce(path, options);
+};
+"""
 
 
-class ViewerIsRefusedError(Exception):
-    """Ends a case, because its action has rightly not been offered."""
+class RightlyRefusedError(Exception):
+    """Ends a case, because its action has rightly not been offered, or not been applied."""
 
 
 class User:
     """Performs the actions of the cases in one page, each with the same mishap."""
+
+    scene: Scene  # of the current case
 
     def __init__(self, at: Browsing, client: Client, mishap: Mishap) -> None:
         self.at = at
@@ -87,6 +105,8 @@ class User:
             await button.wait_for()
         if is_in_form or opens_dialog:
             await self.fill(button.locator("xpath=ancestor::form"), fields or {})
+        if self.mishap == "second operator":
+            await self.loses_to_rival(button)
         await self.press(button, is_in_form=is_in_form or opens_dialog)
         assert len({*self.keys}) == 1 and self.keys[0], self.keys
         await self.reads_outcome()
@@ -95,7 +115,17 @@ class User:
         await expect(self.at.page.get_by_label("Signed in as")).to_contain_text("viewer")
         await self.at.settles()
         assert await self.at.page.locator("[data-route]:enabled").count() == 0
-        raise ViewerIsRefusedError
+        raise RightlyRefusedError
+
+    async def loses_to_rival(self, button: Any) -> None:
+        await expect(button).to_be_enabled()
+        path = await RIVALS[self.route](self.scene)
+        written = await self.scene.get(path)
+        await button.click()
+        refusal = self.at.page.locator("dialog [role=alert], dialog > [role=status]")
+        await expect(refusal).to_contain_text(re.compile("changed|already exists|Somebody"))
+        assert await self.scene.get(path) == written
+        raise RightlyRefusedError
 
     async def fill(self, form: Any, fields: dict[str, str]) -> None:
         for name, text in fields.items():
@@ -108,6 +138,8 @@ class User:
     async def press(self, button: Any, *, is_in_form: bool) -> None:
         mouse = self.at.page.mouse
         await (button.dblclick() if self.mishap == "double click" else button.click())
+        if self.mishap == "slow network":
+            await self.at.page.keyboard.press("Enter")  # The user is impatient.
         await self.at.until(lambda: self.keys)
         await expect(self.at.page.locator("button[aria-busy=true]")).to_have_count(0)
         if self.mishap == "double click" and not is_in_form:
@@ -163,6 +195,8 @@ async def sweep(folder: Path, mishap: Mishap, routes: Iterable[str], values: lis
             user = User(at, client, mishap)
             await at.page.expose_function("noteWrite", user.note_write)
             await at.page.add_init_script(WATCH_WRITES)
+            if mishap in ("slow network", "second operator"):
+                await at.page.add_init_script(DELAY_REQUESTS)
             viewer = await client.access.create("ann", "viewer")
             await at.open(key=viewer.key if mishap == "viewer" else key)
             for number, value in enumerate(values):
@@ -170,8 +204,9 @@ async def sweep(folder: Path, mishap: Mishap, routes: Iterable[str], values: lis
                     user.route = route
                     name = f"{route.lower()}-{number}"
                     scene = Scene(client, name, value, hook, f"{receiver}hook", user.perform)
+                    user.scene = scene
                     print(f"case {route} with {value!r}")  # The last line names a failed case.
-                    with suppress(ViewerIsRefusedError):
+                    with suppress(RightlyRefusedError):
                         await CASES[route](scene)
                     await user.tidies_up()
         await app.close()
@@ -183,12 +218,16 @@ def prompt_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(question_notifier, "CHECK_INTERVAL_S", 0.2)
 
 
-@pytest.mark.parametrize("mishap", ["double click", "lost response", "new leader"])
+@pytest.mark.parametrize("mishap", ["double click", "lost response", "new leader", "slow network"])
 async def test_every_action_takes_effect_once(tmp_path: Path, mishap: Mishap) -> None:
     routes = [*CASES]
     if mishap == "new leader":
         routes.remove("transferLeadership")  # It is a change of leader itself.
     await sweep(tmp_path, mishap, routes, [MIXED])
+
+
+async def test_no_action_overwrites_the_work_of_a_second_operator(tmp_path: Path) -> None:
+    await sweep(tmp_path, "second operator", RIVALS, [MIXED])
 
 
 async def test_a_viewer_is_offered_no_action(tmp_path: Path) -> None:

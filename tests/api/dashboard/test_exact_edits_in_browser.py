@@ -62,6 +62,7 @@ async def test_a_templates_form_never_falls_back_to_a_default() -> None:
         assert (made.payload["note"], made.payload["id"], made.payload["pages"]) == ("", LARGE, 10)
 
         taken = f"Job {made.id} already has this key; nothing was started."
+        await at.click("Once more")
         await at.click("Submit")
         await at.sees(taken)
         await at.open("#jobs")

@@ -4,6 +4,7 @@ import re
 
 import pytest
 from dashboard_actions import CASES, dashboard_routes
+from dashboard_rivals import RIVALS, UNRIVALLED
 
 from cluster.api.dashboard.static_pages import STATIC
 from cluster.api.http.route_table import TABLE
@@ -51,3 +52,7 @@ def test_every_action_has_a_case_in_the_browser_tests() -> None:
     scripts = "".join(file.read_text() for file in STATIC.glob("*.js"))
     used = {*re.findall(r"\broutes\.(?!js\b)(\w+)", scripts)}
     assert used == dashboard_routes().keys() == CASES.keys()
+
+
+def test_every_action_meets_a_second_operator_or_has_a_reason() -> None:
+    assert sorted([*RIVALS, *" ".join(UNRIVALLED.values()).split()]) == sorted(CASES)

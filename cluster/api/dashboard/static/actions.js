@@ -8,11 +8,11 @@
 // the error, and the page reads its data again.
 import { createContext } from "./preact.js";
 import { useContext, useLayoutEffect, useRef, useState } from "./hooks.js";
-import { change, isTransient } from "./api.js";
+import { ALL_CELLS, change, isTransient } from "./api.js";
 import { FieldError, FieldRefusal, checkFields, refuseField } from "./fields.js";
 import { html } from "./html.js";
 import { writeJson } from "./json.js";
-import { may, useSession } from "./session.js";
+import { hasCells, may, useSession } from "./session.js";
 import { store } from "./store.js";
 
 const RETRY_FOR_MS = 12_000;
@@ -107,7 +107,7 @@ const mayFollowSuccess = (error) => [404, 409, 412].includes(error.status)
 /** Sends a request, and repeats it for a while if the node or the leader is away. `unsettled` keeps
  * the idempotency key of each request until the cluster has given a definite response. So a request
  * takes effect once, even if the user starts the action again. */
-async function sendOnce({ method, path, body, headers }, unsettled, report) {
+async function sendOnce({ method, path, body, headers, cell }, unsettled, report) {
   const request = writeJson([method, path, body, headers]);
   const attempt = unsettled.get(request) ?? { key: randomKey(), mayBeApplied: false };
   const allHeaders = { ...headers, "Idempotency-Key": attempt.key };
@@ -115,7 +115,7 @@ async function sendOnce({ method, path, body, headers }, unsettled, report) {
   unsettled.set(request, attempt);
   for (let tries = 1; ; tries += 1) {
     try {
-      const response = await change(method, path, body, allHeaders);
+      const response = await change(method, path, body, allHeaders, cell);
       unsettled.delete(request);
       return response;
     } catch (error) {
@@ -144,6 +144,7 @@ function senderTo(to, unsettled, report) {
       path: query ? `${to.path}?${query}` : to.path,
       body: body ?? (to.method === "DELETE" ? undefined : {}),
       headers: creates ? { ...headers, "If-None-Match": "*" } : headers,
+      cell: to.coversAllCells && hasCells() ? ALL_CELLS : "",
     };
     try {
       return await sendOnce(request, unsettled, report);
@@ -211,7 +212,8 @@ export function Action({ to, act, opens, given, children, ...more }) {
 }
 
 /** A form with fields from fields.js, and a button with the text `verb`. It shows the outcome
- * itself, unless `onOutcome` takes it. `back` adds a button that leaves the form. */
+ * itself, unless `onOutcome` takes it. `back` adds a button that leaves the form.
+ * After a success, the same values are sent again only if the user asks for that. */
 export function Form({ to, act, verb, isBad, isReady = true, back, onOutcome, children }) {
   const { start, progress, attributes } = useRun(to, act);
   const [{ outcome, error, refusal }, setResult] = useState({});
@@ -243,8 +245,10 @@ export function Form({ to, act, verb, isBad, isReady = true, back, onOutcome, ch
     <footer>
       <span role="status">${progress === null ? outcome : progress || "Working…"}</span>
       ${back && html`<button onClick=${onFirstClick(back)}>Back</button>`}
-      <button type="submit" class=${isBad ? "bad" : "main"} disabled=${!isReady} ...${attributes}
-        onClick=${onFirstClick()}>${verb}</button>
+      ${outcome && html`<button type="button" onClick=${onFirstClick(() => setResult({}))}>
+        Once more</button>`}
+      <button type="submit" class=${isBad ? "bad" : "main"}
+        disabled=${!isReady || Boolean(outcome)} ...${attributes} onClick=${onFirstClick()}>${verb}</button>
     </footer></form>`;
 }
 

@@ -1,6 +1,7 @@
 // The Alerts screen: alert rules, notification channels and recent incidents.
 import { Action, Dialog, done } from "./actions.js";
 import { query } from "./api.js";
+import { useSave } from "./edits.js";
 import { Fields, useForm } from "./fields.js";
 import { duration, jobs, percent } from "./format.js";
 import { html } from "./html.js";
@@ -111,6 +112,7 @@ function shownSettings(alert) {
 
 function EditAlert({ channels, alert = NEW_ALERT }) {
   const form = useForm(alertFields(alert, channels));
+  const save = useSave(routes.changeAlert(alert.name).path, alert);
   const { name = "", by, scope, subject, ...settings } = form.values;
   const act = (run) => {
     if (by) {
@@ -121,7 +123,7 @@ function EditAlert({ channels, alert = NEW_ALERT }) {
     if (!alert.name) return run.send(settings, { creates: "/name" });
     const changes = changedFields(shownSettings(alert), settings);
     if (changes.watch) changes.window_seconds = null; // The window belongs to the old kind.
-    return run.send(changes);
+    return save(run, changes);
   };
   return html`<${Dialog} title=${alert.name ? `Alert ${alert.name}` : "New alert"}
       verb=${alert.name ? "Set" : "Create"} act=${act}

@@ -1,6 +1,7 @@
 // Bulk actions on jobs. A dry run counts the jobs, and the action covers only the counted ones.
 //
 // Screens describe the jobs with `ids`, or with a `filter` and the ids to `exclude`.
+import { useLayoutEffect, useState } from "./hooks.js";
 import { Dialog, done, review } from "./actions.js";
 import { bodyOf } from "./filter.js";
 import { count, jobs } from "./format.js";
@@ -21,6 +22,8 @@ export function useCount(to, selection) {
     ...dryRun,
     total: counted?.jobs,
     irreversible: counted?.irreversible,
+    dependents: counted?.dependents,
+    tasks: counted?.tasks ?? [],
     them: counted ? jobs(counted.jobs) : "jobs",
     request: { ...selection, counted: counted?.token },
   };
@@ -39,7 +42,7 @@ function outcomeOf({ handled, refused, refusals }, total, verb, remark) {
   if (handled >= total && !refused) return done(`${verb} ${jobs(handled)}. ${remark}`.trim());
   const gone = total - handled - refused;
   return review(html`<p>${verb} ${count(handled)} of ${jobs(total)}. ${remark}</p>
-    ${gone > 0 && html`<p>${jobs(gone)} no longer matched.</p>`}
+    ${gone > 0 && html`<p>${jobs(gone)} no longer matched. Somebody may have been quicker.</p>`}
     ${refused > 0 && html`<p class="warning">The cluster refused ${jobs(refused)}.</p>`}
     <ul class="again">${refusals.map((item) => html`<li>Job ${item.id}: ${item.detail}</li>`)}</ul>
     ${refusals.length > 0 && refused > refusals.length
@@ -69,11 +72,19 @@ export async function inParts(run, counting, { verb, remark = "", send = run.sen
   return outcomeOf(result, counting.total, verb, remark);
 }
 
-/** Says why there is nothing to confirm yet, if that is so. */
+function tasksText({ tasks, total }) {
+  const parts = tasks.map((task) => `${task.name} (${count(task.jobs)})`);
+  const others = tasks.reduce((rest, task) => rest - task.jobs, total);
+  if (others > 0) parts.push(`others (${count(others)})`);
+  return `Tasks: ${parts.join(", ")}.`;
+}
+
+/** Names the tasks of the counted jobs, or says why there is nothing to confirm yet. */
 export function CountState({ counting }) {
   if (counting.error) return html`<${Trouble} error=${counting.error} />`;
   if (counting.total === undefined) return html`<p class="soft">Counting…</p>`;
-  return counting.total === 0 && html`<p>No job matches any longer.</p>`;
+  if (counting.total === 0) return html`<p>No job matches any longer.</p>`;
+  return counting.tasks.length > 0 && html`<p>${tasksText(counting)}</p>`;
 }
 
 // -- cancel and purge --------------------------------------------------------------------------
@@ -84,13 +95,26 @@ function irreversibleText({ total, irreversible }) {
   return `This cannot be undone${which}, because a cancelled function runs its clean-up.`;
 }
 
-/** `about` says which jobs the `selection` covers. */
-export function CancelSelection({ to, selection, about, onDone }) {
-  const counting = useCount(to, selection);
-  const { total, irreversible, them, data } = counting;
+/** Like `useCount`, but leaves out the `waitingIds` that have started, and lists them as `spared`.
+ * The node spares the jobs that start after the count. */
+function useCountOfWaiting(to, selection, waitingIds) {
+  const [spared, setSpared] = useState([]);
+  const counting = useCount(to, spared.length ? { ...selection, exclude: spared } : selection);
+  useLayoutEffect(() => {
+    const started = (counting.data?.items ?? [])
+      .filter((item) => item.status === "running" && waitingIds.includes(item.id));
+    if (started.length) setSpared([...spared, ...started.map((item) => item.id)]);
+  }, [counting.data]);
+  return { ...counting, spared };
+}
+
+/** `about` says which jobs the `selection` covers. The user has seen `waitingIds` as pending. */
+export function CancelSelection({ to, selection, waitingIds = [], about, onDone }) {
+  const counting = useCountOfWaiting(to, selection, waitingIds);
+  const { total, irreversible, dependents, spared, them, data, isCurrent } = counting;
   const remark = irreversibleText(counting);
-  const hasRunning = data?.items?.some((item) => item.status === "running");
-  const mayHaveRunning = data?.items && data.more && selection.filter.status !== "pending";
+  const hasRunning = isCurrent && data?.items?.some((item) => item.status === "running");
+  const mayHaveRunning = selection.filter && selection.filter.status !== "pending";
   const act = async (run) => {
     const outcome = await inParts(run, counting, { verb: "Cancelled", remark });
     onDone?.();
@@ -100,6 +124,10 @@ export function CancelSelection({ to, selection, about, onDone }) {
       isReady=${total > 0}>
     <p>${about} ${(hasRunning || mayHaveRunning) && "Running jobs are stopped."}</p>
     <${CountState} counting=${counting} />
+    ${spared.length > 0
+      && html`<p>Spared: ${jobs(spared.length)} that started after you saw the list.</p>`}
+    ${dependents > 0 && html`<p class="warning">This also ends ${jobs(dependents)} outside the
+      ${" "}selection, because of dependencies.</p>`}
     ${remark && html`<p class="warning">${remark}</p>`}
     ${total > irreversible
       && html`<p>You can undo this for an hour${irreversible > 0 && " for the others"}.</p>`}<//>`;

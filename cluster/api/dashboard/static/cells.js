@@ -14,6 +14,14 @@ export function CellChoice() {
     options=${[...names].map((name) => [name, `Cell ${name}`])} />`;
 }
 
+/** Names the cells that an action on the target `to` covers. */
+export function CoveredCells({ to }) {
+  const names = useCells().map((cell) => cell.name);
+  if (to.coversAllCells) return html`<p>This applies to all cells: ${names.join(", ")}.</p>`;
+  if (chosenCell()) return html`<p>This applies only to the cell ${chosenCell()}.</p>`;
+  return html`<p>This applies to the cell home, and to the other cells if its work is sharded.</p>`;
+}
+
 const PROBLEMS_POLL_MS = 10_000;
 
 const CellLine = ({ name, severity, text }) => html`<li data-severity=${severity}>

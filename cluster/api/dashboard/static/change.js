@@ -1,11 +1,13 @@
 // The dialog that edits a pending job.
 import { Dialog } from "./actions.js";
 import { PRIORITY } from "./editors.js";
+import { useSave } from "./edits.js";
 import { Fields, useForm } from "./fields.js";
 import { html } from "./html.js";
 import { useHasSteps } from "./steps.js";
 
-export function Change({ job }) {
+export function Change({ to, job }) {
+  const save = useSave(to.path, job);
   const hasSteps = useHasSteps(job);
   const form = useForm({
     payload: !job.isHidden && hasSteps === false && {
@@ -18,7 +20,7 @@ export function Change({ job }) {
     priority: { ...PRIORITY, initial: job.priority, isRequired: true },
   });
   return html`<${Dialog} title=${`Change job ${job.id}`} verb="Save changes"
-      act=${(run) => run.send(form.changes)} isReady=${Object.keys(form.changes).length > 0}>
+      act=${(run) => save(run, form.changes)} isReady=${Object.keys(form.changes).length > 0}>
     ${hasSteps && html`<p class="soft">The payload cannot be changed here, because the function has
       ${" "}started. If the function fails or stops, correct the payload with Replay.</p>`}
     <${Fields} form=${form} /><//>`;

@@ -210,6 +210,19 @@ const askedParameters = (template, stored) => Object.fromEntries(Object.entries(
     ...(Object.hasOwn(stored, name) && { default: stored[name] }),
   }]));
 
+/** Returns the parameters to store: the `kept` ones, and those that the user has given. The others
+ * are left out, so that they follow the template's defaults. */
+function givenParameters(template, kept, { values, changes }) {
+  const declared = template.parameters;
+  const isKnown = ([name]) => Object.hasOwn(declared, name);
+  const isGiven = ([name]) =>
+    Object.hasOwn(changes, name) || !(Object.hasOwn(kept, name) || "default" in declared[name]);
+  return Object.fromEntries([
+    ...Object.entries(kept).filter(isKnown),
+    ...Object.entries(values).filter(isGiven),
+  ]);
+}
+
 /** Returns the arguments of `usePreview` for the form. A diff is exact for a stored schedule, but it
  * needs the right to see payloads. */
 function previewRequest(stored, initial, { values, fields }) {
@@ -221,6 +234,7 @@ function previewRequest(stored, initial, { values, fields }) {
   }
   const hasNewTrigger = TRIGGER.some((name) => name in timing);
   const kept = picked(stored, hasNewTrigger ? TIMING : [...TIMING, ...TRIGGER]);
+  if (timing.every_seconds && stored.anchor) kept.anchor = stored.anchor;
   const id = stored.id || values.id;
   return [previews.newSchedule(), { ...kept, ...timing, id, count: PREVIEWED, omitted: true }];
 }
@@ -267,6 +281,16 @@ async function createSchedule(run, request) {
   }
 }
 
+/** Returns the fields and the single parameters that both somebody else and `changes` change. */
+function conflictsOf(before, current, { parameters, ...fields }) {
+  const old = before.parameters ?? {};
+  const common = (theirs, ours) => Object.keys(theirs).filter((name) => name in ours);
+  return [
+    ...common(changedFields(before, current), fields),
+    ...common(changedFields(old, current.parameters ?? {}), changedFields(old, parameters ?? old)),
+  ];
+}
+
 /** Saves changes unless the schedule is newer than `seen.current`. Then the user may save again. */
 async function saveSchedule(run, seen, changes) {
   try {
@@ -277,8 +301,7 @@ async function saveSchedule(run, seen, changes) {
     if (error.code !== "version_mismatch") throw error;
     const before = seen.current;
     seen.current = await read(schedulePath(before.id), undefined, "leader");
-    const theirs = Object.keys(changedFields(before, seen.current));
-    const conflicts = theirs.filter((name) => name in changes);
+    const conflicts = conflictsOf(before, seen.current, changes);
     const replaced = conflicts.length ? ` That replaces their ${conflicts.join(", ")}.` : "";
     throw new Error("Somebody has changed this schedule meanwhile, so nothing was saved. " +
       `Save again to apply your changes to the new version.${replaced}`, { cause: error });
@@ -313,7 +336,8 @@ function ScheduleForm({ stored }) {
   const act = (run) => {
     const request = { ...values.options };
     if (template && (!isSameTemplate || Object.keys(parameters.changes).length)) {
-      request.parameters ??= { ...picked(storedParameters, AUTOMATIC), ...parameters.values };
+      const kept = (isSameTemplate && seen.current.parameters) || {};
+      request.parameters ??= givenParameters(template, kept, parameters);
     }
     if (!stored.id) {
       const whole = { ...picked(values, ["id", ...WORK]), ...timingOf(values), ...request };

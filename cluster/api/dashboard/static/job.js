@@ -125,7 +125,7 @@ function JobActions({ job }) {
     ${isPending && html`<${Action} to=${routes.changeJob(job.id)} opens=${Change}
       given=${{ job }}>Change…<//>`}
     ${!job.finished_at && html`<${Action} to=${routes.cancelJobs()} opens=${Cancel}
-      given=${selection}>Cancel<//>`}
+      given=${{ ...selection, waitingIds: isPending ? [job.id] : [] }}>Cancel<//>`}
     <${Action} to=${routes.cloneJob(job.id)} act=${clone} title="Submit a new job like this one">
       Clone<//></div>`;
 }

@@ -1,5 +1,5 @@
 // The Jobs screen: status chips, a filter box, and bulk actions on matching jobs.
-import { useEffect, useMemo, useState } from "./hooks.js";
+import { useEffect, useLayoutEffect, useMemo, useState } from "./hooks.js";
 import { Action } from "./actions.js";
 import { now, query } from "./api.js";
 import { Cancel, Purge } from "./bulk.js";
@@ -45,8 +45,8 @@ const searchPathOf = ({ args, ...fields }, status) => (args ? `/v1/jobs/search?$
 function useCounts(fields, isWanted = true) {
   const isCountable = !fields.args && !fields.created_by;
   const path = `/v1/jobs/count?${query({ ...fields, id: "" })}`;
-  const { data } = usePoll(isWanted && isCountable ? path : "", 2000);
-  return isCountable ? data : null;
+  const poll = usePoll(isWanted && isCountable ? path : "", 2000);
+  return isCountable && poll.path === path ? poll.data : null;
 }
 
 function applyFilter(text, isEnter) {
@@ -102,6 +102,7 @@ function Actions({ chosen, items, fields, status, clear }) {
   const dead = ["failed", ""].includes(shown) ? (counts?.failed ?? 0) : 0;
   const picked = items.filter((job) => chosen.has(job.id));
   const liveIds = picked.filter(isLive).map((job) => job.id);
+  const waitingIds = picked.filter((job) => job.status === "pending").map((job) => job.id);
   const deadIds = picked.filter(isDead).map((job) => job.id);
   const unticked = items.filter((job) => !chosen.has(job.id));
   const exclude = unticked.map((job) => job.id);
@@ -113,7 +114,7 @@ function Actions({ chosen, items, fields, status, clear }) {
   const about = `This cancels the ${shown || "pending and running"} jobs${matching}${exception}.`;
   const toBeCancelled = isAll
     ? { filter: { ...fields, status: shown || undefined }, exclude, about }
-    : { ids: liveIds };
+    : { ids: liveIds, waitingIds };
   const deadLetters = isAll ? { filter: fields, exclude } : { ids: deadIds };
   return html`<div class="actions" role="toolbar" aria-label="Selected jobs">
     <b>${isAll ? `All ${jobs(live + dead)} that match${exception}` : `${count(chosen.size)} selected`}</b>
@@ -155,14 +156,17 @@ export function Jobs({ fields: address, live }) {
   const status = isByError(fields) ? "failed" : address.status || "";
   const [chosen, setChosen] = useState(new Set());
   // Stop refreshing the list while jobs are selected.
-  const list = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
+  const path = pathOf(fields, status, address.from, error);
+  const list = usePoll(chosen.size ? "" : path, 2000);
   useFirstPageIfEmptied(list);
   const search = useSearch(searchPathOf(fields, status));
-  const poll = fields.args ? search : list;
+  // The rows of an earlier filter are not shown, so that nobody selects them.
+  const ownList = list.path === path ? list : {};
+  const poll = fields.args ? search : ownList;
   const noMatch = search.data?.next_cursor ? "No match so far." : html`<${NoMatch} fields=${fields} />`;
   const queues = usePoll("/v1/queues?limit=200", 30_000).data?.items || [];
   const clear = () => setChosen(new Set());
-  useEffect(clear, [address.filter, status, address.from]);
+  useLayoutEffect(clear, [address.filter, status, address.from]);
   const items = poll.data?.items || [];
   const names = new Set(items.map((job) => job.name));
   const suggest = [...queues.map((q) => write({ queue: q.name })), ...[...names].map((name) => write({ name })), "args:", "error:", "tag:", "metadata:"];

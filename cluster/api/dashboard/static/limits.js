@@ -1,5 +1,6 @@
 // Pauses, limits, budgets and circuit breakers of tasks and keys.
 import { Action, Dialog } from "./actions.js";
+import { useSave } from "./edits.js";
 import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
 import { brief, rateLimit } from "./format.js";
@@ -56,10 +57,11 @@ function limitFields(row) {
   };
 }
 
-function Edit({ row }) {
+function Edit({ to, row }) {
+  const save = useSave(to.path, row);
   const form = useForm(limitFields(row));
   return html`<${Dialog} title=${`Limits of ${nameOf(row)}`} verb="Set"
-      act=${(run) => run.send(form.changes)} isReady=${Object.keys(form.changes).length > 0}>
+      act=${(run) => save(run, form.changes)} isReady=${Object.keys(form.changes).length > 0}>
     <${Fields} form=${form} /><//>`;
 }
 

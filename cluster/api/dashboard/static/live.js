@@ -156,6 +156,7 @@ export function usePoll(path, everyMs = 2000, level = "stale", cell = "", reader
     data: found.data,
     error: isCurrent ? found.error : null,
     isOld: !isCurrent,
+    path: found.path, // of the data
   };
 }
 

@@ -2,6 +2,7 @@
 import { Action, Dialog, review } from "./actions.js";
 import { CancelSelection } from "./bulk.js";
 import { Spark } from "./chart.js";
+import { useSave } from "./edits.js";
 import { Fields, useForm } from "./fields.js";
 import { write } from "./filter.js";
 import { brief, duration, rateLimit } from "./format.js";
@@ -18,7 +19,8 @@ const EVERY = "*"; // Pausing this name pauses all queues.
 const nameOf = (queue) => (queue.name === EVERY ? "everything" : queue.name);
 const waiting = (queue) => queue.scheduled + queue.ready + queue.retrying;
 
-function Limits({ queue }) {
+function Limits({ to, queue }) {
+  const save = useSave(to.path, queue);
   const field = (name, title, kind, placeholder) =>
     ({ title, kind, initial: queue[name], attributes: { placeholder } });
   const form = useForm({
@@ -30,7 +32,7 @@ function Limits({ queue }) {
     },
   });
   return html`<${Dialog} title=${`Limits of ${queue.name}`} verb="Set"
-      act=${(run) => run.send(form.changes)} isReady=${Object.keys(form.changes).length > 0}>
+      act=${(run) => save(run, form.changes)} isReady=${Object.keys(form.changes).length > 0}>
     <${Fields} form=${form} /><//>`;
 }
 

@@ -132,7 +132,8 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
   const counting = useCount(to, selectionOf(chosen));
   // The unchanged replay of a stopped function is refused, so a retry's dry run lists its steps.
   const resumption = usePreview(routes.retryJob(exampleId), isStopped && {});
-  const { example, error } = useExample(exampleId ?? counting.data?.items[0]?.id);
+  // The node spares a job that somebody replays after the count, so the payload is read after it.
+  const { example, error } = useExample(counting.data && (exampleId ?? counting.data.items[0]?.id));
   // What the previews have shown. It stays while a later preview is refused.
   const [steps, setSteps] = useState({ names: [], wasRefused: false });
   const isSingle = chosen.ids?.length === 1;
@@ -157,7 +158,13 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
   const isChanged = changes.length > 0 || payload !== undefined;
   const hasSteps = steps.names.length > 0;
   const choices = useForm(hasSteps ? stepFields(steps, isChanged, isEditable) : {});
+  const [hasUnfit, setHasUnfit] = useState(false); // It stays while such jobs are left out.
+  const unfit = useForm({
+    skip_unfit: hasUnfit && changes.length > 0
+      && { title: "Leave out the jobs that this edit does not fit", kind: "switch" },
+  });
   const options = {
+    skip_unfit: unfit.values.skip_unfit || undefined,
     payload,
     payload_patch: changes.length ? patchOf(changes, true) : undefined,
     queue: form.values.queue,
@@ -170,6 +177,11 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
   const tests = changes.length ? [...comparison.guards, ...comparison.sources] : undefined;
   const previewed = { ...counting.request, ...options, payload_compare: tests };
   const ownDryRun = usePreview(to, hasOptions && isComplete && previewed);
+  useLayoutEffect(() => {
+    if (ownDryRun.error?.pointer?.startsWith("/payload_patch/")) setHasUnfit(true);
+  }, [ownDryRun.error]);
+  const total = (options.skip_unfit ? ownDryRun.data?.counted.jobs : undefined) ?? counting.total;
+  const verb = `Replay ${total === undefined ? "jobs" : jobs(total)}`;
   const differing = ownDryRun.isCurrent ? ownDryRun.data?.differing : [];
   const differences = differencesOf(comparison, differing);
   const differingPaths = differences.map((each) => each.path);
@@ -192,17 +204,16 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
     const patch = options.payload_patch && patchOf(changes, overwrites);
     const send = (request) =>
       repair(run, { ...request, ...options, payload_patch: patch }, { isReplay: true });
-    const outcome = await inParts(run, counting, { verb: "Replayed", send });
+    const outcome = await inParts(run, { ...counting, total }, { verb: "Replayed", send });
     onDone?.();
     return outcome;
   };
   const isPreviewed = !changes.length || (ownDryRun.isCurrent && !ownDryRun.error);
   const isAgreed = !needsConsent || overwrites;
   const needsChange = isStopped && !isChanged && options.from_step === undefined;
-  const isReady = counting.total > 0 && !problem && isPreviewed && isAgreed && !needsChange;
+  const isReady = total > 0 && !problem && isPreviewed && isAgreed && !needsChange;
   const refusal = refused ?? refusals[0];
-  return html`<${Dialog} title=${`Replay ${counting.them}`} verb=${`Replay ${counting.them}`}
-      act=${act} isReady=${isReady}>
+  return html`<${Dialog} title=${verb} verb=${verb} act=${act} isReady=${isReady}>
     <${Trouble} error=${error} /><${CountState} counting=${counting} />
     ${example?.isHidden && html`<p class="soft">${HIDDEN} The payloads stay as they are.</p>`}
     ${needsChange && html`<p class="soft">
@@ -211,6 +222,8 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
     ${isEditable && !isSingle && form.isValid
       && html`<${Changes} changes=${changes} problem=${problem} />`}
     <${Trouble} error=${ownDryRun.error} />
+    <${Fields} form=${unfit} />
+    ${total < counting.total && html`<p>Left out: ${jobs(counting.total - total)}.</p>`}
     <${Fields} form=${renames} />
     ${needsConsent && html`<p class="warning">${differences.map(differenceText).join(" ")}</p>`}
     <${Fields} form=${consent} />

@@ -1,11 +1,11 @@
 // The dialogs that run past work again: backfill, rerun, trigger, skip and mark. Also the progress of backfills.
-import { Action, Dialog } from "./actions.js";
+import { Action, Dialog, review } from "./actions.js";
 import { now } from "./api.js";
 import { Fields, useForm } from "./fields.js";
 import { count, counted, dateIn, minuteIn } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Progress, Time, schedulePath } from "./parts.js";
+import { Progress, Time, Trouble, schedulePath } from "./parts.js";
 import { Preview, usePreview } from "./previews.js";
 import { RepairPreview, repair } from "./repairs.js";
 import { routes } from "./routes.js";
@@ -73,6 +73,7 @@ export function Backfill({ to, schedule, range }) {
       const which = data.already_succeeded ? listed([...new Set(dates)]) : span(dates[0], dates.at(-1));
       return html`<p>${data.count ? `This starts ${counted(data.count, "run")}, for ${which}.` : "There is nothing to run in this range."}</p>
         ${data.already_succeeded > 0 && html`<p class="soft">Skipped because of an earlier success: ${counted(data.already_succeeded, "run")}.</p>`}
+        ${data.already_running > 0 && html`<p class="warning">Running already, and skipped unless finished first: ${counted(data.already_running, "run")}.</p>`}
         <${RepairPreview} preview=${data.preview} />`;
     }}<//><//>`;
 }
@@ -144,9 +145,17 @@ export function RunNow({ to, schedule, started }) {
     interval: last && { title: "Interval", kind: "choice", options: INTERVALS, initial: "complete" },
   });
   const isPartial = form.values.interval !== "complete";
+  const backfill = routes.backfill(schedule.id);
+  const times = last && { from: last.end, to: new Date(Date.parse(last.end) + 1).toISOString() };
+  const dryRun = usePreview(backfill, !isPartial && { ...times, skip_succeeded: true });
+  const { already_running: running, already_succeeded: succeeded } = dryRun.data ?? {};
+  const repeat = useForm({ again: succeeded > 0 && { title: "Run every step again", kind: "switch" } });
+  const mayStart = Boolean(dryRun.data) && !running && (!succeeded || repeat.values.again);
   const act = async (run) => {
     if (!isPartial) {
-      return repair(run, { from: last.end, to: new Date(Date.parse(last.end) + 1).toISOString() });
+      const begun = await repair(run, { ...times, skip_succeeded: !repeat.values.again });
+      const isIdle = !begun.count || begun.already_running > 0;
+      return isIdle ? review("Nothing was started, because the date has got a run meanwhile.") : undefined;
     }
     const answer = await run.send({ allow_partial: true });
     return answer.job_id && started(answer.job_id);
@@ -154,10 +163,13 @@ export function RunNow({ to, schedule, started }) {
   const about = ({ date, start, end }) => `The run has the date ${date}, and the interval from ${
     minuteIn(start || end, schedule.timezone)} to ${minuteIn(end, schedule.timezone)}.`;
   return html`<${Dialog} title=${`Run ${schedule.id} now`} verb="Start run" isBad=${isPartial && Boolean(preview.data?.warning)}
-      isReady=${Boolean(preview.data)} act=${act} to=${isPartial ? to : routes.backfill(schedule.id)}>
+      isReady=${isPartial ? Boolean(preview.data) : mayStart} act=${act} to=${isPartial ? to : backfill}>
     <${Fields} form=${form} />
     <${Preview} title="Dry run" preview=${preview}>${(data) => html`<p>${about(isPartial ? data.interval : last)}</p>
-      ${isPartial && data.warning && html`<p class="warning">${data.warning}</p>`}`}<//><//>`;
+      ${isPartial && data.warning && html`<p class="warning">${data.warning}</p>`}
+      ${running > 0 && html`<p class="warning">This date is running already, so nothing would start.</p>`}
+      ${succeeded > 0 && html`<p class="warning">This date has already succeeded.</p>`}`}<//>
+    <${Trouble} error=${dryRun.error} /><${Fields} form=${repeat} /><//>`;
 }
 
 // -- rerun and mark ----------------------------------------------------------------------------

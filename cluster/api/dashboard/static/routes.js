@@ -2,6 +2,8 @@
 // table, and fail for a route that they have no case for.
 
 const PLACEHOLDER = /\{\w*\}/g;
+/** The pause of a task or of all queues, whichever cell the page shows. */
+const FOR_ALL_CELLS = /^\/v1\/(queues\/\*|tasks\/[^/]+)\/(pause|resume)$/;
 
 function filled(template, values) {
   const remaining = [...values];
@@ -16,7 +18,8 @@ function route(name, outcome = "") {
     name,
     method,
     path: filled(path, parameters.map(encodeURIComponent)),
-    outcome: filled(outcome, parameters),
+    outcome: filled(outcome, parameters).replace("the queue *.", "everything."),
+    coversAllCells: FOR_ALL_CELLS.test(filled(path, parameters.map(encodeURIComponent))),
     isReadOnly: !outcome,
     needsKey: !path.startsWith("/v1/answers/"), // The link itself gives the right to answer.
   });
