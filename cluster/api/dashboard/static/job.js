@@ -33,11 +33,14 @@ function Why({ job }) {
 
 // -- timeline ----------------------------------------------------------------------------------
 
+/** What a person has done neither starts nor ends an attempt. */
+const ACTIONS = ["edited", "retried", "migrated", "answered"];
+
 /** A bar shows the time spent waiting and running. This maps the event that ended a run to its colour. */
 const ENDS = { completed: "completed", running: "running", waited: "completed" };
 
 function Bar({ events }) {
-  const known = events.map((event) => ({ ...event, at: event.at || new Date(now()).toISOString() }));
+  const known = events.filter((event) => !ACTIONS.includes(event.event)).map((event) => ({ ...event, at: event.at || new Date(now()).toISOString() }));
   const parts = known.slice(1).map((event, at) => ({
     seconds: Math.max(0, between(known[at].at, event.at)),
     kind: known[at].event === "started" ? ENDS[event.event] || "failed" : "waited",
@@ -147,7 +150,7 @@ export function Job({ id, close }) {
     <${JobActions} job=${job} />
     <${Trouble} error=${poll.error} />
     ${!job.finished_at && html`<${Asked} jobId=${job.id} />`}
-    <${Why} key=${`${job.status}-why`} job=${job} />
+    <${Why} key=${`${job.status}-${job.attempt}-why`} job=${job} />
     ${isRunning && job.progress && html`<p class="progress"><progress value=${job.progress.fraction ?? undefined} /> ${job.progress.message}</p>`}
     ${job.error_message && html`<p class="error">${job.status !== "failed" && job.status !== "cancelled"
       && "An earlier attempt failed: "}<b>${job.error_type}</b> ${job.error_message}${
@@ -156,7 +159,7 @@ export function Job({ id, close }) {
     <${Mailbox} key=${`${job.id}-${Boolean(job.finished_at)}-mailbox`} job=${job} />
     ${!job.isHidden && html`<${Steps} key=${`${job.id}-steps`} job=${job} />`}
     ${events && html`<${Timeline} events=${events} />`}
-    <${Logs} key=${job.status} id=${job.id} isRunning=${isRunning} attempts=${job.attempt} />
+    <${Logs} key=${`${job.status}-${job.attempt}-log`} id=${job.id} isRunning=${isRunning} attempts=${job.attempt} />
     ${job.isHidden ? html`<p class="empty">This key may not see payloads, results and logs.</p>` : html`<${Payload} job=${job} />`}
     ${job.status === "completed" && !job.isHidden && html`<${Json} title="Result" value=${job.output} file=${`job-${job.id}-result.json`} />`}
     <${Facts} job=${job} />
