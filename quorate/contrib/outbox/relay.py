@@ -473,7 +473,7 @@ def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -
 
 def _reason(error: QuorateError, row: OutboxRow) -> str:
     """Returns why a row is refused. Nodes of 0.8.0 call the field of the types unknown."""
-    is_too_old = error.code == "feature_level" or "unknown field `payload_types`" in str(error)
+    is_too_old = error.code == "feature_level" or "no field `payload_types`" in str(error)
     return AWAITS_UPGRADE if is_too_old and '"payload_types":' in row.job else str(error)
 
 

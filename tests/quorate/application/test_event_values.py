@@ -139,7 +139,7 @@ async def test_a_node_of_the_last_release_gets_the_event_without_types() -> None
     async def refuse_types(self: Any, name: str, body: Any, headers: Any) -> Any:
         bodies.append(json.loads(msgspec.json.encode(body)))
         if "payload_types" in bodies[-1]:
-            raise ValidationError("Object contains unknown field `payload_types`")
+            raise ValidationError("there is no field `payload_types`: did you mean payload?")
 
     with patch.object(Events, "_send", refuse_types):
         await app.client.events.send("paid", INVOICE)

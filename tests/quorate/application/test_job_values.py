@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import pytest
@@ -30,9 +30,6 @@ from quorate import (
 from quorate.clients.values import value_types
 from quorate.testing import local_node, run_task, survives_interruptions
 from quorate.wire.parsing import value_types as wire_types
-
-if TYPE_CHECKING:
-    pass
 
 PRICE = Decimal("19.90")
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)

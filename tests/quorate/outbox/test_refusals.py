@@ -5,16 +5,19 @@ import logging
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 from consensus_helpers import until
 
 from quorate import Context, JobFailed, NonRetryable, Scheduler, Worker
 from quorate.cli.command_line import run
-from quorate.contrib.outbox.relay import text_now
+from quorate.contrib.outbox.relay import AWAITS_UPGRADE, text_now
 from quorate.contrib.outbox.row_claims import OutboxRow
 from quorate.outbox import Relay
 from quorate.testing import eager, local_node, submitted
+from quorate.wire.bulk_operations import BatchAnswer
 
 
 @pytest.mark.counts_work
@@ -114,6 +117,24 @@ async def test_a_job_with_types_is_submitted_after_the_upgrade(
         (job,) = [job async for job in shop.app.client.jobs.iterate()]
         assert (job.payload, job.payload_types) == ("2.50", '["Decimal"]')
         await shop.app.close()
+
+
+@pytest.mark.real
+async def test_a_node_of_the_last_release_lets_a_job_with_types_await_the_upgrade(
+    served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    detail = "there is no field `payload_types`: did you mean payload?"
+    answer = {"ids": [None], "errors": [{"index": 0, "code": "validation", "detail": detail}]}
+    submit = AsyncMock(return_value=msgspec.convert(answer, BatchAnswer))
+    monkeypatch.setattr("quorate.contrib.outbox.relay._submit", submit)
+
+    @served.app.task()
+    async def pay(amount): ...
+
+    await pay.submit(Decimal("2.50"), outbox=served.database)
+    served.database.commit()
+    async with Relay(served.address, served.app):
+        await until(lambda: served.ask("error") == [(AWAITS_UPGRADE,)])
 
 
 @pytest.mark.real
