@@ -48,3 +48,4 @@ class ReportAnswer(Answer):
     since: Time | None = None
     items: list[ReportRow] = []
     notes: list[str] = []
+    next_cursor: str | None = None

@@ -73,7 +73,7 @@ def versions_of_task(node: NodeParts, task: str, queue: str | None) -> list[Decl
     if not state.tables.applications.by_name:
         return []
     if not queue:
-        queue = with_defaults(node, CallbackRequest(name=task), only=("queue",)).queue
+        queue = with_defaults(node, CallbackRequest(name=task), only=("queue",)).queue or None
     stored_queue = with_tenant(queue or DEFAULT_QUEUE)
     current = state.tables.versions.find(lane_owner(state, JobSpec(task, stored_queue)).version)
     if current is None or not PRINCIPAL.get().sees(stored_queue):

@@ -23,9 +23,12 @@ from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, to_micros
 from cluster.services.access.principals import PRINCIPAL, Principal
 from cluster.services.access.tenant_name_prefixes import without_tenant
 from cluster.services.base.errors import ProblemError
+from cluster.services.base.list_search import SearchText, matches
+from cluster.services.base.pagination import make_cursor, parse_cursor
 from cluster.services.base.parameters import ClusterQuery
 from cluster.services.base.times import time_field, time_text
 from cluster.vitals.throttle_background_threads import ThreadThrottle
+from quorate.wire.base import Cursor
 from quorate.wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
 from quorate.wire.parsing.encoded_attributes import printable_tag
 
@@ -46,6 +49,8 @@ class ReportQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
     span: Span = "day"
     order: Order = "jobs"
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
+    cursor: Cursor = ""
+    search: SearchText = ""
 
 
 ORDERS: dict[str, Callable[[ReportRow], float]] = {
@@ -89,9 +94,12 @@ async def build_report(node: NodeParts, query: ReportQuery) -> ReportAnswer:
             "a job counts each time that it ends, so a failure still counts after the job has been "
             "replayed"
         )
-    if len(rows) > query.limit:
-        omitted_count = len(rows) - query.limit
-        notes.append(f"{omitted_count:,} further rows are not shown; raise the limit to see them")
+    rows = [row for row in rows if matches(query.search, row.name or "")]
+    start = parse_cursor(query.cursor, b"r", int) if query.cursor else 0
+    end = start + query.limit
+    next_cursor = make_cursor(b"r%d" % end) if end < len(rows) else None
+    if next_cursor:
+        notes.append(f"{len(rows) - end:,} further rows exceed the limit of one page")
     uncounted_since_ms = await node.history.search(lambda store: uncounted_ms(store.db))
     if 0 < uncounted_since_ms < now_ms - AGGREGATION_LAG_MS:
         node.history.speed_up_maintenance()
@@ -99,7 +107,7 @@ async def build_report(node: NodeParts, query: ReportQuery) -> ReportAnswer:
             f"some jobs that ended after {time_text(uncounted_since_ms)} are not counted yet: try "
             "again in a few minutes"
         )
-    return ReportAnswer(time_field(since_ms), rows[: query.limit], notes)
+    return ReportAnswer(time_field(since_ms), rows[start:end], notes, next_cursor)
 
 
 def _visible_totals(

@@ -20,7 +20,7 @@ async def require_fitting_arguments(node: NodeParts, request: ScheduleRequest) -
             return
         if not bytes(request.payload).startswith(ARGUMENT_MARKS):
             require_fitting_payload(
-                node, request.name, request.queue, request.payload, checks_names=False
+                node, request.name, request.queue or None, request.payload, checks_names=False
             )
         return
     try:

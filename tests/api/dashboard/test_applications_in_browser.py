@@ -62,7 +62,12 @@ async def test_a_canary_is_shown_and_rolled_back_with_a_pin() -> None:
         await at.sees("This schedule belongs to the application shop. The next deploy")
         await at.click("Back")
         await at.open("#now")
-        deploys = [f"Deployed shop {each}" for each in ("1.1", "1.0", "1.1", "1.0")]
+        deploys = [
+            "Deployed shop 1.1",
+            "Rolled back to shop 1.0",
+            "Deployed shop 1.1",
+            "Deployed shop 1.0",
+        ]
         await expect(at.page.locator(".marks path")).to_contain_text(deploys)
         plot = await at.page.locator(".chart .tick").first.bounding_box()
         for mark in await at.page.locator(".marks > *").all():

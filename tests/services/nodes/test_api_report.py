@@ -5,6 +5,7 @@ import codecs
 import csv
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cluster.api.nodes.outcome_and_cost_report import escape_csv_cell
@@ -79,7 +80,10 @@ async def test_finished_jobs_are_reported(tmp_path: Path, monkeypatch: pytest.Mo
                 pass
         cut = await client.reports.whole(limit=1)
         assert [row.failed for row in cut.items] == [1]
-        assert "1 further rows are not shown; raise the limit to see them" in cut.notes
+        assert "1 further rows exceed the limit of one page" in cut.notes
+        for query in (f"cursor={cut.next_cursor}", "search=OTH"):
+            page = await client.transport.request("GET", f"/v1/stats/report?{query}")
+            assert [row["name"] for row in msgspec.json.decode(page.body)["items"]] == ["other"]
 
 
 @pytest.mark.counts_work

@@ -19,7 +19,7 @@ const problemsOf = (app) => [app.problem, ...app.stranded].filter(Boolean);
 
 /** Returns a mark for a chart at each moment when a version became current. */
 export const deployMarks = (apps) => apps.flatMap((app) => app.deploys.map((each) => (
-  { ms: Date.parse(each.at), text: `${app.name} ${each.release || each.version}` })));
+  { ms: Date.parse(each.at), text: `${each.is_rollback ? "Rolled back to" : "Deployed"} ${app.name} ${each.release || each.version}` })));
 
 const Unpin = ({ app }) => html`<${Dialog} title=${`Unpin ${app.name}?`} verb="Unpin">
   <p>The newest version that has a worker becomes current.</p><//>`;

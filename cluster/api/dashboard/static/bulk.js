@@ -8,6 +8,7 @@ import { count, jobs } from "./format.js";
 import { html } from "./html.js";
 import { Trouble } from "./parts.js";
 import { usePreview } from "./previews.js";
+import { onScreen } from "./refusals.js";
 
 const REFUSALS_SHOWN = 20;
 
@@ -38,13 +39,13 @@ function addPart(result, answer) {
 }
 
 function outcomeOf({ handled, refused, refusals }, total, verb, remark) {
-  if (!handled && refusals.length) throw new Error(refusals[0].detail);
+  if (!handled && refusals.length) throw new Error(onScreen(refusals[0].detail));
   if (handled >= total && !refused) return done(`${verb} ${jobs(handled)}. ${remark}`.trim());
   const gone = total - handled - refused;
   return review(html`<p>${verb} ${count(handled)} of ${jobs(total)}. ${remark}</p>
     ${gone > 0 && html`<p>${jobs(gone)} no longer matched. Somebody may have been quicker.</p>`}
     ${refused > 0 && html`<p class="warning">The cluster refused ${jobs(refused)}.</p>`}
-    <ul class="again">${refusals.map((item) => html`<li>Job ${item.id}: ${item.detail}</li>`)}</ul>
+    <ul class="again">${refusals.map((item) => html`<li>Job ${item.id}: ${onScreen(item.detail)}</li>`)}</ul>
     ${refusals.length > 0 && refused > refusals.length
       && html`<p class="soft">and ${count(refused - refusals.length)} more</p>`}`);
 }

@@ -49,7 +49,7 @@ function Marks({ marks, width }) {
     const middle = Math.max(half, Math.min(mark.x, width - half));
     if (middle + half <= (labels.at(-1)?.left ?? width)) labels.push({ ...mark, middle, left: middle - half });
   }
-  const about = (mark) => html`<title>${`Deployed ${mark.text}, ${pointTime(mark.ms)}`}</title>`;
+  const about = (mark) => html`<title>${`${mark.text}, ${pointTime(mark.ms)}`}</title>`;
   return html`<svg class="marks" width=${width} height=${MARKS_HEIGHT}>
     ${newestFirst.map((mark) => html`<path d=${`M${mark.x},${MARKS_HEIGHT}l-4,-6h8z`}>${about(mark)}</path>`)}
     ${labels.map((mark) => html`<text x=${mark.middle} y="10" text-anchor="middle">${mark.text}${about(mark)}</text>`)}</svg>`;

@@ -1,8 +1,9 @@
 // The forms that submit a job and that create or edit a schedule.
 import { useEffect, useLayoutEffect, useRef, useState } from "./hooks.js";
 import { Dialog, done, review } from "./actions.js";
-import { read } from "./api.js";
+import { query, read } from "./api.js";
 import { useApps } from "./apps.js";
+import { requireFit } from "./contracts.js";
 import { FieldError, Fields, useForm } from "./fields.js";
 import { zonedTime } from "./format.js";
 import { html } from "./html.js";
@@ -11,6 +12,7 @@ import { usePoll, useWholeList } from "./live.js";
 import { useParameters } from "./parameters.js";
 import { Trouble, go, link, schedulePath } from "./parts.js";
 import { Preview, usePreview } from "./previews.js";
+import { onScreen } from "./refusals.js";
 import { previews } from "./routes.js";
 
 export const PRIORITY = { title: "Priority", kind: "integer", min: 1, max: 10 };
@@ -70,6 +72,7 @@ export function SubmitJob() {
   });
   const act = async (run) => {
     const { options, ...request } = form.values;
+    await requireFit({ ...request, ...options });
     const { job_id: job, isCreated } = await run.send({ ...request, ...options });
     if (!isCreated) return keyTaken("job", job, link("jobs", { job }));
     go({ job });
@@ -265,7 +268,7 @@ function Declared({ schedule }) {
 function warningsOf({ id, warnings }) {
   if (!warnings?.length) return undefined;
   return review(html`<p>Saved the schedule ${id}.</p>
-    ${warnings.map((text) => html`<p class="warning">${text}</p>`)}`);
+    ${warnings.map((text) => html`<p class="warning">${onScreen(text)}</p>`)}`);
 }
 
 async function createSchedule(run, request) {
@@ -308,6 +311,14 @@ async function saveSchedule(run, seen, changes) {
   }
 }
 
+/** Returns the version of a template that a schedule uses: the pinned one, or else the `active` one. */
+function useTemplate(name, version, active) {
+  const path = name && version ? `/v1/templates/${encodeURIComponent(name)}?${query({ version })}` : "";
+  const pinned = usePoll(path, 0);
+  if (!path) return active.find((each) => each.name === name);
+  return pinned.isOld ? null : pinned.data;
+}
+
 function ScheduleForm({ stored }) {
   const initial = initialValues(stored);
   const seen = useRef(stored);
@@ -329,12 +340,16 @@ function ScheduleForm({ stored }) {
   const { values } = form;
   const isSameTemplate = values.template === initial.template;
   const storedParameters = (isSameTemplate && stored.parameters) || {};
-  const template = stored.isHidden ? null : usable.find((each) => each.name === values.template);
+  const version = values.options?.template_version ?? (isSameTemplate ? stored.template_version : null);
+  const template = useTemplate(stored.isHidden ? undefined : values.template, version, usable);
   const parameters = useParameters(askedParameters(template, storedParameters));
   useLayoutEffect(parameters.reset, [values.template]);
   const preview = usePreview(...previewRequest(stored, initial, form));
-  const act = (run) => {
+  const act = async (run) => {
     const request = { ...values.options };
+    if (!stored.isHidden && ["name", "payload"].some((name) => name in form.changes)) {
+      await requireFit({ ...values, ...request });
+    }
     if (template && (!isSameTemplate || Object.keys(parameters.changes).length)) {
       const kept = (isSameTemplate && seen.current.parameters) || {};
       request.parameters ??= givenParameters(template, kept, parameters);

@@ -12,9 +12,11 @@ import { Cause, Logs } from "./log.js";
 import { Mailbox } from "./mailbox.js";
 import { Copy, Drawer, Json, Status, Time, Trouble, go, isStopped, link } from "./parts.js";
 import { Asked } from "./questions.js";
+import { onScreen } from "./refusals.js";
 import { repair } from "./repairs.js";
 import { Replay } from "./replay.js";
 import { routes } from "./routes.js";
+import { may } from "./session.js";
 import { Steps } from "./steps.js";
 
 const WORDS = { dead_letter: "failed permanently", retrying: "next attempt", ready: "ready", scheduled: "due", waiting: "resumes" };
@@ -24,9 +26,9 @@ const CLASSES = { passes: "resolves by itself", yours: "you can fix this", opera
 function Why({ job }) {
   const { data } = usePoll(`/v1/jobs/${job.id}/why`, job.finished_at ? 0 : 2000, "leader");
   if (job.status !== "pending") return data && html`<p class="soft">${readable(data.explanation)}</p>`;
-  if (!data?.obstacles.length) return html`<p class="why">${readable(data?.explanation) || job.reason}</p>`;
+  if (!data?.obstacles.length) return html`<p class="why">${onScreen(readable(data?.explanation)) || job.reason}</p>`;
   const start = data.estimated_start?.p50;
-  return html`<div class="why"><ul>${data.obstacles.map((each) => html`<li>${readable(each.detail)}
+  return html`<div class="why"><ul>${data.obstacles.map((each) => html`<li>${onScreen(readable(each.detail))}
       <span class="soft"> · ${CLASSES[each.class] || each.class}</span></li>`)}</ul>
     ${start && html`<p class="soft">Estimated start: <${Time} at=${start} /></p>`}</div>`;
 }
@@ -113,7 +115,12 @@ async function clone(run) {
 function JobActions({ job }) {
   const isPending = job.status === "pending";
   const isLater = isPending && ["scheduled", "retrying"].includes(job.reason);
-  const isReplayable = job.status === "failed" || isStopped(job);
+  const isFailed = job.status === "failed";
+  const deadLetter = usePoll(isFailed ? `/v1/dlq/${job.id}` : "", 10_000);
+  const isPurged = isFailed && deadLetter.error?.status === 404;
+  const isReplayable = (isFailed && !isPurged) || isStopped(job);
+  // A submitter may run a job again, but not change it on the way.
+  const mayOnlyRetry = !may(routes.replayJobs()) && may(routes.retryJob(job.id));
   const selection = { ids: [job.id] };
   const replayed = { ...selection, exampleId: job.id, isStopped: isStopped(job) };
   const runNow = async (run) => {
@@ -121,7 +128,9 @@ function JobActions({ job }) {
     return done(`Job ${job.id} is due now.`);
   };
   return html`<div class="buttons">
-    ${isReplayable && html`<${Action} class="main" to=${routes.replayJobs()}
+    ${isPurged && html`<span class="soft">This job is no longer a dead letter. Clone it to run it again.</span>`}
+    ${isReplayable && mayOnlyRetry && html`<${Action} class="main" to=${routes.retryJob(job.id)} act=${repair}>Retry<//>`}
+    ${isReplayable && !mayOnlyRetry && html`<${Action} class="main" to=${routes.replayJobs()}
       opens=${Replay} given=${replayed}>Replay…<//>`}
     ${isLater && html`<${Action} class="main" to=${routes.changeJob(job.id)} act=${runNow}>
       Run now<//>`}
@@ -155,7 +164,7 @@ export function Job({ id, close }) {
     ${job.error_message && html`<p class="error">${job.status !== "failed" && job.status !== "cancelled"
       && "An earlier attempt failed: "}<b>${job.error_type}</b> ${job.error_message}${
       !job.isHidden && !isRunning && html`<${Cause} key=${`${job.id}-${job.attempt}`} job=${job} />`}</p>`}
-    ${job.warnings?.map((text) => html`<p class="warning">${text}</p>`)}
+    ${job.warnings?.map((text) => html`<p class="warning">${onScreen(text)}</p>`)}
     <${Mailbox} key=${`${job.id}-${Boolean(job.finished_at)}-mailbox`} job=${job} />
     ${!job.isHidden && html`<${Steps} key=${`${job.id}-steps`} job=${job} />`}
     ${events && html`<${Timeline} events=${events} />`}

@@ -73,6 +73,13 @@ export const runTime = (job) => {
   return duration(Math.max(0, between(job.started_at, job.finished_at || new Date(now()).toISOString())));
 };
 
+/** A cancelled job is told from others by its arguments, and a failed job by its error. */
+function summaryOf(job) {
+  const error = job.error_message && `${job.error_type}: ${job.error_message}`;
+  const subject = job.description || payloadLine(job.payload);
+  return job.status === "cancelled" ? [subject, error].filter(Boolean).join(" · ") : error || subject;
+}
+
 function Row({ job, isChosen, choose }) {
   const open = (event) => event.target.closest("input, a") || go({ job: job.id });
   return html`<tr tabindex="0" onClick=${open} class=${isChosen ? "chosen" : ""}>
@@ -80,7 +87,7 @@ function Row({ job, isChosen, choose }) {
       toggle=${() => choose(job.id)} /></td>
     <td><${Status} job=${job} /></td>
     <td class="text main"><a href=${`#jobs?job=${job.id}`} onClick=${(e) => { e.preventDefault(); go({ job: job.id }); }}>${job.name}</a>
-      <span class="soft"> ${job.error_message ? `${job.error_type}: ${job.error_message}` : job.description || payloadLine(job.payload)}</span></td>
+      <span class="soft"> ${summaryOf(job)}</span></td>
     <td class="text wide">${job.queue}</td>
     <td class="right wide">${job.attempt || "–"}</td>
     <td class="right wide">${runTime(job) || "–"}</td>

@@ -136,7 +136,7 @@ function Said({ each }) {
 function Row({ each }) {
   const { change, pause, resume, closeBreaker } = targetsOf(each);
   return html`<tr>
-    <td class="text name">${each.key ? nameOf(each) : html`<a href=${link("jobs", { filter: write({ name: each.name }) })}>${each.name}</a>`}</td>
+    <td class="text name">${each.key ? nameOf(each) : html`<a href=${link("jobs", { filter: write({ name: each.task || each.name }) })}>${each.name}</a>`}</td>
     <td class="text main wraps"><${Said} each=${each} /></td>
     <td class="right buttons">
       ${closeBreaker && openedAt(each) && html`<${Action} to=${closeBreaker}

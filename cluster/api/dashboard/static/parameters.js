@@ -39,9 +39,10 @@ function fieldOf(name, parameter) {
   const isOptional = parameter.default === null;
   const mayBeEmpty = kind === "text" && (hasDefault || parameter.min_length === 0);
   const emptyMeans = hidesPayloads() ? "the default, which is hidden" : "null";
+  const isMarked = !hasDefault && kind !== "switch";
   return {
     title: name,
-    hint: [parameter.description, bounds(parameter), format].filter(Boolean).join(" · "),
+    hint: [isMarked && "required", parameter.description, bounds(parameter), format].filter(Boolean).join(" · "),
     kind,
     options,
     initial: (hasDefault ? parameter.default : parameter.example) ?? undefined,

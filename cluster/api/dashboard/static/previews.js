@@ -35,6 +35,11 @@ export function usePreview(to, body, query = "") {
   return { data: found.data, error: found.error, isCurrent: found.wanted === wanted, again };
 }
 
+/** Returns the refusal of the payload that a check is asked about, if there is one. Any other error
+ * is left to the request that follows the check. */
+export const misfitOf = (to, body) =>
+  ask(to.path, body).then(() => null, (error) => (error.pointer?.startsWith("/payload") ? error : null));
+
 /** Shows an error after the title of the field that it refers to. */
 function Refusal({ error, form }) {
   const [, name, ...inner] = error.pointer?.split("/") || [];

@@ -2,6 +2,7 @@
 import { Dialog, openDialog } from "./actions.js";
 import { count } from "./format.js";
 import { html } from "./html.js";
+import { onScreen } from "./refusals.js";
 
 const ACTIONS = { kept: "kept", old_key: "repeated, old key", new_key: "repeated, new key" };
 const MARKS = {
@@ -21,7 +22,7 @@ export const NOT_COMPENSATED = "Nothing was refunded or otherwise compensated";
 
 /** Names another repair by the choices of the replay dialog. */
 function choicesText({ from_step: step, keep_steps: keepsSteps, failed_steps: failedSteps }) {
-  const forcing = keepsSteps ? NOT_COMPENSATED : "quorate dlq replay --failed-steps force";
+  const forcing = keepsSteps ? NOT_COMPENSATED : "Force the replay, which only the command line can do";
   const choices = [
     step !== undefined && `Start from ${step}`,
     keepsSteps && "Keep the completed steps",
@@ -33,13 +34,13 @@ function choicesText({ from_step: step, keep_steps: keepsSteps, failed_steps: fa
 
 /** Lists other repairs. A replay has one for each job, so equal choices are shown once. */
 function Alternatives({ alternatives, isReplay }) {
-  const nameOf = (each) => (isReplay ? choicesText(each.options) : each.command);
+  const nameOf = (each) => (isReplay ? choicesText(each.options) : onScreen(`\`${each.command}\``));
   const offers = Map.groupBy(alternatives, (each) => `${nameOf(each)} ${each.effect}`);
   return [...offers.values()].map((equal) => {
     const name = nameOf(equal[0]);
     const warnings = new Set(equal.flatMap((each) => each.warnings));
-    return html`<p>${isReplay ? html`<i>${name}</i>:` : html`<code>${name}</code>`}
-      ${" "}${equal[0].effect}. <b>${[...warnings].join(" ")}</b></p>`;
+    return html`<p><i>${name}</i>:
+      ${" "}${equal[0].effect}. <b>${onScreen([...warnings].join(" "))}</b></p>`;
   });
 }
 
@@ -48,7 +49,7 @@ export function RepairPreview({ preview, hasWarnings = true, isReplay = false })
   const hasSteps = preview?.work.some((each) => each.marks.length || ["step", "call", "value"].includes(each.kind));
   if (!hasSteps && !preview?.needs_confirmation) return null;
   return html`<div class="repair">
-    ${hasWarnings && preview.warnings.map((text) => html`<p class="warning">${text}</p>`)}
+    ${hasWarnings && preview.warnings.map((text) => html`<p class="warning">${onScreen(text)}</p>`)}
     <p>${count(preview.kept)} kept, ${count(preview.old_key)} repeated with the old key, ${count(preview.new_key)} repeated with a new key.
       ${" "}Steps that have not run are not listed.</p>
     <ul class="again" tabindex="0">${preview.work.map((each) => html`<li>

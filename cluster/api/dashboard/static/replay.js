@@ -4,6 +4,7 @@ import { useEffect, useLayoutEffect, useState } from "./hooks.js";
 import { Dialog } from "./actions.js";
 import { read } from "./api.js";
 import { CountState, inParts, selectionOf, useCount } from "./bulk.js";
+import { requireFit } from "./contracts.js";
 import { Fields, useForm } from "./fields.js";
 import { jobs } from "./format.js";
 import { html } from "./html.js";
@@ -13,6 +14,7 @@ import { AmbiguousEdit, changeText, changesBetween, comparisonOf } from "./patch
 import { conversionProblem, isDoubtful, patchOf, placeOf, withoutRename } from "./patch.js";
 import { usePreview } from "./previews.js";
 import { NOT_COMPENSATED, RepairPreview, repair } from "./repairs.js";
+import { onScreen } from "./refusals.js";
 import { routes } from "./routes.js";
 
 const OTHER_STEP = true; // No step has this name.
@@ -201,6 +203,8 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
     setSteps({ ...(hasSteps ? steps : shown), wasRefused: steps.wasRefused || Boolean(refused) });
   }, [dryRun]);
   const act = async (run) => {
+    const { queue = example?.queue } = form.values;
+    if (isChanged) await requireFit({ name: example.name, queue, payload: form.values.payload }, example.payload);
     const patch = options.payload_patch && patchOf(changes, overwrites);
     const send = (request) =>
       repair(run, { ...request, ...options, payload_patch: patch }, { isReplay: true });
@@ -235,7 +239,7 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
     <${Fields} form=${choices} />
     <${RepairPreview} preview=${dryRun?.preview} isReplay />
     ${refusal && html`<p class="warning">The cluster refuses ${jobs(refusals.length)},
-        ${" "}such as job ${refusal.id}: ${refusal.detail}</p>
+        ${" "}such as job ${refusal.id}: ${onScreen(refusal.detail)}</p>
       <${RepairPreview} preview=${refusal.preview} isReplay />`}
   <//>`;
 }

@@ -8,6 +8,7 @@ import { usePoll } from "./live.js";
 import { Progress, Time, Trouble, schedulePath } from "./parts.js";
 import { Preview, usePreview } from "./previews.js";
 import { RepairPreview, repair } from "./repairs.js";
+import { onScreen } from "./refusals.js";
 import { routes } from "./routes.js";
 
 const GRAPHS = [["", "Default"], ["current", "Current: as deployed now"], ["original", "Original: as the run had it"]];
@@ -120,7 +121,7 @@ export function RerunStale({ to, schedule }) {
       ${data.schedules.map((each) => html`<p><b>${each.schedule_id}</b>: ${listed(each.dates)}</p>`)}
       <${RepairPreview} preview=${data.preview} />
       ${!total && html`<p>No stale date needs a new run.</p>`}
-      ${data.warnings.map((text) => html`<p class="warning">${text}</p>`)}`}<//><//>`;
+      ${data.warnings.map((text) => html`<p class="warning">${onScreen(text)}</p>`)}`}<//><//>`;
 }
 
 export function Skip({ to, schedule, range }) {
@@ -190,7 +191,7 @@ function Cleared({ data: { runs, warnings, graph, preview }, timezone }) {
   return html`<p>${runs.length ? `This clears ${counted(sum("steps"), "step")} in ${counted(runs.length, "run")}.` : "No step would run again."}
       ${sum("cancels") > 0 && ` It cancels ${counted(sum("cancels"), "running step")} first.`}
       ${runs.length > 0 && graph in GRAPH_TEXTS && ` It uses ${GRAPH_TEXTS[graph]}.`}</p>
-    ${warnings.map((text) => html`<p class="warning">${text}</p>`)}
+    ${warnings.map((text) => html`<p class="warning">${onScreen(text)}</p>`)}
     <ul class="again">${[...groups.values()].map((group) => html`<li>
       ${timezone && html`<p class="soft">${listed(group.map(nameOf))}</p>`}
       ${group[0].steps.map((step) => html`<code class="change">${step}</code>`)}</li>`)}</ul>

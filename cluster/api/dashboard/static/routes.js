@@ -95,4 +95,5 @@ export const routes = {
 export const previews = {
   newSchedule: route("POST /v1/schedules/preview"),
   changedSchedule: route("POST /v1/schedules/{schedule_id}/diff"),
+  payload: route("POST /v1/tasks/{name}/check"),
 };

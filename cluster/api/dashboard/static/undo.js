@@ -4,6 +4,7 @@ import { count, jobs } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Time } from "./parts.js";
+import { onScreen } from "./refusals.js";
 import { repair } from "./repairs.js";
 import { routes } from "./routes.js";
 
@@ -15,7 +16,7 @@ const left = (entry) => entry.jobs - entry.undone - entry.lost - entry.left;
 
 const NotRestored = ({ answer }) => html`<p class="trouble" role="alert">
     ${jobs(answer.left_count)} could not be restored${answer.left.length ? ":" : "."}</p>
-  <ul>${answer.left.slice(0, REASONS_SHOWN).map((job) => html`<li>${job.id}: ${job.detail}</li>`)}</ul>
+  <ul>${answer.left.slice(0, REASONS_SHOWN).map((job) => html`<li>${job.id}: ${onScreen(job.detail)}</li>`)}</ul>
   ${answer.left_count > REASONS_SHOWN && html`<p class="soft">and ${count(answer.left_count - REASONS_SHOWN)} more</p>`}`;
 
 /** The undo dialog. If some jobs cannot be restored, it stays open and lists them. */
