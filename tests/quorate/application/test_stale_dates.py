@@ -635,6 +635,7 @@ async def test_the_command_line_settles_dates(
             "etl", schedule="0 2 * * *", timezone=timezone, workflow=workflow
         )
         assert f"backfill of the date {today}" in await run("trigger", "etl", "--last-complete")
+        assert "nothing starts" in await run("trigger", "etl", "--last-complete")
         await complete()
         assert "only a partial interval" in await run("trigger", "etl", "--dry-run")
         assert "with --last-complete" in await run("trigger", "etl", "--allow-partial")

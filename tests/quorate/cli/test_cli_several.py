@@ -328,3 +328,15 @@ async def test_a_checkin_reaches_another_node_while_one_is_down(
             shell = await asyncio.create_subprocess_shell(f"{work} && {command} 2> /dev/null")
             assert (await shell.wait() == 0) is is_heard
             assert ((await client.checkins.get("backup")).heard_at is not None) is is_heard
+
+
+@pytest.mark.slow
+async def test_the_dry_run_of_a_cancellation_counts_the_dependents(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUORATE_JSON", "0")
+    async with local_node() as url, Client(url) as client:
+        first = await client.submit("t")
+        await client.submit("u", depends_on=[first.id])
+        await asyncio.to_thread(main, ["jobs", "cancel", first.id, "--dry-run", "--nodes", url])
+    assert "1 dependent job would end too" in "".join(capsys.readouterr())
