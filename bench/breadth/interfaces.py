@@ -59,7 +59,8 @@ class Sdk:
 
         async def is_empty() -> bool:
             view = await self(self.client.queues.get(queue))
-            return not (view.scheduled or view.ready or view.retrying or view.running)
+            sleeping = getattr(view, "sleeping", 0)  # The last release counts them as retrying.
+            return not (view.scheduled or view.ready or view.retrying or view.running or sleeping)
 
         await self.until(is_empty)
 

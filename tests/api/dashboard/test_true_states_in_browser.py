@@ -47,8 +47,11 @@ async def test_functions_that_wait_for_answers_hold_no_slots(desk: Desk) -> None
         await desk.at.open()
         free = page.locator(".figure", has_text="Free slots").locator("b")
         await expect(free).to_have_text(f"{slots} of {slots}")
-        waiting = page.locator(".figure", has_text="Waiting").locator("b")
-        await expect(waiting).to_have_text(str(counts["pending"] + counts["running"]))
+        waiting = page.locator(".figure", has_text="Waiting")
+        await expect(waiting.locator("b")).to_have_text(
+            str(counts["pending"] + counts["running"] - 2)
+        )
+        await expect(waiting).to_contain_text("2 sleeping")
         await desk.at.open("#jobs?status=pending")
         await desk.at.sees("Waiting without a slot, in all queues: 2 jobs")
         await desk.at.open("#cluster")

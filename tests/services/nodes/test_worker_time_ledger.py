@@ -16,6 +16,7 @@ from quorate import Batch, BeginAgain, Context, RetryLater, Scheduler, Worker
 from quorate.cli import main
 from quorate.testing import local_node
 from quorate.wire.outcome_and_cost_report import ReportRow
+from quorate.worker import WorkerAborted
 
 SLOTS = 16
 PRICE = f"{SLOTS * 36}/h"  # One second in a slot costs 0.01.
@@ -178,6 +179,26 @@ async def test_a_function_that_begins_again_keeps_its_time(shop: Shop, price: st
 
     async with shop.worker(price):
         await (await watch.submit(3)).result()
+    await shop.check_report(price)
+
+
+@PRICES
+async def test_a_sleep_on_a_lost_worker_is_no_work(shop: Shop, price: str | None) -> None:
+    @shop.app.task(name="order")
+    async def order(ctx: Context) -> None:
+        await ctx.run("pay", shop.work, "order", 10)
+        await ctx.sleep("rest", 300)
+
+    lost = shop.worker(price)
+    running = asyncio.create_task(lost.run())
+    job = await order.submit()
+    await asyncio.sleep(30)
+    lost.abort()
+    with pytest.raises(WorkerAborted):
+        await running
+    async with shop.worker(price):
+        await job.result()
+    assert "lost" in [event.event for event in await shop.client.jobs.timeline(job.id)]
     await shop.check_report(price)
 
 

@@ -165,7 +165,8 @@ function ticksOf(periods) {
 
 /** `bars` is [{id, status, from, runsFrom, until}], with times in milliseconds. A bar is queued until `runsFrom`. If it has
  * not started, `from` is NaN. A bar may have a `name` to show in place of its id, and `isWait` if no code runs in it.
- * A bar of several jobs has their `runs`, as [{from, until}]. With `isUntimed`, only its ends are known. */
+ * A bar of several jobs has their `runs`, as [{from, until}]. With `isUntimed`, only its ends are known,
+ * and with `mayIdle` too, it is not drawn as work. */
 export function Gantt({ bars, chosen, choose }) {
   const started = bars.filter((bar) => bar.from);
   if (!started.length) return html`<p class="empty">No step has started yet.</p>`;
@@ -176,7 +177,7 @@ export function Gantt({ bars, chosen, choose }) {
     <div class="scale">${ticks.map(({ ms, text }) => html`<span style=${{ left: `${x(ms)}%` }}>${text}</span>`)}
       ${periods.slice(1).map((each, at) => html`<i style=${{ left: `${each.left - gap}%`, width: `${gap}%` }}
         title=${`Nothing ran for ${duration((each.from - periods[at].until) / 1000)}`} />`)}</div>
-    ${bars.map(({ id, name = id, status, from, isWait, isUntimed, ...bar }) => {
+    ${bars.map(({ id, name = id, status, from, isWait, isUntimed, mayIdle, ...bar }) => {
       const until = Math.max(bar.until, from);
       const runsFrom = Math.min(Math.max(bar.runsFrom, from), until);
       const runs = bar.runs ? merged(bar.runs) : [{ from: runsFrom, until }];
@@ -190,10 +191,11 @@ export function Gantt({ bars, chosen, choose }) {
       return html`<button key=${id} aria-pressed=${id === chosen} title=${about} aria-label=${about} onClick=${() => choose(id)}>
         <span>${name}</span>
         <span class="track">${from > 0 && html`<i class="queued"
-          style=${between(from, bar.runs ? until : runsFrom)} />${runs.map(solid)}`}</span>
+          style=${between(from, bar.runs || mayIdle ? until : runsFrom)} />${!mayIdle && runs.map(solid)}`}</span>
         <span class="soft right">${from ? (bar.runs ? ran : duration((until - from) / 1000)) : status}</span></button>`;
     })}</div>
     <p class="legend soft"><span><i class="cell queued" />queued, idle or in earlier attempts</span>
+      ${bars.some((bar) => bar.from && bar.mayIdle) && html`<span>A pale bar alone: when its jobs ran is not known.</span>`}
       ${bars.some((bar) => bar.isWait) && html`<span><i class="cell wait" />sleep or wait</span>`}
       ${periods.length > 1 && html`<span><i class="cell idle" />idle time, left out</span>`}</p>`;
 }

@@ -88,27 +88,28 @@ export function Now({ live }) {
   const { isLimited } = live;
   const own = usePoll(isLimited ? "/v1/jobs/count" : "", 3000).data;
   const waits = oldest ? `oldest ${duration(oldest.seconds)}` : "no job is due";
+  const waitsAnd = (sleeping) => (sleeping ? `${waits} · ${brief(sleeping)} sleeping` : waits);
+  const sum = (name) => queues.reduce((total, queue) => total + queue[name], 0);
   if (isLimited) return html`
     ${own && html`<div class="figures three">
-      <${Figure} name="Waiting" value=${brief(own.pending)} href=${link("jobs", { status: "pending" })} note=${waits} />
-      <${Figure} name="Running" value=${brief(own.running)} href=${link("jobs", { status: "running" })} note="in this key's queues" />
+      <${Figure} name="Waiting" value=${brief(sum("scheduled") + sum("ready") + sum("retrying"))}
+        href=${link("jobs", { status: "pending" })} note=${waitsAnd(sum("sleeping"))} />
+      <${Figure} name="Running" value=${brief(sum("running"))} href=${link("jobs", { status: "running" })} note="in this key's queues" />
       <${Figure} name="Failed" value=${brief(own.failed)} href=${link("failures")} isBad=${own.failed > 0} note="permanently" /></div>`}
     <${Problems} />
     <div class="two"><${Failed} /><${Next} /></div>`;
   if (!counts) return html`<p class="empty">…</p>`;
-  // A function that has just begun to wait still has the status running, but it holds no slot.
-  const waitingOnWorkers = counts.running_but_waiting ?? 0;
-  const free = Math.max(counts.slots - counts.jobs.running + waitingOnWorkers, 0);
+  const free = Math.max(counts.slots - counts.slots_used, 0);
   return html`
     <div class="figures">
       <${Figure} name="Completed" value=${rate(rates.completed)} unit="/s" href=${link("jobs", { status: "completed" })}
         note=${`${brief(counts.jobs.completed)} so far`} />
-      <${Figure} name="Waiting" value=${brief(counts.jobs.pending + waitingOnWorkers)}
-        href=${link("jobs", { status: "pending" })} note=${waits} />
+      <${Figure} name="Waiting" value=${brief(counts.waiting)}
+        href=${link("jobs", { status: "pending" })} note=${waitsAnd(counts.sleeping)} />
       <${Figure} name="Failed" value=${brief(counts.dead_letters)} href=${link("failures")} isBad=${counts.dead_letters > 0}
         note=${rates.failed ? `${rate(rates.failed)}/s now` : "no new failures"} />
       <${Figure} name="Free slots" value=${count(free)} unit=${` of ${count(counts.slots)}`} href=${link("cluster")}
-        isBad=${!counts.slots && counts.jobs.pending > 0} note=${`${count(counts.workers)} ${counts.workers === 1 ? "worker" : "workers"}`} />
+        isBad=${!counts.slots && counts.waiting > 0} note=${`${count(counts.workers)} ${counts.workers === 1 ? "worker" : "workers"}`} />
     </div>
     <${Problems} isNew=${!counts.slots && !counts.jobs.completed} />
     <${History} apps=${apps} />

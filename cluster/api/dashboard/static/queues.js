@@ -37,7 +37,7 @@ function Limits({ to, queue }) {
 }
 
 const Purge = ({ to, queue }) => html`<${CancelSelection} to=${to} selection=${{}}
-  about=${`This cancels the waiting jobs of ${queue.name}. Running jobs continue.`} />`;
+  about=${`This cancels the waiting jobs of ${queue.name}${queue.sleeping ? " and its suspended functions" : ""}. Running jobs continue.`} />`;
 
 async function resume(run) {
   const queue = await run.send();
@@ -52,7 +52,8 @@ function Row({ queue, line }) {
     <td class="text name"><a href=${link("jobs", isEvery ? {} : { filter: write({ queue: queue.name }) })}>${nameOf(queue)}</a>
       ${queue.paused && html` <span class="status held" title=${queue.note || ""}>paused</span> <span class="soft">${queue.note} <${Time} at=${queue.paused_at} /></span>`}
       ${queue.all_paused && !queue.paused && html` <span class="status held">everything is paused</span>`}</td>
-    <td class="right">${brief(waiting(queue))}${queue.jobs_max && html`<span class="soft"> of ${brief(queue.jobs_max)}</span>`}</td>
+    <td class="right">${brief(waiting(queue))}${queue.jobs_max && html`<span class="soft"> of ${brief(queue.jobs_max)}</span>`}
+      ${queue.sleeping > 0 && html`<span class="soft"> · ${brief(queue.sleeping)} sleeping</span>`}</td>
     <td class="wide">${line && html`<${Spark} values=${line} label=${`Waiting in ${queue.name}, last five minutes`} />`}</td>
     <td class="right">${brief(queue.running)}<span class="soft">${queue.concurrency && ` of ${brief(queue.concurrency)}`}${queue.rate && ` · ${rateLimit(queue)}`}</span></td>
     <td class="right">${queue.oldest_ready_seconds == null ? html`<span class="soft">–</span>` : duration(queue.oldest_ready_seconds)}</td>
@@ -62,7 +63,7 @@ function Row({ queue, line }) {
       ${!isEvery && html`<${Action} to=${routes.changeQueue(queue.name)}
           opens=${Limits} given=${{ queue }}>Limits…<//>
         <${Action} to=${routes.purgeQueue(queue.name)} opens=${Purge}
-          given=${{ queue }} disabled=${!waiting(queue)}>Purge…<//>`}</td></tr>`;
+          given=${{ queue }} disabled=${!waiting(queue) && !queue.sleeping}>Purge…<//>`}</td></tr>`;
 }
 
 export function Queues() {

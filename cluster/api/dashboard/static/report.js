@@ -9,7 +9,15 @@ import { Given, go, link } from "./parts.js";
 
 const BY = ["task", "queue", "tag", "tenant"];
 const SPANS = { day: "24 hours", week: "7 days", month: "30 days" };
-const ORDERS = { jobs: "Jobs", failed: "Failed", slowest: "Median", busy: "Worker time", cost: "Cost", waste: "Waste" };
+// The heading of each column that sorts the rows, and what the column counts.
+const ORDERS = {
+  jobs: ["Outcomes", "How often a job completed, failed, or was cancelled or skipped. A replayed job counts again."],
+  failed: ["Failures", "How often a job failed permanently, even if it was replayed later."],
+  slowest: ["Median attempt", "The median duration of a job's last attempt."],
+  busy: ["Worker time", "The time in which all attempts held a slot, without sleeps and waits."],
+  cost: ["Cost", "The price of the worker time."],
+  waste: ["Waste", "The cost of failed and lost attempts."],
+};
 
 /** Downloads the CSV with fetch, because a plain link would not send this tab's API key. */
 async function save(asked) {
@@ -38,7 +46,7 @@ export function Report({ fields }) {
   const asked = { by: fields.by || "task", span: fields.span || "day", order: fields.order || "jobs" };
   const poll = usePoll(`/v1/stats/report?${query(asked)}`, 30_000, "local");
   const head = (order) => html`<th class="right"><button class="quiet" aria-pressed=${asked.order === order}
-    onClick=${() => go({ order })}>${ORDERS[order]}</button></th>`;
+    title=${ORDERS[order][1]} onClick=${() => go({ order })}>${ORDERS[order][0]}</button></th>`;
   const isPriced = poll.data?.items.some((each) => each.priced);
   return html`
     <div class="pages">
@@ -48,8 +56,10 @@ export function Report({ fields }) {
     </div>
     <${Given} poll=${poll} empty="No job finished in this period.">
       <div class="scrolls"><table class="list report">
-        <thead><tr><th>${asked.by[0].toUpperCase() + asked.by.slice(1)}</th>${head("jobs")}${head("failed")}<th class="right wide">Success</th>
-          ${head("slowest")}<th class="right wide">p95</th><th class="right wide">Mean wait</th>${head("busy")}
+        <thead><tr><th>${asked.by[0].toUpperCase() + asked.by.slice(1)}</th>${head("jobs")}${head("failed")}
+          <th class="right wide" title="The share of completions among completions and failures.">Success</th>
+          ${head("slowest")}<th class="right wide" title="95 % of the last attempts were shorter.">p95 attempt</th>
+          <th class="right wide" title="The mean time for which the last attempt was due and had not started.">Mean wait</th>${head("busy")}
           ${isPriced && html`${head("cost")}${head("waste")}<th class="right wide">Per million jobs</th><th class="right wide">Savings</th>`}</tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.name}>
           <td class="text name">${each.name && asked.by !== "tenant" ? html`<a href=${jobsLink(asked.by, each.name)}>${each.name}</a>` : each.name || html`<span class="soft">others</span>`}</td>

@@ -1,6 +1,6 @@
 // The Workflows screen: a list of workflows, and a live graph or Gantt chart of each workflow's steps.
 import { Action, Dialog, review } from "./actions.js";
-import { now, query } from "./api.js";
+import { query } from "./api.js";
 import { Gantt } from "./chart.js";
 import { DateFilter, SearchBox } from "./controls.js";
 import { Fields, useForm } from "./fields.js";
@@ -18,6 +18,7 @@ import { repair } from "./repairs.js";
 import { Mark, Rerun } from "./rerun.js";
 import { routes } from "./routes.js";
 import { hidesPayloads } from "./session.js";
+import { useBars } from "./workflow_timing.js";
 
 const STATUSES = ["running", "paused", "completed", "failed", "cancelled"];
 const VIEWS = [["", "Graph"], ["gantt", "Gantt"]];
@@ -101,8 +102,10 @@ function cut(text, width) {
   return `${text.slice(0, start)}…${text.slice(text.length - (most - 1 - start))}`;
 }
 
-function itemsText({ completed, failed, total }) {
-  return failed ? `${brief(failed)} of ${brief(total)} failed` : `${brief(completed)} of ${brief(total)}`;
+function itemsText({ completed, failed, cancelled, total }) {
+  const part = (items) => `${brief(items)} of ${brief(total)}`;
+  if (failed) return `${part(failed)} failed${cancelled ? `, ${brief(cancelled)} cancelled` : ""}`;
+  return cancelled ? `${part(cancelled)} cancelled` : part(completed);
 }
 
 const awaits = (reason) =>
@@ -122,7 +125,7 @@ const stateOf = (step) => UNDO_STATES[step.undo?.status] ?? { style: step.status
 function Step({ step, place, isChosen, open }) {
   const { x, y, width } = place;
   const { counts } = step;
-  const done = counts?.total ? (counts.completed + counts.failed) / counts.total : 0;
+  const done = counts?.total ? (counts.completed + counts.failed + counts.cancelled) / counts.total : 0;
   const state = stateOf(step);
   const told = step.undo ? state.text : counts ? itemsText(counts) : step.status === "running" && step.reason ? awaits(step.reason) : step.status;
   return html`<g class=${`step ${state.style} ${isChosen ? "chosen" : ""}`} transform=${`translate(${x} ${y + 1})`} tabindex="0" role="button"
@@ -212,30 +215,11 @@ function Chosen({ workflow, step }) {
       && html`<${Json} title="Output" value=${step.output} file=${`workflow-${workflow.id}-${step.id}.json`} />`}</section>`;
 }
 
-const endOf = (work) => (work.finished_at ? Date.parse(work.finished_at) : now());
-
-/** The Gantt chart of a workflow. Only a step's jobs know when it really ran. */
+/** The Gantt chart of a workflow. */
 function Timing({ workflow, ...given }) {
-  const path = `/v1/jobs?${query({ tag: `workflow:${workflow.id}`, limit: 500, preview: 1 })}`;
-  const { data } = usePoll(path, workflow.finished_at ? 0 : 2000);
-  const byId = new Map(data?.items.map((job) => [job.id, job]));
-  const bars = workflow.steps.map((step) => {
-    const from = Date.parse(step.started_at);
-    const until = endOf(step);
-    const name = step.undo ? `${step.id} (${stateOf(step).text})` : step.id;
-    const bar = { id: step.id, name, status: step.status, from, until, runsFrom: from };
-    if (step.name === "wait_for" && !step.job_id) return { ...bar, isWait: true };
-    if (step.counts && data && !data.next_cursor) {
-      const tag = `workflow:${workflow.id}/${step.id}`;
-      const runs = data.items.filter((job) => job.tags.includes(tag))
-        .map((job) => ({ from: Date.parse(job.started_at), until: endOf(job) }))
-        .filter((run) => run.from >= from);
-      if (runs.length) return { ...bar, runs };
-    }
-    const job = byId.get(step.job_id);
-    if (!job) return { ...bar, isUntimed: true };
-    if (job.started_at) return { ...bar, runsFrom: Date.parse(job.started_at) };
-    return step.status === "completed" ? bar : { ...bar, runsFrom: until };
+  const bars = useBars(workflow).map((bar, at) => {
+    const step = workflow.steps[at];
+    return { ...bar, name: step.undo ? `${step.id} (${stateOf(step).text})` : step.id };
   });
   return html`<${Gantt} bars=${bars} ...${given} />`;
 }
