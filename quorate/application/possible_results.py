@@ -27,21 +27,10 @@ _JSON_TYPES: dict[Any, set[str]] = {
 def returns_nothing(task: Task[Any]) -> bool:
     if (returns := result_type(task)) is not Any:
         return returns in (None, NoneType)
-    returned = _returned(task)
-    return bool(returned) and all(each.argrepr == "None" for each in returned)
-
-
-def returns_variable(task: Task[Any], name: str) -> bool:
-    """Returns whether a `return` of the function returns the variable of that name."""
-    loads = ("LOAD_FAST", "LOAD_DEREF")
-    return any(each.opname.startswith(loads) and each.argval == name for each in _returned(task))
-
-
-def _returned(task: Task[Any]) -> list[dis.Instruction]:
-    """Returns the instruction that gives its value to each `return`."""
     code = getattr(inspect.unwrap(task.function), "__code__", None)
     instructions = [] if code is None else [*dis.get_instructions(code)]
-    return [before for before, each in pairwise(instructions) if each.opname == "RETURN_VALUE"]
+    returned = [before for before, each in pairwise(instructions) if each.opname == "RETURN_VALUE"]
+    return bool(returned) and all(each.argrepr == "None" for each in returned)
 
 
 def may_fit(sent: Any, expected: Any) -> bool:

@@ -11,7 +11,7 @@ from ..errors import PayloadInvalid
 from ..wire.schedule_logical_time import PLACEHOLDER
 from .computed_limit_keys import options_for_later
 from .run_inputs import check_field, parameter_names
-from .step_inputs import Binding, Place
+from .step_inputs import Place
 from .workflow_steps import BuiltInStep, SubWorkflowStep, TaskStep, WaitStep
 lazy from .run_inputs import RunInput
 lazy from .tasks import Task
@@ -68,26 +68,6 @@ def optional_inputs(flow: Flow, has_events: bool) -> Iterator[tuple[str, str]]:
             yield place.step.id, "body"
 
 
-def ambiguous_inputs(flow: Flow, has_events: bool) -> Iterator[str]:
-    """Yields the problems of the steps that may mean a result as well as an input of the roots."""
-    names = {name for task in root_tasks(flow) for name in task.signature().names}
-    if has_events:
-        names |= {"event", "body"}
-    for place in _all_places(flow):
-        binding = place.binding
-        if binding is not None and binding.contested in names and not binding.replaceable:
-            yield ambiguity_text(place, binding)
-
-
-def ambiguity_text(place: Place, binding: Binding) -> str:
-    return (
-        f"the parameter {binding.contested} of step {place.step.id} of {place.flow.name} could be "
-        f"the run's argument or the result of step {binding.source}. Give the step a parameter "
-        f"named {binding.source} for that result, and keep {binding.contested} only for the "
-        "run's argument"
-    )
-
-
 def unfilled_parameters(flow: Flow, positional: int, names: list[str]) -> list[str]:
     """Returns those of the names that are required parameters, unless that many positional
     arguments fill them."""
@@ -131,8 +111,6 @@ class Definition:
                     f"{name}. Submit the workflow with {name}=..., or name the parameter after an "
                     "earlier step"
                 )
-            if binding.is_ambiguous(place.task, self._fields):
-                raise PayloadInvalid(ambiguity_text(place, binding))
             for name, value in binding.taken(place.task, self._fields).items():
                 check_field(place.task, name, value)
 

@@ -6,7 +6,7 @@ A manifest does not show this change, so the plan mentions it while the upgrade 
 from collections.abc import Iterator
 from contextlib import suppress
 
-from ..application.workflow_definition import ambiguous_inputs, optional_inputs
+from ..application.workflow_definition import optional_inputs
 from ..errors import QuorateError
 lazy from ..application.app import Scheduler
 lazy from ..clients.client import Client
@@ -33,10 +33,7 @@ async def input_notes(app: Scheduler, client: Client) -> list[str]:
 def _step_notes(app: Scheduler) -> Iterator[str]:
     started_by_events = {each.task.name for each in app.reactions}
     for name, flow in [*app._flows.items()]:
-        has_events = f"begin {name}" in started_by_events
-        for problem in ambiguous_inputs(flow, has_events):
-            yield f"new runs of workflow {name} may be refused: {problem}"
-        for step_id, parameter in optional_inputs(flow, has_events):
+        for step_id, parameter in optional_inputs(flow, f"begin {name}" in started_by_events):
             yield (
                 f"in new runs of workflow {name}, the parameter `{parameter}` of step {step_id} "
                 "gets the run's argument of that name. If it should not, rename the parameter"

@@ -35,7 +35,7 @@ async def test_retrying_a_parent_reruns_its_failed_children(app: Scheduler) -> N
         return work("read")
 
     @load.task(after=read, max_retries=0)
-    async def write(read: str) -> str:
+    async def write(item: str) -> str:
         return work("write")
 
     @app.task(max_retries=0)

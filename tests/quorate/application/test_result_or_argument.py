@@ -1,5 +1,5 @@
-"""A first parameter that could take the previous result or an argument never gets the wrong one
-in silence, and a failed run raises what a failed job does."""
+"""A first parameter could take the previous result or an argument. A failed run raises what a
+failed job does."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -16,7 +16,6 @@ from quorate import (
     TaskDefinitionError,
     WorkflowFailed,
 )
-from quorate.deploys.named_inputs import _step_notes
 from quorate.testing import eager
 
 
@@ -107,10 +106,9 @@ def test_the_argument_wins_if_the_result_cannot_be_meant() -> None:
         return "ok"
 
     assert shipped(typed_check, ship_number, 7) == 7
-    assert shipped(check, ship, 7, lambda step: step.output == "ok") == 7
 
 
-def test_the_result_wins_if_the_argument_cannot_be_meant() -> None:
+def test_a_result_that_fits_wins() -> None:
     def enrich(order):
         order += 1
         return order
@@ -131,28 +129,11 @@ def test_the_result_wins_if_the_argument_cannot_be_meant() -> None:
     assert shipped(renumber, ship_order, Order(7)) == 8
 
 
-def test_an_argument_that_fits_as_well_as_the_result_is_refused() -> None:
-    def with_default(order=None):
-        return order
-
+def test_a_step_gets_both_if_it_names_its_predecessor() -> None:
     def with_both(check, order):
         return [check, order]
 
-    for function in (ship, ship_number, with_default):
-        with pytest.raises(PayloadInvalid, match="Give the step a parameter named check"):
-            shipped(check, function, 7)
     assert shipped(check, with_both, 7) == ["ok", 7]
-
-
-def test_the_plan_names_the_steps_whose_binding_changes() -> None:
-    app = Scheduler(name="shop")
-    flow = app.workflow("orders")
-    first = flow.task(check)
-    flow.task(after=first)(ship)
-    flow.task(after=first.output == "ok")(ship_number)
-    refused, changed = _step_notes(app)
-    assert "may be refused: the parameter order of step ship of" in refused
-    assert "of step ship_number gets the run's argument" in changed
 
 
 async def test_a_failed_run_raises_the_error_of_its_job() -> None:

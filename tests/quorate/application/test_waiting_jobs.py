@@ -49,9 +49,9 @@ async def test_a_workflow_for_each_item(app: Scheduler) -> None:
     async def double(n: int) -> int:
         return 2 * n
 
-    @one.task()
-    async def plus_one(double: int) -> int:
-        return double + 1
+    @one.task(after=double)
+    async def plus_one(n: int) -> int:
+        return n + 1
 
     @all_of_them.task(each=[1, 2, 3])
     async def run_one(n: int, ctx: Context) -> int:
