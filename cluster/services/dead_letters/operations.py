@@ -146,12 +146,10 @@ def _is_unfit(node: NodeParts, request: ReplayRequest | PurgeRequest, job_id: in
     return view is not None and not fits_patch(node, view, request.payload_patch)
 
 
-def _has_run_since_count(node: NodeParts, job_id: int, bounds: Bounds) -> bool:
+def _has_failed_since_count(node: NodeParts, job_id: int, bounds: Bounds) -> bool:
     """Somebody else has replayed such a job, perhaps with another payload."""
     view = views.job(node.raft.state, job_id) if bounds.at_ms else None
-    if view is None or not (view.state == lifecycle.FAILED or view.is_stopped):
-        return False  # The request refuses it, and gives the reason.
-    return bounds.is_too_late(max(view.started_ms, view.finished_ms))
+    return view is not None and bounds.is_too_late(view.finished_ms)
 
 
 async def _select_by_ids(
@@ -165,7 +163,7 @@ async def _select_by_ids(
     slicer = TimeSlicer(node.clock)
     for job_id in selection.valid_ids():
         await slicer.step()
-        if _has_run_since_count(node, job_id, bounds) or _is_unfit(node, request, job_id):
+        if _has_failed_since_count(node, job_id, bounds) or _is_unfit(node, request, job_id):
             spared.add(job_id)
     return selection.without(frozenset(spared))
 

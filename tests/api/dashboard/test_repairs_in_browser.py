@@ -125,7 +125,7 @@ async def begun_order(
     async with local_node() as url, browsing(url) as at:
         app = Scheduler(url, name="shop")
 
-        @app.task()
+        @app.task(on_error="stop")
         async def order(address: dict[str, str], ctx: Context) -> None:
             await ctx.run("charge", lambda: effects.append("charge"))
             if notifies:

@@ -132,3 +132,14 @@ async def test_the_problem_names_the_schedule_that_it_blocks(
     (problem,) = await shop.site.client.problems.list()
     assert problem.kind == "functions_stopped"
     assert problem.text.endswith("the schedule feed starts no run") is is_blocked
+
+
+async def test_a_counted_repair_covers_a_stopped_job_that_was_tried_again(shop: Shop) -> None:
+    job = await (await started(shop))["job"].submit()
+    await asyncio.sleep(2)
+    send = shop.site.client.transport.json
+    body = {"ids": [job.id], "payload": {"item": 1}, "keep_steps": True}
+    dry_run = await send("POST", "/v1/dlq/replay", {**body, "dry_run": True})
+    await asyncio.sleep(700)
+    answer = await send("POST", "/v1/dlq/replay", {**body, "counted": dry_run["counted"]["token"]})
+    assert answer["count"] == 1

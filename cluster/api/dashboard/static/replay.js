@@ -31,6 +31,14 @@ function useExample(id) {
   return loaded;
 }
 
+/** A stopped function is tried again by itself, so the node's count cannot tell who has run it. */
+async function requireSamePayload(example) {
+  const current = await read(`/v1/jobs/${example.id}`, undefined, "leader");
+  if (isSameJson(current.payload, example.payload)) return;
+  throw new Error("Somebody has changed the payload meanwhile, so nothing was replayed. " +
+    "Go back to see their change.");
+}
+
 /** Returns the edit as a whole `payload` for a single job. For a group, it returns the `changes`,
  * or the `problem` that keeps the edit from being applied to all. */
 function editOf(value, example, isSingle) {
@@ -203,6 +211,7 @@ export function Replay({ to, exampleId, isStopped = false, onDone, ...chosen }) 
     setSteps({ ...(hasSteps ? steps : shown), wasRefused: steps.wasRefused || Boolean(refused) });
   }, [dryRun]);
   const act = async (run) => {
+    if (isStopped && payload !== undefined) await requireSamePayload(example);
     const { queue = example?.queue } = form.values;
     if (isChanged) await requireFit({ name: example.name, queue, payload: form.values.payload }, example.payload);
     const patch = options.payload_patch && patchOf(changes, overwrites);
