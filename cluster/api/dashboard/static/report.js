@@ -4,8 +4,8 @@ import { query, readText } from "./api.js";
 import { write } from "./filter.js";
 import { brief, count, duration, money } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
-import { Given, go, link } from "./parts.js";
+import { ListSearch, Paged, useList } from "./lists.js";
+import { go, link } from "./parts.js";
 
 const BY = ["task", "queue", "tag", "tenant"];
 const SPANS = { day: "24 hours", week: "7 days", month: "30 days" };
@@ -40,21 +40,22 @@ function jobsLink(by, name) {
 }
 
 const Choice = ({ name, value, options }) => html`<div class="choice">${options.map(([key, text]) => html`<button
-  aria-pressed=${value === key} onClick=${() => go({ [name]: key })}>${text}</button>`)}</div>`;
+  aria-pressed=${value === key} onClick=${() => go({ [name]: key, from: "" })}>${text}</button>`)}</div>`;
 
 export function Report({ fields }) {
   const asked = { by: fields.by || "task", span: fields.span || "day", order: fields.order || "jobs" };
-  const poll = usePoll(`/v1/stats/report?${query(asked)}`, 30_000, "local");
+  const poll = useList("row", "/v1/stats/report", { filters: asked, everyMs: 30_000, level: "local" });
   const head = (order) => html`<th class="right"><button class="quiet" aria-pressed=${asked.order === order}
-    title=${ORDERS[order][1]} onClick=${() => go({ order })}>${ORDERS[order][0]}</button></th>`;
+    title=${ORDERS[order][1]} onClick=${() => go({ order, from: "" })}>${ORDERS[order][0]}</button></th>`;
   const isPriced = poll.data?.items.some((each) => each.priced);
   return html`
     <div class="pages">
       <${Choice} name="by" value=${asked.by} options=${BY.map((each) => [each, `By ${each}`])} />
       <${Choice} name="span" value=${asked.span} options=${Object.entries(SPANS)} />
       <${Action} act=${() => save(asked)}>CSV<//>
+      <${ListSearch} list=${poll} />
     </div>
-    <${Given} poll=${poll} empty="No job finished in this period.">
+    <${Paged} list=${poll} empty="No job finished in this period.">
       <div class="scrolls"><table class="list report">
         <thead><tr><th>${asked.by[0].toUpperCase() + asked.by.slice(1)}</th>${head("jobs")}${head("failed")}
           <th class="right wide" title="The share of completions among completions and failures.">Success</th>
