@@ -41,7 +41,7 @@ WATCH_WRITES = """
 const send = window.fetch;
 window.fetch = async (path, options) => {
   const response = await send(path, options);
-  const isPreview = /"dry_run":true/.test(options.body) || /\\/(preview|diff)\\b/.test(path);
+  const isPreview = /"dry_run":true/.test(options.body) || /\\/(preview|diff|check)\\b/.test(path);
   if (options.method === "GET" || isPreview) return response;
   const key = options.headers["Idempotency-Key"];
   if (await window.noteWrite(key, response.status)) throw new TypeError("the response is lost");
