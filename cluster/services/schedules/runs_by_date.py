@@ -42,7 +42,7 @@ from cluster.machine.schedules.ledger import (
 )
 from cluster.machine.schedules.recent_history import NOT_RUN_KINDS
 from cluster.machine.schedules.views import ScheduleView, unstarted_runs
-from cluster.machine.workflows.views import step_statuses
+from cluster.machine.workflows.views import failed_undos, step_statuses
 from cluster.services.access.payload_redaction import may_see_errors
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.tenant_name_prefixes import without_tenant
@@ -476,10 +476,15 @@ def _answer(
 
 
 def _steps(node: NodeParts, run_id: int) -> dict[str, str] | None:
-    """Returns the status of each step. A step whose work is being undone is `undone`."""
+    """Returns the status of each step. A step whose work is being undone is `undone`, or
+    `undo_failed` if its undo has failed or was cancelled."""
     state = node.raft.state
     statuses, flow = step_statuses(state, run_id), state.tables.workflows.by_id.get(run_id)
     if statuses is None or flow is None or not flow.undoes:
         return statuses
     undone = (plan.id for plan in flow.plans if plan.undo and statuses[plan.id] == "completed")
-    return statuses | dict.fromkeys(undone, "undone")
+    return (
+        statuses
+        | dict.fromkeys(undone, "undone")
+        | dict.fromkeys(failed_undos(flow), "undo_failed")
+    )

@@ -131,3 +131,26 @@ async def test_a_rerun_names_the_date_of_the_run_after_a_change_of_zone(desk: De
     await desk.at.click("Rerun…")
     await desk.at.page.locator("dialog [name=scope]").select_option(label="A range of dates")
     await expect(desk.at.page.locator("dialog .again .soft")).to_have_text("2025-05-10")
+
+
+async def test_the_grid_marks_a_step_whose_undo_has_failed(desk: Desk) -> None:
+    job = {"name": desk.name, "queue": desk.name, "max_retries": 0}
+    steps = [
+        {"id": "hold", **job, "undo": job},
+        {"id": "charge", **job, "undo": job, "after": ["hold"]},
+        {"id": "ship", **job, "after": ["charge"]},
+    ]
+    path = f"schedules/{desk.name}"
+    nightly = {"schedule": "0 2 * * *", "workflow": {"name": desk.name, "steps": steps}}
+    await desk.send("PUT", path, nightly)
+    await desk.send("POST", f"{path}/backfill", {"from": "2025-05-10", "to": "2025-05-10"})
+    worker_id = await desk.register_worker(desk.name)
+    for _ in range(2):
+        await report(desk, worker_id, "complete")
+    for _ in range(2):
+        await report(desk, worker_id, "fail", error="the bank is closed")
+    await report(desk, worker_id, "complete")
+    await desk.at.open(f"#schedules?grid={desk.name}")
+    cells = {"charge, 2025-05-10: undo failed": "failed", "hold, 2025-05-10: undone": "cancelled"}
+    for label, style in cells.items():
+        await expect(desk.at.page.get_by_label(label)).to_have_class(re.compile(f"cell {style}"))

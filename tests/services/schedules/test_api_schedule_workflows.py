@@ -353,3 +353,36 @@ async def test_scaling_expects_the_first_steps_and_not_a_job_named_like_the_work
     state = api.node.raft.state
     expected = jobs_due_soon._estimated_runs(state, "x", state.tables.schedules["x"].next_fire_ms)
     assert [(kind[:2], count) for kind, count in expected] == [(("default", "t"), 1)]
+
+
+async def run_with_failed_undo(api):
+    """Runs one date, whose last step and first undo fail. Returns the range of that date."""
+    undo = {"name": "t", "max_retries": 0}
+    steps = [
+        {"id": "hold", "name": "t", "undo": undo},
+        {"id": "charge", "name": "t", "undo": undo, "after": ["hold"]},
+        {"id": "ship", "name": "t", "max_retries": 0, "after": ["charge"]},
+    ]
+    await store(api, workflow={"name": "etl", "steps": steps})
+    dates = {"from": "2026-03-30", "to": "2026-03-30"}
+    await api("POST", f"{X}/backfill", dates)
+    worker = await api.worker()
+    for end in (complete, complete, fail, fail, complete):
+        await end(api, worker, *await take(worker))
+    return dates
+
+
+async def test_a_date_shows_the_step_whose_undo_has_failed(api):
+    await run_with_failed_undo(api)
+    (run,) = [each for each in (await api.get(f"{X}/dates?steps=true"))["items"] if each["runs"]]
+    assert run["steps"] == {"hold": "undone", "charge": "undo_failed", "ship": "failed"}
+
+
+async def test_a_backfill_past_a_failed_undo_needs_a_confirmation(api):
+    dates = await run_with_failed_undo(api)
+    refused = await api("POST", f"{X}/backfill", dates)
+    assert (refused.status, refused.json.get("code")) == (409, "confirmation_required")
+    assert "The undo of 'charge'" in refused.json["detail"]
+    assert await statuses(api) == {dates["from"]: "failed"}
+    await api("POST", f"{X}/backfill", {**dates, "confirm": refused.json["preview"]["digest"]})
+    assert await statuses(api) == {dates["from"]: "running"}

@@ -12,6 +12,7 @@ import { routes } from "./routes.js";
 
 const STATUSES = ["running", "completed", "failed", "cancelled", "missing", "late", "stale"];
 const MARKS = { skipped: "accepted", partial: "partial", stale: "stale" }; // with their classes
+const STEP_STYLES = { undone: "cancelled", undo_failed: "failed" }; // as on the page of a run
 const SIZES = ["31", "100", "366"];
 const OUTLIER = 4; // times the median duration
 const CELLS_MAX = 20_000;
@@ -30,7 +31,7 @@ const shownStatus = (run) => (run.status === "running" && run.reason === "waitin
 /** Returns the classes of a cell of this date. Only work that has succeeded can be stale or partial. */
 function cellClass(run, status = shownStatus(run)) {
   const isMarked = run.is_skipped ? status === run.status : status === "completed";
-  return `cell ${status} ${(isMarked && MARKS[markOf(run)]) || ""}`;
+  return `cell ${STEP_STYLES[status] ?? status} ${(isMarked && MARKS[markOf(run)]) || ""}`;
 }
 
 /** Returns the status of a date in words. */
@@ -131,7 +132,7 @@ function Table({ columns, steps, chosenRun, chosenStep, schedule, rerun }) {
         to=${routes.rerunDates(schedule.id)} opens=${Rerun} given=${{ ...rerun, step }}>${step}<//></th>
       ${columns.map(({ run, name }, index) => {
         const status = !hasRun(run) ? run.status : run.steps && Object.hasOwn(run.steps, step) ? run.steps[step] : "";
-        const about = `${step}, ${name}: ${status}${hasRun(run) ? "" : `, ${run.text}`}`;
+        const about = `${step}, ${name}: ${status.replace("_", " ")}${hasRun(run) ? "" : `, ${run.text}`}`;
         return html`<td key=${run.nominal_at} class=${classes[index]}>${status
           ? html`<button class=${cellClass(run, status)} tabindex="-1" title=${about} aria-label=${about} onClick=${() => open(run, step)} />`
           : !run.steps && html`<span class="soft" title="The steps of this run are no longer kept.">·</span>`}</td>`;
