@@ -64,6 +64,7 @@ from cluster.services.jobs.rendering import output_json, timeline, total_timeout
 from cluster.services.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
 from cluster.services.jobs.shard_placement import Shards
 from cluster.services.jobs.step_journal_queries import add_waited_event, find_step_journal
+from cluster.services.jobs.stored_repairs_in_timeline import add_stored_repairs
 from cluster.services.jobs.submission import (
     CAPACITY_ERRORS,
     KeyReader,
@@ -212,6 +213,7 @@ async def get_timeline(node: NodeParts, job_id: int) -> wire.Timeline:
     function = await find_step_journal(node, view)
     add_waited_event(events, function)
     await add_actions(node, events, view, function)
+    add_stored_repairs(events, view, function)
     return wire.Timeline([_with_version(node, each) for each in events])
 
 
