@@ -179,9 +179,11 @@ def _check_running_counts(state: State, live: list[Job]) -> None:
     assert reservations == tables.job_keys.reservations, "the reserved worker resources are wrong"
     specs = Counter(spec.name for spec in tables.specs)
     by_name = Counter(job.spec_row.spec.name for job in running)
+    ready = Counter(job.spec_row.spec.name for job in live if job.state == lifecycle.READY)
     assert specs == {name: row.specs for name, row in tables.task_names.items()}, "task names"
     for name, row in tables.task_names.items():
         assert row.running == by_name[name], f"task name {name}: running"
+        assert row.ready == ready[name], f"task name {name}: ready"
 
 
 def _check_totals(state: State) -> None:

@@ -66,7 +66,7 @@ from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
 from cluster.machine.published_event_table import Events, HandledEvents
-from cluster.machine.queue_and_task_controls import Controls
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, Controls
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.ledger import Ledgers
 from cluster.machine.schedules.runs_by_occurrence import RunIndex
@@ -427,6 +427,8 @@ class Tables:
                 task = self.task_names[spec.name] = TaskRow(spec.name)
             task.specs += 1
             row = self.specs[spec] = SpecRow(spec, queue, (spec.queue, spec.name), 0, task)
+            if row.lane == NOTIFICATION_LANE:
+                queue.notification_specs |= {spec}
         return row
 
     def replace_spec(self, job: Job, spec: JobSpec) -> None:
@@ -445,6 +447,8 @@ class Tables:
     def forget_spec(self, row: SpecRow) -> None:
         """Remove a spec that no live job uses, and update its queue and task."""
         del self.specs[row.spec]
+        if row.lane == NOTIFICATION_LANE:
+            row.queue.notification_specs -= {row.spec}
         queue, task = row.queue, row.task
         task.specs -= 1
         if not task.specs:
@@ -542,6 +546,7 @@ class Tables:
         queue = spec_row.queue
         if state == lifecycle.READY:
             queue.ready += delta
+            spec_row.task.ready += delta
         elif state == lifecycle.RUNNING:
             queue.running += delta
             spec_row.task.running += delta

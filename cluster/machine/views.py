@@ -19,6 +19,7 @@ from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
 from cluster.machine.jobs.key_and_date_filter import ALWAYS, END_MS, KeysAndDates
 from cluster.machine.jobs.keys.dead_holders import is_free
 from cluster.machine.jobs.keys.limit_key_table import JobKey
+from cluster.machine.jobs.notification_counts import notifications_in
 from cluster.machine.jobs.storage.listing import (
     MatchingSpecs,
     has_keys_and_dates,
@@ -481,8 +482,15 @@ def queue_count(state: State) -> int:
 
 
 def pending_in_queue(state: State, name: str) -> int:
-    row = state.tables.queues.get(name)
-    return row.scheduled + row.ready + row.retrying if row is not None else 0
+    """Return the number of jobs that count against the queue's limit on pending jobs."""
+    tables = state.tables
+    row = tables.queues.get(name)
+    if row is None:
+        return 0
+    pending = row.scheduled + row.ready + row.retrying
+    if row.notification_specs:
+        pending -= notifications_in(tables, row).pending
+    return pending
 
 
 def job_count(state: State) -> int:

@@ -11,6 +11,7 @@ import msgspec
 
 from cluster.machine.effects import Effects, WorkerDeparture
 from cluster.machine.jobs import lifecycle
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.state import State
 
 MINUTE_MS = 60_000
@@ -25,7 +26,10 @@ TENANT_TASK = "tenant's task"  # its name has a tenant prefix, like a queue's
 
 def subjects_of(queue: str, task: str) -> list[AlertSubject]:
     """Returns the alert subjects whose counts include a job of this queue and task: the whole
-    cluster, the queue, the task, and the tenant's own task."""
+    cluster, the queue, the task, and the tenant's own task. An alert notification counts only for
+    its task, because it is no work of an application."""
+    if (queue, task) == NOTIFICATION_LANE:
+        return [("task", task)]
     subjects = [("", ""), ("queue", queue), ("task", task)]
     tenant, dot, _ = queue.partition(".")
     return [*subjects, (TENANT_TASK, f"{tenant}.{task}")] if dot else subjects

@@ -17,7 +17,6 @@ from cluster.machine.commands import CancelJobs
 from cluster.machine.limits.table import Limit, LimitSubject, rate_text
 from cluster.machine.queue_and_task_controls import (
     ALL_QUEUES,
-    NOTIFICATION_LANE,
     ControlKind,
     SetControl,
 )
@@ -169,11 +168,7 @@ async def purge_queue(
         )
     bounds = Bounds.of(node, request)
     selection = await live_by_filter(
-        node,
-        job_filter,
-        bounds=bounds,
-        spare_delayed=request.spare_delayed,
-        spare_notifications=job_filter.queue == NOTIFICATION_LANE[0],
+        node, job_filter, bounds=bounds, spare_delayed=request.spare_delayed
     )
     if request.dry_run:
         counted = await count_cancellable(node, selection, bounds)

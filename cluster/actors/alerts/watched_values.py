@@ -5,6 +5,8 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from math import ceil
 
+from msgspec.structs import replace
+
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.applications.stranded_work import Stranded
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -12,6 +14,7 @@ from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
 from cluster.machine.alerts.table import Alert, Cause
 from cluster.machine.checkins import PROBLEM_CONDITIONS, Checkin, checkins
+from cluster.machine.jobs.notification_counts import notifications_in
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.state import State
@@ -71,17 +74,24 @@ class AlertMeasurements:
         if alert.watch == "stranded":
             return [*dict.fromkeys(each.queue for each in self.stranded_jobs)]
         if alert.watch == "overdue":
-            return [name for scope, name in self._overdue_by_subject if scope == alert.scope]
-        if alert.watch in ("waiting", "oldest"):
-            return list(self._queues)
-        return [
-            name for name in self._outcomes.subjects(alert.scope) if name not in (QUEUE, NOTIFY)
-        ]
+            names = [name for scope, name in self._overdue_by_subject if scope == alert.scope]
+        elif alert.watch in ("waiting", "oldest"):
+            names = list(self._queues)
+        else:
+            names = list(self._outcomes.subjects(alert.scope))
+        return [name for name in names if (alert.scope, name) != ("task", NOTIFY)]
 
     @cached_property
     def _queues(self) -> dict[str, QueueRow]:
-        """All queues except the notification queue, whose jobs would trigger further alerts."""
-        return {name: row for name, row in self._state.tables.queues.items() if name != QUEUE}
+        """All queues. Their ready and running jobs are counted without alert notifications, which
+        would trigger further alerts."""
+        tables = self._state.tables
+        queues = dict(tables.queues)
+        if (row := queues.get(QUEUE)) is not None:
+            notifications = notifications_in(tables, row)
+            ready = row.ready - notifications.ready
+            queues[QUEUE] = replace(row, ready=ready, running=row.running - notifications.running)
+        return queues
 
     def read(self, alert: Alert, subject: str) -> MetricReading | None:
         """Measure the alert's value for one subject. Return None if the value is unknown."""
@@ -218,7 +228,7 @@ class AlertMeasurements:
 
     def _waiting(self, alert: Alert, subject: str) -> MetricReading:
         if subject:
-            count = views.queue(self._state, subject).ready
+            count = self._queues[subject].ready if subject in self._queues else 0
         else:
             count = sum(queue.ready for queue in self._queues.values())
         text = f"{_jobs(count)} {'waits' if count == 1 else 'wait'} for a worker"
@@ -234,22 +244,21 @@ class AlertMeasurements:
         return self._ready.oldest()()
 
     def _oldest(self, alert: Alert, subject: str) -> MetricReading:
-        others = (at_ms for name, at_ms in self.due_ms.items() if name != QUEUE)
-        due_ms = self.due_ms.get(subject) if subject else min(others, default=None)
+        due_ms = self.due_ms.get(subject) if subject else min(self.due_ms.values(), default=None)
         seconds = 0.0 if due_ms is None else max(self._now_ms - due_ms, 0) / 1000
         text = f"the oldest job that is due has waited for {format_duration(seconds)}"
         if subject:
             return MetricReading(seconds, text)
         limit_ms = self._now_ms - alert.limit * 1000
-        slow = (name for name, at_ms in self.due_ms.items() if name != QUEUE and at_ms <= limit_ms)
+        slow = (name for name, at_ms in self.due_ms.items() if at_ms <= limit_ms)
         return MetricReading(seconds, text, _named("queue", slow))
 
     def _workers(self, alert: Alert, subject: str) -> MetricReading:
         pools = self._state.tables.workers.totals
         queue = subject if alert.scope == "queue" else ""
         count = pools.serving_count(queue, subject if alert.scope == "task" else "")
-        if not alert.scope:
-            count -= pools.serving_count("", NOTIFY)
+        if alert.scope != "task":
+            count -= pools.serving_count(queue, NOTIFY)
         connected_text = "1 worker is connected" if count == 1 else f"{count} workers are connected"
         text = f"{connected_text}, but at least {alert.limit:g} should be"
         missing = Cause("missing workers", end=ceil(alert.limit) - count)

@@ -14,6 +14,7 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.durable.lock_holders import retained_subject
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
+from cluster.machine.jobs.notification_counts import notifications_in
 from cluster.machine.jobs.storage.rows import Job, SpecRow
 from cluster.machine.limits import budgets
 from cluster.machine.limits.circuit_breakers import passes_breakers
@@ -125,7 +126,10 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
     found: list[LimitCheck] = []
     if (limit := limits.queues.get(lane[0])) is not None and not tables.controls.spares(lane):
         queue = tables.queues.get(lane[0])
-        found.append(LimitCheck(limit, limit.subject, queue.running if queue is not None else 0))
+        running = queue.running if queue is not None else 0
+        if queue is not None and queue.notification_specs and tables.controls.spares_notifications:
+            running -= notifications_in(tables, queue).running
+        found.append(LimitCheck(limit, limit.subject, running))
     if limits.tasks or limits.has_tasks_in_code or tables.breakers.open:
         found += _task_checks(tables, lane)
     if limits.tenants:

@@ -36,6 +36,7 @@ def create_job(state: State, options: JobGroup, payload: bytes, effects: Effects
     tables.jobs.add(job)
     if options.run_at_ms <= now_ms:
         spec_row.queue.ready += 1
+        spec_row.task.ready += 1
         effects.jobs_ready.append(job)
     else:
         job.state, job.run_at_ms = lifecycle.SCHEDULED, options.run_at_ms
@@ -134,6 +135,7 @@ def create_schedule_run(
     state.totals.submitted += 1
     spec_row.jobs += 1
     spec_row.queue.ready += 1
+    spec_row.task.ready += 1
     extra = JobExtra("", 0, None, JobTiming(schedule_id, nominal_ms))
     job = Job(job_id, spec_row, payload, lifecycle.READY, now_ms, now_ms, extra=extra)
     tables.jobs.add(job)

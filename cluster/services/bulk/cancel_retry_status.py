@@ -259,13 +259,14 @@ async def live_by_filter(
     bounds: Bounds,
     with_cancelled: bool = False,
     spare_delayed: bool = False,
-    spare_notifications: bool = False,
 ) -> BulkSelection:
     """Selects the unfinished jobs that match a filter, in parts so as not to block the loop.
 
     Cancelled functions stay unfinished until a worker has run their clean-up. They are skipped by
     default, because a client that repeats its request would otherwise never get past them.
+    A filter by queue selects alert notifications only if it also names their task.
     """
+    spare_notifications = job_filter.queue == NOTIFICATION_LANE[0] and not job_filter.name
     job_filter = restrict_to_visible(job_filter)
     last_id = bounds.below_id
     kinds = await matching_specs(node, job_filter)

@@ -126,6 +126,7 @@ def test_silence_counts_from_the_last_success(
         ("oldest", "queue", "empty", 0),
         ("workers", "", "", 3),
         ("workers", "queue", "mail", 2),
+        ("workers", "queue", QUEUE, 0),
         ("workers", "task", "encode", 1),
         ("utilisation", "", "", 0.25),
     ],
@@ -140,8 +141,10 @@ def test_notifications_count_in_no_measure_of_queues_and_workers(
     for queue, task, _ in [lanes[0], *lanes]:
         tell(state, RegisterWorker(WorkerSpec("w", 4, (queue,), (task,))))
     state.tables.queues["video"].running = state.tables.queues[QUEUE].running = 3
+    state.tables.task_names[NOTIFY].running = 3
+    state.tables.task_names[NOTIFY].ready = state.tables.queues[QUEUE].ready = 4
     measures = AlertMeasurements(state, ReadyQueues(), ended, 60_000, 0)
-    measures.due_ms = {"mail": 20_000, "video": 10_000, QUEUE: 1}
+    measures.due_ms = {"mail": 20_000, "video": 10_000}
     assert measured(measures, Alert("a", watch, 1, scope, subject)) == value
 
 

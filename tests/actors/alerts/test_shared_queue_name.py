@@ -7,13 +7,18 @@ from typing import Any
 import pytest
 
 from cluster.actors.alerts import evaluator
+from cluster.actors.alerts.watched_values import AlertMeasurements
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.machine.alerts.table import Alert
 from cluster.machine.base.feature_levels import LEVEL_18, LEVEL_19
+from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.assignment_limit_checks import limit_checks
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, SetControl
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import RaiseLevel
+from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from quorate import Client
 from tests.actors.alerts.webhook_receiver import cluster, receiver
 from tests.machine_driver import apply_batch, tell
@@ -90,3 +95,40 @@ def test_level_19_releases_the_notifications() -> None:
     assert not limit_checks(tables, NOTIFICATION_LANE)
     assert ready.may_start(*NOTIFICATION_LANE)
     assert not ready.may_start(QUEUE, "push")
+
+
+def submit(state: State, task: str, count: int) -> None:
+    tell(state, SubmitJobs([JobGroup(JobSpec(task, QUEUE), [b"1"] * count)]))
+
+
+@pytest.mark.parametrize("subject", ["", QUEUE])
+def test_alerts_measure_the_waiting_jobs_of_the_application(subject: str) -> None:
+    state = State()
+    submit(state, TASK, 5)
+    state.now_ms += 20_000
+    submit(state, "push", 2)
+    ready = ReadyQueues()
+    ready.rebuild(state)
+    measures = AlertMeasurements(state, ready, OutcomeTracker(State), state.now_ms + 7_000, 0)
+    for watch, value in {"waiting": 2, "oldest": 7}.items():
+        reading = measures.read(Alert("a", watch, 1, "queue" if subject else "", subject), subject)
+        assert reading is not None
+        assert reading.value == value
+        assert measures.names(Alert("a", watch, 1, "queue", "*")) == [QUEUE]
+
+
+async def test_a_wildcard_alert_sees_the_failures_of_the_application(tmp_path: Path) -> None:
+    async with receiver() as (people, url), cluster(tmp_path) as client:
+        send = client.transport.json
+        await client.channels.set("ops", "webhook", url=f"{url}hook")
+        await client.alerts.set("bad", "failures", 1, queue="*", notify=["ops"], quiet=0)
+        await client.submit("push", queue=QUEUE, max_retries=0)
+        offer = {"tasks": ["push"], "queues": [QUEUE], "speaks": []}
+        worker = await send("POST", "/v1/workers", offer)
+        (job,) = (await send("POST", f"/v1/workers/{worker['worker_id']}/poll", {"wait": 1}))[
+            "jobs"
+        ]
+        await send("PUT", f"/v1/jobs/{job['job_id']}/fail", {"attempt": 1, "error": "e"})
+        assert (await people.next())["type"] == "alert.firing"
+        await asyncio.sleep(3)  # The delivered notification is no success of the application.
+        assert people.got.empty()

@@ -59,7 +59,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
 )
 from cluster.machine.limits.circuit_breakers import waits_to_probe
 from cluster.machine.limits.table import Limit, LimitSubject
-from cluster.machine.queue_and_task_controls import Control, Controls
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, Control, Controls
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
@@ -689,8 +689,9 @@ class ReadyQueues:
 
     def oldest(self) -> Callable[[], dict[str, int]]:
         """Return a function that finds the due time of each queue's oldest ready job. It is slow
-        with many queues, and may be called in a thread."""
+        with many queues, and may be called in a thread. It leaves out alert notifications."""
         lanes = [*self._lanes.values(), *self._held.values(), *self.retries.lanes.values()]
+        lanes = [lane for lane in lanes if lane.key != NOTIFICATION_LANE]
         return partial(oldest_by_queue, lanes, [*self._all_keyed()])
 
     def oldest_of(self, queues: Names) -> tuple[int, Callable[[], dict[str, int]]]:

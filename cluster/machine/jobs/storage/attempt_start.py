@@ -115,7 +115,9 @@ def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTime
     queue = job.spec_row.queue
     queue.ready -= 1
     queue.running += 1
-    job.spec_row.task.running += 1
+    task = job.spec_row.task
+    task.ready -= 1
+    task.running += 1
     if state.tables.counts_lanes:
         state.tables.count_lane(job.spec_row, 1)
     if job.extra is not None and job.extra.timing.expire_timer is not None:
@@ -188,6 +190,7 @@ def _start_rows(
 def _count_started(state: State, spec_row: SpecRow, count: int) -> None:
     spec_row.queue.ready -= count
     spec_row.queue.running += count
+    spec_row.task.ready -= count
     spec_row.task.running += count
     if state.tables.counts_lanes:
         state.tables.count_lane(spec_row, count)

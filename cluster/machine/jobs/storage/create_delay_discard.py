@@ -112,6 +112,7 @@ def _rows_due(state: State, due_ms: int, members: list[int], effects: Effects) -
             if queue.suspended:
                 queue.suspended.discard(job_id)
         queue.ready += 1
+        job.spec_row.task.ready += 1
         job.timer = None
         job.state = WAKE[job.state]
         ready.append(job)

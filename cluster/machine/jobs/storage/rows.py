@@ -22,7 +22,8 @@ from quorate.wire.schedule_logical_time import LogicalTime
 
 class QueueRow(Struct, gc=False):
     """The live job counts of one queue. `specs` is the number of specs in use that name it.
-    `suspended` has the ids of the suspended functions among the `retrying` jobs."""
+    `suspended` has the ids of the suspended functions among the `retrying` jobs.
+    `notification_specs` has the specs in use that belong to alert notifications."""
 
     name: str
     scheduled: int = 0
@@ -31,14 +32,16 @@ class QueueRow(Struct, gc=False):
     running: int = 0
     specs: int = 0
     suspended: set[int] = set()
+    notification_specs: frozenset[JobSpec] = frozenset()
 
 
 class TaskRow(Struct, gc=False):
-    """The counts of one task across all queues: its running jobs and its specs in use."""
+    """The counts of one task across all queues: its running jobs, specs in use and ready jobs."""
 
     name: str
     running: int = 0
     specs: int = 0
+    ready: int = 0
 
 
 _NO_TASK = TaskRow("")
