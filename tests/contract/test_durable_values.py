@@ -1,10 +1,14 @@
 """The OpenAPI document describes the values that workers of durable functions exchange."""
 
 import pytest
-from msgspec import json
+from msgspec import Raw, json
 
 from cluster.api.openapi import build_document
-from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    JobEnd,
+    encode_outcome,
+    split_outcome,
+)
 from quorate.application.durable.function_attempt import CAPACITY_CODES
 from quorate.application.durable.recorded_cancels_and_timeouts import SavedInterruption
 from quorate.application.durable.saved_errors import encode_error
@@ -35,7 +39,9 @@ def test_the_codes_on_which_the_sdk_acts_are_listed() -> None:
 
 
 def test_the_outcome_of_a_call_has_every_field_that_nodes_write() -> None:
-    assert {*JobEnd.__struct_fields__} == {*CallOutcome.__struct_fields__}
+    stored = JobEnd("7", "price", "completed", 1, None, None, Raw(b'"1.5"'), '["Decimal"]')
+    written, _ = split_outcome(encode_outcome(stored))
+    assert {*json.decode(written)} == {*CallOutcome.__struct_fields__}
 
 
 def test_the_error_type_that_stops_a_job_is_described() -> None:
