@@ -452,23 +452,24 @@ def job_request(
     cannot be encoded as JSON."""
     if callable(name):
         raise TypeError("this call takes the name of a task. For a task, write task.submit(...)")
-    if "cache" in options:
+    if not options:
+        request = JobRequest(name=name, payload_types=types)
+    elif "cache" in options:
         others = {option: value for option, value in options.items() if option != "cache"}
         request = job_request(name, payload, others, text, types)
         return _with_cache_key(request, payload, cache_seconds(options["cache"]))
-    release = ""
-    if "release" in options:
+    elif "release" in options:
         release = resolve_release(options["release"] or ANY, name)
-        options = {option: value for option, value in options.items() if option != "release"}
-    if options:
-        request = JobRequest(name=name, **option_fields(options, keeps_contracts=True))
+        others = {option: value for option, value in options.items() if option != "release"}
+        request = job_request(name, payload, others, text, types)
+        if release:
+            request.requires = {**(request.requires or {}), RELEASE_LABEL: release}
+        return request
     else:
-        request = JobRequest(name=name)
-    if release:
-        request.requires = {**(request.requires or {}), RELEASE_LABEL: release}
+        fields = option_fields(options, keeps_contracts=True)
+        request = JobRequest(name=name, payload_types=types, **fields)
     if payload is not msgspec.UNSET:
         request.payload = msgspec.Raw(text or payloads.encode_payload(payload))
-        request.payload_types = types
     return request
 
 

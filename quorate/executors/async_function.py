@@ -38,11 +38,12 @@ class AsyncFunction(Executor):
         """Decodes the payload, calls the user's function, and returns its coroutine."""
         # An object, null or an empty payload may stand for keyword arguments. Any other payload is
         # the function's only argument.
-        needs_binding = (
-            payload[:1] in AMBIGUOUS_FIRST_BYTES and payload[:MARK_BYTES] != SINGLE_ARGUMENT
-        )
-        is_simple = type(payload) is bytes and not needs_binding
-        if self._decode_argument is None or not is_simple or len(payload) >= LARGE_BYTES:
+        if (
+            self._decode_argument is None
+            or type(payload) is not bytes  # It has types or secrets.
+            or (payload[:1] in AMBIGUOUS_FIRST_BYTES and payload[:MARK_BYTES] != SINGLE_ARGUMENT)
+            or len(payload) >= LARGE_BYTES
+        ):
             return self._start_with_keywords(payload, get_context)
         try:
             value = self._decode_argument(payload)

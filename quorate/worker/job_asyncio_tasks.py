@@ -222,12 +222,14 @@ class AttemptTasks(JobPort):
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.in_flight:
             await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
-        if error is None and run.stop_reason is None:
-            log = None if run.created_context is None else run.log_text()
-            types = "" if run.created_context is None else run.created_context._output_types
-            self._reports.add_success(run.key, output, log, types, frees_slot=self.accepting)
-        else:
+        if error is not None or run.stop_reason is not None:
             self._end_with_error(run, output, error)
+        elif run.created_context is None:
+            self._reports.add_success(run.key, output, None, frees_slot=self.accepting)
+        else:
+            types = run.created_context._output_types
+            log = run.log_text()
+            self._reports.add_success(run.key, output, log, types, frees_slot=self.accepting)
         if started_at:
             self._outcomes.notify_watchers(run, error, self._loop.time() - started_at)
         del self._running[run.key]

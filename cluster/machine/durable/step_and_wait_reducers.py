@@ -254,7 +254,8 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
     effects: Effects,
 ) -> Rejected | int:
     """Apply one move. Return 0 if it is applied now or was applied before, else the rejection."""
-    job = state.tables.jobs.row(move.job_id)
+    tables = state.tables
+    job = tables.jobs.row(move.job_id)
     if job is None:
         return _why_no_row(state, move.job_id)
     if (
@@ -263,7 +264,7 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
         or (worker_id != job.worker_id and worker_id)
     ):
         return Rejected.STALE_ATTEMPT
-    table = state.tables.functions
+    table = tables.functions
     if (row := table.by_job.get(job.id)) is None:
         row = table.new(job)
         if job.spec_row.spec.payload_types:
@@ -293,11 +294,11 @@ def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes
         code = _apply_control_move(state, job, row, move, effects)
     if not code:
         row.attempt, row.move_number = move.attempt, move.number
-        if job.id in state.tables.breakers.probes and _begins_wait(move):
+        if job.id in tables.breakers.probes and _begins_wait(move):
             circuit_breakers.note_wait(state, job.id)
-        if state.tables.workflows.by_id and _begins_wait(move):
+        if tables.workflows.by_id and _begins_wait(move):
             end_wait_if_late(state, job, effects)
-        if state.tables.loose_ends.outlasting and _begins_wait(move):
+        if tables.loose_ends.outlasting and _begins_wait(move):
             state.jobs_waiting.append(job.id)
     return code
 
