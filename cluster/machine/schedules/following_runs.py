@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from cluster.machine.applications.assigned_contracts import with_current_contract
 from cluster.machine.applications.tables import ChosenGraphs
+from cluster.machine.base.feature_levels import LEVEL_19
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Result
@@ -33,6 +34,7 @@ from cluster.machine.schedules.overlap import cancel_run
 from cluster.machine.schedules.side_tables import OutdatedRun
 from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
+from cluster.machine.workflows.begun_steps import must_finish
 from cluster.machine.workflows.commands import RerunWithGraph, TakeCurrentGraph
 from cluster.machine.workflows.rerun_and_mark_steps import rerun_steps
 from cluster.machine.workflows.table import RUNNING, Workflow, job_ids_of
@@ -73,7 +75,7 @@ def note_changed_contract(state: State, schedule_id: str) -> None:
 def note_stopped_schedule(state: State, schedule_id: str) -> None:
     """Record the waiting runs of a schedule that has left the code. Other runs finish."""
     for run_id in sorted(state.tables.runs.get(schedule_id, ())):
-        if is_unstarted(state, run_id):
+        if is_unstarted(state, run_id) and not would_be_undone(state, run_id):
             state.tables.outdated_runs.put(OutdatedRun(run_id, schedule_id))
         else:
             state.tables.outdated_runs.discard(run_id)
@@ -117,6 +119,19 @@ def has_no_results(state: State, run_id: int) -> bool:
     )
 
 
+def would_be_undone(state: State, run_id: int) -> bool:
+    """Return whether a cancellation would finish a step that a worker has handed back, and then
+    run its undo. From level 19 on, a deploy does not cancel such a run."""
+    flow = state.tables.workflows.by_id.get(run_id)
+    if flow is None or state.level < LEVEL_19:
+        return False
+    return any(
+        must_finish(state, job_id, plan)
+        for plan, step in zip(flow.plans, flow.steps, strict=True)
+        for job_id in job_ids_of(step)
+    )
+
+
 def _has_moved_on(state: State, flow: Workflow) -> bool:
     if flow.state != RUNNING or flow.cancelled is not None or flow.was_reopened:
         return True
@@ -138,7 +153,8 @@ def next_move(state: State, run: OutdatedRun) -> Move:
         return "wait"
     is_same_kind = (flow is None) == (tables.schedule_workflows.find(row.id) is None)
     if not is_same_kind or (owned is not None and owned.stopped_ms):
-        return "cancel" if is_unstarted(state, run.run_id) else "keep"
+        may_cancel = is_unstarted(state, run.run_id) and not would_be_undone(state, run.run_id)
+        return "cancel" if may_cancel else "keep"
     if job is None:
         return "follow" if is_unstarted(state, run.run_id) else "keep"
     if has_progress(state, job.id) and job.spec_row.spec.name != row.spec.name:

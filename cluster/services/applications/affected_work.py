@@ -35,6 +35,7 @@ from cluster.machine.schedules.following_runs import (
     has_progress,
     is_unstarted,
     may_take_graph,
+    would_be_undone,
 )
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.table import Workflow
@@ -350,7 +351,7 @@ class Survey:
 
     def _cancellation(self, schedule_id: str, run_id: int) -> str:
         """Returns why a run that cannot follow its schedule would be cancelled, or ""."""
-        if not has_no_results(self._state, run_id):
+        if not has_no_results(self._state, run_id) or would_be_undone(self._state, run_id):
             return ""
         problem = f"the schedule {without_tenant(schedule_id)} would no longer start this work"
         if is_unstarted(self._state, run_id):

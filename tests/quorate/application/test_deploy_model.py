@@ -378,6 +378,35 @@ async def test_a_plan_names_each_scheduled_run_that_the_deploy_cancels(
     assert (await runs.get(run_id)).status == "cancelled"
 
 
+@pytest.mark.parametrize("new", ["job", None])
+async def test_a_deploy_does_not_undo_a_scheduled_step_that_was_handed_back(
+    site: Site, new: str | None
+) -> None:
+    def release(kind: str | None) -> Scheduler:
+        app = site.app()
+
+        @app.task()
+        async def charge() -> None:
+            await asyncio.sleep(5)
+
+        flow = app.workflow("sales")
+        flow.add(charge).undo_task = site.task(app, "refund", "refund")
+        if kind is not None:
+            app.every("1h", id="nightly")(flow if kind == "workflow" else charge)
+        return app
+
+    worker = await site.start(release("workflow"), grace=0)
+    run_id = str(await site.client.schedules.trigger("nightly"))
+    await asyncio.sleep(1)
+    await site.stop(worker)
+    app = release(new)
+    named = await named_by_plan(site, app)
+    await site.start(app)
+    await asyncio.sleep(10)
+    assert not site.ran and not named
+    assert (await site.client.workflows.get(run_id)).status == "completed"
+
+
 @pytest.mark.parametrize("queue", ["default", "bank"])
 @pytest.mark.usefixtures("may_share_tasks")
 async def test_a_deploy_leaves_the_runs_of_another_applications_workflow_of_the_same_name(
