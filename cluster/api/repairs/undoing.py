@@ -3,9 +3,9 @@
 from cluster.api.http.endpoint_framework import BULK_TIMEOUT_S, ApiRequest, Routes
 from cluster.api.http.peer_statuses import peer_statuses
 from cluster.services.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
-from cluster.services.base.parameters import Query, ReadQuery
+from cluster.services.base.parameters import Query
 from cluster.services.repairs import undoing as service
-from quorate.wire.base import Items
+from quorate.wire.base import Page
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView, UndoId
 
 routes = Routes("undo", {"undo_id": UndoId})
@@ -14,8 +14,8 @@ routes = Routes("undo", {"undo_id": UndoId})
 @routes.add(
     "GET", "/v1/undo", "List the operations that can be undone, newest first", need=READ_QUEUE
 )
-async def list_undo(call: ApiRequest[None, ReadQuery]) -> Items[UndoableView]:
-    return await service.list_undoable(call.node)
+async def list_undo(call: ApiRequest[None, service.UndosQuery]) -> Page[UndoableView]:
+    return await service.list_undoable(call.node, call.query)
 
 
 @routes.add(

@@ -202,6 +202,11 @@ RESOURCE_TYPE = ResourceType(
     sealed={StoreVersion: ("manifest",)},
     refusals={
         Rejected.UNKNOWN: ("unknown_application", "no application or version has this name"),
+        Rejected.CONFLICT: (
+            "conflict",
+            "Another request has just changed the releases of this application. Check which "
+            "release is current, and try again.",
+        ),
         Rejected.IN_USE: (
             "conflict",
             "The application still has workers. Nothing was deleted. Stop its workers first.",

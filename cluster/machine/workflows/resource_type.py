@@ -132,6 +132,10 @@ RESOURCE_TYPE = ResourceType(
     audit_view=_audit_view,
     forget=_forget_tenant,
     refusals={
+        Rejected.CONFLICT: (
+            "conflict",
+            "Another workflow holds this key. Use another key, or continue that workflow.",
+        ),
         Rejected.FULL: (
             "conflict",
             table_full_message(
@@ -140,6 +144,6 @@ RESOURCE_TYPE = ResourceType(
                 WORKFLOWS_SHARE,
                 "Try again when some have ended.",
             ),
-        )
+        ),
     },
 )

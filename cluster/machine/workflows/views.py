@@ -142,6 +142,17 @@ def job_steps(state: State, workflow_id: int) -> Iterator[StepPlan]:
         yield from (plan for plan in flow.plans if plan.has_job)
 
 
+def errors_of(state: State, workflow_id: int) -> Iterator[str]:
+    """Yield the errors of a workflow's failed steps, and the first errors of their items."""
+    flow = state.tables.workflows.by_id.get(workflow_id)
+    if flow is None:
+        return
+    for step in flow.steps:
+        if step.state == lifecycle.FAILED:
+            yield step.reason
+        yield from (text for _, text in step.errors)
+
+
 def template_of(state: State, workflow_id: int) -> str:
     """Return the template that a workflow was made from, as `name@version`, or an empty string."""
     flow = state.tables.workflows.by_id.get(workflow_id)

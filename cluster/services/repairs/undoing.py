@@ -1,6 +1,7 @@
 """Lists the bulk operations that can be undone, and undoes them."""
 
 import asyncio
+import math
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
@@ -29,16 +30,17 @@ from cluster.services.base.errors import (
     ProblemError,
     problem_from_rejection,
 )
-from cluster.services.base.parameters import PeerStatuses
+from cluster.services.base.list_search import SearchText, matches
+from cluster.services.base.parameters import PageQuery, PageSize, PeerStatuses
 from cluster.services.base.times import time_field
 from cluster.services.jobs.admission import reserve_job_quota
 from cluster.services.jobs.bulk_parts import BulkParts
-from cluster.services.jobs.lookup_and_listing import find_job
+from cluster.services.jobs.lookup_and_listing import decode_cursor, encode_cursor, find_job
 from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.undo_plans import UndoPlan
 from cluster.services.repairs.workflow_plans import TRIES_MAX
 from cluster.services.undo.records import RIGHTS_BY_ACTION, is_visible_to_caller
-from quorate.wire.base import Items
+from quorate.wire.base import Page
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView
 
@@ -73,24 +75,38 @@ REPLAYED_REASON = (
 )
 
 
-LISTED_MAX = 500
+class UndosQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
+    """`search` reads the action, who took it, and the jobs or the schedule that it covered."""
+
+    limit: PageSize = 500
+    search: SearchText = ""
 
 
-async def list_undoable(node: NodeParts) -> Items[UndoableView]:
+async def list_undoable(node: NodeParts, query: UndosQuery) -> Page[UndoableView]:
     """Lists the operations that the caller may see, newest first."""
     log = node.raft.state.tables.undo_log
-    visible = [
-        entry for entry in log.entries.values() if entry.jobs and is_visible_to_caller(entry)
-    ]
-    newest = visible[: -LISTED_MAX - 1 : -1]
+    before_id = decode_cursor(query.cursor) or math.inf
+    older_ids = [undo_id for undo_id in log.entries if undo_id < before_id]
     slicer = TimeSlicer(node.clock)
-    return Items(
-        [
-            _undo_view(log, each)
-            for each in newest
-            if not await slicer.run(_is_finished_replay(node, each))
-        ]
-    )
+    items: list[UndoableView] = []
+    for undo_id in sorted(older_ids, reverse=True):
+        await slicer.step()
+        entry = log.entries.get(undo_id)  # It may have expired since the loop began.
+        if entry is None or not entry.jobs or not is_visible_to_caller(entry):
+            continue
+        view = _undo_view(log, entry)
+        if not matches(query.search, _searched_text(view)):
+            continue
+        if await slicer.run(_is_finished_replay(node, entry)):
+            continue
+        if len(items) == query.limit:
+            return Page(items, encode_cursor(int(items[-1].id)))
+        items.append(view)
+    return Page(items, None)
+
+
+def _searched_text(view: UndoableView) -> str:
+    return " ".join(filter(None, (view.action, view.by, view.covered, view.schedule_id)))
 
 
 def _is_finished_replay(node: NodeParts, entry: UndoEntry) -> Yielding[bool]:

@@ -25,7 +25,7 @@ from cluster.services.access.principals import PRINCIPAL
 from cluster.services.access.proposing import propose
 from cluster.services.access.resource_owners import acting_for_owner
 from cluster.services.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.services.base.errors import problem_from_rejection
+from cluster.services.base.errors import ProblemError, problem_from_rejection
 from cluster.services.base.list_search import searched, yielding
 from cluster.services.base.name_validation import validation_error
 from cluster.services.base.pagination import items_fitting_page
@@ -88,11 +88,10 @@ async def create_idempotently(
         raise problem_from_rejection(created)
     if key.key and (known := await _already_created(node, request, schedule_id)):
         return known, True  # A concurrent retry has just created it.
-    raise (
-        problem_from_rejection(created, "/id")
-        if request.id is not None
-        else problem_from_rejection(Rejected.KEY_MISMATCH)
-    )
+    if request.id is None:
+        raise problem_from_rejection(Rejected.KEY_MISMATCH)
+    detail = "A schedule with this id already exists. Choose another id, or edit that schedule."
+    raise ProblemError("conflict", detail, pointer="/id")
 
 
 async def _already_created(

@@ -55,12 +55,12 @@ from cluster.services.jobs.shard_placement import require_unsharded
 from cluster.services.jobs.stopped_jobs import stopped_item
 from cluster.services.jobs.submission import KeyReader, earlier_result_if_full
 from cluster.services.jobs.submission_warnings import definition_warnings
-from cluster.services.jobs.submitting_job import steps_with_parent
+from cluster.services.jobs.submitting_job import notes_of_step, steps_with_parent
 from cluster.services.jobs.tenant_placement import placed
 from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.workflow_plans import TRIES_MAX, WorkflowPlan, keeps_changing
 from cluster.services.workflows.key_holders import require_same_workflow
-from cluster.services.workflows.list_search import SearchedWorkflow
+from cluster.services.workflows.list_search import SearchedWorkflow, WorkflowSearch, parse_search
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
 from quorate.wire import workflows as wire
@@ -84,7 +84,8 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
         Meta(
             max_length=1_000,
             description="Words that must all match. Each is an id, an argument such as "
-            "`customer=4711`, a filter such as `queue:mail`, `name:load` or `tag:nightly`, or text "
+            "`customer=4711`, a filter (`queue:`, `name:`, `tag:`, `metadata:`, `description:`, "
+            "`created_by:` or `error:`) that one of the steps matches, or text "
             "in the name, key, run date or `payload`, in any case.",
         ),
     ] = ""
@@ -247,13 +248,14 @@ async def list_workflows(node: NodeParts, query: WorkflowsQuery) -> Page[wire.Wo
     visible_queues, slicer = PRINCIPAL.get().visible_queues, TimeSlicer(node.clock)
     since_ms = round(query.since.timestamp() * 1000) if query.since else 0
     until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
+    search = parse_search(query.search)
     for view in views.workflows(state, before_id, query.status, query.name, visible_queues):
         await slicer.step()
         if view is None or not since_ms <= view.created_ms < until_ms:
             continue
         if query.schedule and view.schedule_id != with_tenant(query.schedule):
             continue
-        if (summary := _list_entry(node, view, query)) is None:
+        if (summary := _list_entry(node, view, query, search)) is None:
             continue
         if len(items) == query.limit:
             return Page(items, encode_cursor(int(items[-1].id)))
@@ -262,7 +264,7 @@ async def list_workflows(node: NodeParts, query: WorkflowsQuery) -> Page[wire.Wo
 
 
 def _list_entry(
-    node: NodeParts, view: views.WorkflowSummary, query: WorkflowsQuery
+    node: NodeParts, view: views.WorkflowSummary, query: WorkflowsQuery, search: WorkflowSearch
 ) -> wire.WorkflowSummary | None:
     """Returns a workflow's entry in the list, or None if `template` or `search` excludes it."""
     template = views.template_of(node.raft.state, view.id)
@@ -271,15 +273,25 @@ def _list_entry(
     payload = _start_payload(node, view.id)
     if view.logical is not None:
         payload = view.logical.filled(payload)
-    if query.search:
-        specs = [plan.spec for plan in views.job_steps(node.raft.state, view.id)]
-        start = views.start_step(node.raft.state, view.id)
-        contract = start.spec.contract if start else ""
-        if not SearchedWorkflow(view, specs, payload, contract).matches(query.search):
-            return None
+    if search.text and not _searched(node, view, payload).matches(search):
+        return None
     preview = output_json(truncated_text(node, payload, PREVIEW_BYTES) if payload else None)
     return wire.WorkflowSummary(
         **summary_fields(view), steps=view.steps, payload=preview, template=template or None
+    )
+
+
+def _searched(node: NodeParts, view: views.WorkflowSummary, payload: bytes) -> SearchedWorkflow:
+    state = node.raft.state
+    plans = [*views.job_steps(state, view.id)]
+    start = views.start_step(state, view.id)
+    return SearchedWorkflow(
+        view,
+        specs=[plan.spec for plan in plans],
+        payload=payload,
+        contract=start.spec.contract if start else "",
+        notes={notes_of_step(plan) for plan in plans},
+        errors={*views.errors_of(state, view.id)},
     )
 
 

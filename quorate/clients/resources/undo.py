@@ -4,9 +4,10 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from ...wire.base import Items
+from ...wire.base import Page
 from ...wire.repairs import YES
 from ...wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView
+from ..pagination import iter_items
 from .base import MANY_SECONDS, Resource
 from .repair_requests import warned
 
@@ -20,7 +21,7 @@ class Undo(Resource[UndoableView]):
 
     async def list(self) -> Sequence[UndoableView]:
         """Returns the operations that can still be undone, newest first."""
-        return (await self._request(Items[UndoableView], "GET", "/v1/undo")).items
+        return [each async for each in iter_items(self._transport, "/v1/undo", Page[UndoableView])]
 
     async def run(
         self,

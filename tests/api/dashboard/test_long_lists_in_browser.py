@@ -1,11 +1,17 @@
 """Tests that lists of over 500 rows have pages and a search, and that none ends silently."""
 
 import asyncio
+import json
+import re
 from itertools import batched
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
 import pytest
 from browser import IN_SHARED_BROWSER, expect
+
+from quorate import Scheduler
+from quorate.application.manifest import manifest_of
 
 if TYPE_CHECKING:
     from dashboard_desk import Desk
@@ -79,3 +85,61 @@ async def test_an_emptied_last_page_leads_back_to_the_first(desk: Desk) -> None:
         await expect(rows).to_have_count(50)
         await desk.at.page.get_by_role("searchbox").fill("stop")
         await desk.at.sees("No questions match.")
+
+
+async def test_the_oldest_undo_is_reached_by_pages_and_by_search(desk: Desk) -> None:
+    queues = [f"{desk.name}-{number:03}" for number in range(105)]
+    await desk.send("POST", "jobs/batch", [{"name": "t", "queue": each} for each in queues])
+    for queue in queues:
+        await desk.send("POST", "jobs/cancel", {"filter": {"queue": queue}})
+    page = desk.at.page
+    await desk.at.open("#jobs")
+    await page.get_by_text("more that can be undone").click()
+    undos = page.locator(".undoable")
+    await undos.get_by_role("button", name="More").click()
+    await expect(undos).to_contain_text(queues[0])
+    await expect(undos.locator("[data-filter]")).to_have_count(0)  # `/` belongs to the screen.
+    search = undos.get_by_role("searchbox")
+    await search.fill(queues[50])
+    await expect(undos.locator("p", has_text=desk.name)).to_contain_text([queues[50]])
+    await expect(undos.get_by_role("button", name="Undo…")).to_have_count(1)
+    await search.fill("nothing-has-this-name")
+    await desk.at.sees("No operations match.")
+
+
+async def test_incidents_are_found_by_their_alert_and_their_subject(desk: Desk) -> None:
+    for subject in ("mail", "bank"):
+        await desk.waiting_jobs([1], queue=f"{desk.name}-{subject}")
+    alerts = {f"{desk.name}-slow": f"{desk.name}-mail", f"{desk.name}-stuck": f"{desk.name}-bank"}
+    for name, queue in alerts.items():
+        await desk.send("PUT", f"alerts/{name}", {"watch": "waiting", "limit": 1, "queue": queue})
+        await desk.eventually(f"alerts/{name}", lambda alert: alert["open"])
+    await desk.at.open("#alerts")
+    rows = desk.at.page.locator(".incidents tr")
+    search = desk.at.page.get_by_role("searchbox", name="Search incidents")
+    await expect(rows).to_have_count(2)
+    await search.fill("STUCK")
+    await expect(rows).to_have_text([re.compile(f"{desk.name}-stuck")])
+    await search.fill(f"{desk.name}-mail")
+    await expect(rows).to_have_text([re.compile(f"{desk.name}-slow")])
+    await search.fill("nothing-has-this-name")
+    await desk.at.sees("No incidents match.")
+
+
+async def test_the_last_application_is_reached_by_pages_and_by_search(desk: Desk) -> None:
+    names = [f"{desk.name}-{number:02}" for number in range(52)]
+    for name in names:
+        manifest = manifest_of(Scheduler(desk.at.url, name=name), "1")
+        version = {"manifest": manifest, "queues": [name], "starts_worker": True}
+        await desk.send("POST", f"apps/{name}/versions", json.loads(msgspec.json.encode(version)))
+    await desk.at.open("#apps")
+    headings = desk.at.page.get_by_role("heading", name=desk.name)
+    await expect(headings).to_have_text(names[:50])
+    search = desk.at.page.get_by_role("searchbox", name="Search applications")
+    await search.fill(names[-1])
+    await expect(headings).to_have_text(names[-1:])
+    await search.fill("nothing-has-this-name")
+    await desk.at.sees("No applications match.")
+    await search.fill("")
+    await desk.at.click("More")
+    await expect(headings).to_have_text(names[50:])

@@ -6,6 +6,8 @@ import pytest
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
+from quorate import Client
+
 
 async def test_a_filter_is_cancelled_in_parts_and_undone_at_once(api: Api) -> None:
     """One of the cancelled jobs depends on a job that completes before the undo."""
@@ -184,3 +186,19 @@ async def test_a_job_counts_as_not_restored_even_if_its_reason_has_no_room(
     monkeypatch.setattr("cluster.machine.undo.log.BYTES_MAX", 0)
     answer = (await api("POST", f"/v1/undo/{undo}")).json
     assert (answer["undone"], answer["left_count"], answer["left"]) == (0, 1, [])
+
+
+async def test_the_list_has_pages_and_a_search(api: Api) -> None:
+    undo_ids = []
+    for number in range(503):
+        await api.submit(queue=f"q-{number:03}")
+        selection = {"filter": {"queue": f"q-{number:03}"}}
+        undo_ids.append((await api("POST", "/v1/jobs/cancel", selection)).json["undo"])
+    async with Client(api.url) as client:
+        assert [each.id for each in await client.undo.list()] == undo_ids[::-1]
+    first = await api.get("/v1/undo")
+    last = await api.get(f"/v1/undo?limit=3&cursor={first['next_cursor']}")
+    assert [each["id"] for each in last["items"]] == undo_ids[2::-1]
+    assert last["next_cursor"] is None
+    (found,) = (await api.get("/v1/undo?search=q-001"))["items"]
+    assert found["id"] == undo_ids[1]

@@ -7,7 +7,12 @@ import pytest
 from api_fakes import Api
 
 from cluster.actors.alerts.notification_worker import WORKER
-from quorate import Scheduler
+from cluster.actors.workers.connection_types import AttemptError
+from cluster.machine.applications.resource_type import PinVersion
+from cluster.machine.command_results import Rejected
+from cluster.machine.workflows.commands import RetryWorkflow
+from cluster.services.base.errors import problem_from_rejection
+from quorate import Client, Scheduler
 from quorate.application.manifest import manifest_of
 from quorate.wire.contracts import Contract
 
@@ -38,6 +43,73 @@ async def test_workflows_are_found_with_the_filters_of_jobs(api: Api) -> None:
     assert "other" in await found(by_id)
     assert await found("queue:mail tag:nightly") == ["pair"]
     assert await found("queue:mail tag:weekly") == []
+
+
+async def start_run(api: Api, name: str, headers: Any = None, **step: Any) -> None:
+    body = {"name": name, "steps": [{"id": "a", "name": "t", "max_retries": 0, **step}]}
+    assert (await api("POST", "/v1/workflows", body, **headers or {})).status == 201
+
+
+async def runs_matching(api: Api, search: str, **headers: str) -> list[str]:
+    page = await api.get(f"/v1/workflows?search={quote(search)}", **headers)
+    return [each["name"] for each in page["items"]]
+
+
+async def new_key(api: Api, admin: dict[str, str], name: str, role: str) -> dict[str, str]:
+    created = await api("POST", "/v1/keys", {"name": name, "role": role}, **admin)
+    return {"Authorization": f"Bearer {created.json['key']}"}
+
+
+async def admin_key(api: Api) -> dict[str, str]:
+    async with Client(api.url) as client:
+        return {"Authorization": f"Bearer {(await client.access.init()).key}"}
+
+
+async def test_workflows_are_found_by_the_notes_of_their_steps(api: Api) -> None:
+    await start_run(api, "noted", metadata={"order": "42"}, description="Monthly invoice")
+    await start_run(api, "other", metadata={"order": "421"}, description="Invoices")
+    await start_run(api, "plain")
+    for search in (
+        "metadata:order=42",
+        "metadata:order:42",
+        "description:invoice",
+        'description:"invoice monthly" metadata:order=42',
+        "description:monthly name:noted",
+    ):
+        assert await runs_matching(api, search) == ["noted"], search
+    assert await runs_matching(api, "metadata:order=421 description:monthly") == []
+
+
+async def test_workflows_are_found_by_their_creator(api: Api) -> None:
+    admin = await admin_key(api)
+    for name in ("ann", "anna"):
+        await start_run(api, f"of-{name}", await new_key(api, admin, name, "submitter"))
+    assert await runs_matching(api, "created_by:ann", **admin) == ["of-ann"]
+
+
+async def test_workflows_are_found_by_the_errors_that_the_caller_may_see(api: Api) -> None:
+    await start_run(api, "declined")
+    await start_run(api, "waiting", queue="other")
+    worker = await api.worker()
+    (job,) = await worker.take()
+    await api.node.registry.fail(worker.id, [AttemptError(job.job_id, 1, "ValueError", "no card")])
+    assert await runs_matching(api, 'error:"No card"') == ["declined"]
+    assert await runs_matching(api, "error:timeout") == []
+    viewer = await new_key(api, await admin_key(api), "vera", "viewer")
+    assert await runs_matching(api, "error:card", **viewer) == []
+    assert await runs_matching(api, "error:ValueError", **viewer) == ["declined"]
+
+
+@pytest.mark.parametrize(
+    ("search", "advice"),
+    [("group:4f2a", "Use error:"), ("metadata:order", "a name and its value")],
+)
+async def test_a_filter_that_no_workflow_can_match_is_refused(
+    api: Api, search: str, advice: str
+) -> None:
+    refused = await api("GET", f"/v1/workflows?search={quote(search)}")
+    assert refused.code == "validation"
+    assert advice in refused.json["detail"]
 
 
 def shop() -> Scheduler:
@@ -124,3 +196,18 @@ async def test_a_replay_names_the_unique_key_as_its_obstacle(api: Api) -> None:
     await api.submit(unique_key="k")
     (item,) = (await api("POST", "/v1/dlq/replay", {"ids": [job_id]})).json["items"]
     assert item["detail"].startswith("Another job")
+
+
+async def test_a_new_schedule_names_its_id_as_the_obstacle(api: Api) -> None:
+    schedule = {"id": "nightly", "name": "t", "schedule": "0 0 1 1 *"}
+    assert (await api("POST", "/v1/schedules", schedule)).status == 201
+    refused = await api("POST", "/v1/schedules", schedule)
+    assert (refused.code, refused.pointer) == ("conflict", "/id")
+    assert refused.json["detail"].startswith("A schedule with this id already exists.")
+
+
+@pytest.mark.parametrize(
+    ("command", "noun"), [(PinVersion("shop"), "application"), (RetryWorkflow(1), "workflow")]
+)
+def test_a_conflict_with_a_concurrent_request_names_its_resource(command: Any, noun: str) -> None:
+    assert noun in problem_from_rejection(Rejected.CONFLICT, about=command).detail

@@ -31,7 +31,8 @@ export function useList(noun, path, { filters = {}, limit = 100, everyMs = 2000,
   };
 }
 
-export const ListSearch = ({ list }) => html`<${QuickSearch} data-filter class="list-search" maxlength="200"
+/** The key `/` focuses the first search of a screen that `hasShortcut`. */
+export const ListSearch = ({ list, hasShortcut = true }) => html`<${QuickSearch} data-filter=${hasShortcut || undefined} class="list-search" maxlength="200"
   label=${`Search ${list.noun}s`} placeholder=${`Search ${list.noun}s`} text=${list.search} search=${list.find} />`;
 
 /** Shows the rows of `useList`, and the buttons for its other pages. */

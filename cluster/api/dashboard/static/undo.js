@@ -2,7 +2,7 @@
 import { Action, Dialog, review } from "./actions.js";
 import { count, jobs } from "./format.js";
 import { html } from "./html.js";
-import { usePoll } from "./live.js";
+import { ListSearch, Paged, useList } from "./lists.js";
 import { Time } from "./parts.js";
 import { onScreen } from "./refusals.js";
 import { repair } from "./repairs.js";
@@ -42,11 +42,14 @@ const Entry = ({ entry }) => html`<p class="soft">
   <${Action} to=${routes.undo(entry.id)} opens=${Question} given=${{ entry }}>Undo…<//></p>`;
 
 export function Undo() {
-  const items = usePoll("/v1/undo", 30_000).data?.items || [];
-  const lines = items.filter((entry) => left(entry) > 0)
-    .map((entry) => html`<${Entry} key=${entry.id} entry=${entry} />`);
-  return lines.length > 0 && html`<div class="undoable">${lines.slice(0, SHOWN)}
-    ${lines.length > SHOWN && html`<details>
-      <summary>${count(lines.length - SHOWN)} more that can be undone</summary>
-      ${lines.slice(SHOWN)}</details>`}</div>`;
+  const list = useList("operation", "/v1/undo", { everyMs: 30_000, isSecondary: true });
+  const items = list.data?.items.filter((entry) => left(entry) > 0) ?? [];
+  const lines = items.map((entry) => html`<${Entry} key=${entry.id} entry=${entry} />`);
+  const isPartial = Boolean(list.cursor || list.search || list.data?.next_cursor || (list.data && list.isOld));
+  if (!lines.length && !isPartial) return false;
+  return html`<div class="undoable">${lines.slice(0, SHOWN)}
+    ${(isPartial || lines.length > SHOWN) && html`<details key="more">
+      <summary>${isPartial ? "Find" : count(lines.length - SHOWN)} more that can be undone</summary>
+      <${ListSearch} list=${list} hasShortcut=${false} />
+      <${Paged} list=${list} empty="Nothing can be undone.">${lines.slice(SHOWN)}<//></details>`}</div>`;
 }
