@@ -286,12 +286,14 @@ class Embedded:
             )
 
     async def _require_started_worker(self) -> None:
-        """Raises the error of a worker that cannot start. The wait is bounded, because a cluster
-        may get its leader only after the other services have started."""
+        """Raises the error of a worker that cannot start. The wait for the cluster is bounded,
+        because it may get its leader only after the other services have started."""
         for _ in range(round(WORKER_WAIT_SECONDS / WORKER_CHECK_SECONDS)):
             if self.worker is None or self.worker.registered.is_set() or self.failure is not None:
                 break
             await asyncio.sleep(WORKER_CHECK_SECONDS)
+        if self.worker is not None and self._worker_task is not None and self.failure is None:
+            await self.worker._wait_for_definitions(self._worker_task)  # Start hooks may be slow.
         error = self._worker_error
         if isinstance(error, WorkerRefused):
             raise WorkerRefused(f"{error}. {REFUSAL_ADVICE}", code=error.code) from error
