@@ -1,8 +1,8 @@
 """Decides whether a task's result arrives unchanged, and which types it needs for that.
 
-A result has its types beside it, and a tuple arrives as a list. If another job gets the result,
-nothing else may change. Otherwise a part that has neither an annotation nor a standard type arrives
-as its JSON.
+A result has its types beside it. A tuple arrives as a list, and a `defaultdict`, `Counter` or
+`OrderedDict` as a dict. If another job gets the result, nothing else may change. Otherwise a part
+that has neither an annotation nor a standard type arrives as its JSON.
 """
 
 from typing import Any
@@ -24,7 +24,7 @@ def checked_result(
     if context._feeds_job:
         delivery = Delivery(marked, lost)
         if context._feeds_with_types or types_of(value, with_tuples=False) is None:
-            delivery = codec.deliver_with_types(value, text)
+            delivery = codec.deliver_with_types(value, text, takes_dicts=True)
         marked = delivery.text
         if delivery.lost is not None:
             codec.report(value, marked, delivery.lost, what)

@@ -5,7 +5,7 @@ Descriptions name types and places but no values, which may be confidential.
 """
 
 import gc
-from collections import defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -44,6 +44,7 @@ _JSON_TYPES = SCALARS | _CONTAINERS
 _BULK_LEVELS_MAX = 8
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 _SETS = (set, frozenset)
+_DICT_SUBCLASSES = (defaultdict, Counter, OrderedDict)
 _private_attributes = attrgetter("__pydantic_private__")
 _extra_fields = attrgetter("__pydantic_extra__")
 _set_fields = attrgetter("__pydantic_fields_set__")
@@ -134,6 +135,7 @@ class Comparison:
             asks for.
         takes_enum_values: A member of a StrEnum or IntEnum may arrive as its value, if its
             annotation is `Any`.
+        takes_dicts: A `defaultdict`, `Counter` or `OrderedDict` may arrive as a dict.
         has_conversion: A part may have arrived as another type. If False after a comparison that
             found no difference, the values are the same in every part.
     """
@@ -145,8 +147,10 @@ class Comparison:
         checks_untyped: bool = True,
         allows_conversion: bool = True,
         takes_enum_values: bool = False,
+        takes_dicts: bool = False,
     ) -> None:
         self.takes_enum_values = takes_enum_values
+        self.takes_dicts = takes_dicts
         self.checks_unset = checks_unset
         self.checks_untyped = checks_untyped
         self.allows_conversion = allows_conversion
@@ -179,6 +183,8 @@ class Comparison:
             self.has_conversion = True
             if member is Any and self._is_enum_value(sent[0], got[0]):
                 return _first(map(_of_scalars, sent, got))
+            if self.takes_dicts and cls in _DICT_SUBCLASSES and type(got[0]) is dict:
+                return self._of_mappings(sent, got, member, checks_plain)
             if not (self.allows_conversion and _is_conversion(sent[0], got[0], kind, member)):
                 return self._of_other_class(sent, got, kind, member)
         if is_record(cls):
