@@ -4,7 +4,9 @@ from collections.abc import Mapping
 from typing import Any, NoReturn, Self
 
 from ..clients.job_request_builder import JobRequest
+from ..clients.values.type_hints import hints_of
 from ..errors import PayloadInvalid
+from .arguments.function_signatures import read_signature
 from .arguments.payload_binding import is_ended_job
 lazy from .tasks import Task
 
@@ -29,6 +31,7 @@ class IncompleteJob:
         self.parameter = parameter
         self.arguments = arguments
         self._message = str(error)
+        self._follow_up_call: tuple[tuple[Any, ...], Mapping[str, Any]] | None = None
 
     @classmethod
     def of(
@@ -44,7 +47,17 @@ class IncompleteJob:
         missing = [name for name in signature.needed if name not in given]
         if len(missing) != 1:
             return None
-        return cls._with_gap(task, signature.names[0] if args else missing[0], args, kwargs, error)
+        link = cls._with_gap(task, signature.names[0] if args else missing[0], args, kwargs, error)
+        if link is not None and missing == ["job"] and "job" not in hints_of(task.function):
+            link._follow_up_call = (args, kwargs)
+        return link
+
+    def _as_follow_up(self) -> JobRequest | Self:
+        """Returns the request, if the call lacks only the `job` that the cluster fills in."""
+        if self._follow_up_call is None:
+            return self
+        signature = read_signature(self.task.function, self.name, comes_later="job")
+        return self.task._request_from_arguments(*self._follow_up_call, signature.check_early)
 
     @classmethod
     def of_complete(cls, request: JobRequest) -> tuple[Self, int] | None:

@@ -401,6 +401,8 @@ def _follow_up_request(name: str, value: Any) -> JobRequest:
     if isinstance(value, str):
         return JobRequest(name=value)
     try:
+        if hasattr(type(value), "_as_follow_up"):  # an `IncompleteJob`
+            value = value._as_follow_up()
         request = value.job() if hasattr(value, "job") else value
         if hasattr(request, "job"):
             request.job()  # A call that lacks an argument raises its error now.

@@ -10,6 +10,7 @@ from msgspec import json
 
 from ...clients.values.value_types import Description, by_keys
 from ...errors import PayloadInvalid
+from ...wire.jobs import EndedJob
 from ...wire.parsing.encoded_attributes import EVENT_ENVELOPE, SINGLE_ARGUMENT
 from ...wire.workflow_graphs import INPUT_NOTE
 from .fixed_arguments import sent_payload
@@ -52,6 +53,8 @@ def _is_by_name(
     if text.startswith(SINGLE_ARGUMENT):
         return False
     if text.startswith(NAMED_STARTS) or signature.extra:
+        return True
+    if isinstance(arguments.get("job"), EndedJob):
         return True
     if text.startswith(EVENT_ENVELOPE):
         return takes_event_fields(signature.names, signature.takes_object)

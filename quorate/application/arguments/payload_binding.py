@@ -110,6 +110,10 @@ def build_binding(takes: Parameters, hints: Hints, owner: str) -> PayloadBinding
         return PayloadBinding(_read_nothing, _bind_nothing)
     binding = _binding_of(takes, hints, owner)
     names = [each.name for each in takes]
+    if "job" in names and "job" not in hints:
+        as_follow_up = _bind_fields(takes, {**hints, "job": EndedJob}, owner)
+        read = _with_follow_ups(binding.read, as_follow_up, names)
+        binding = msgspec.structs.replace(binding, read=read)
     is_optional = all(each.default is not each.empty for each in takes)
     may_handle_events = "body" in names or "event" in names or is_optional
     if may_handle_events and takes_event_fields(names, binding.takes_object):
@@ -132,6 +136,22 @@ def _with_envelopes(
             return read_other(raw)
         fields = {name: text for name, text in _fields_of(raw).items() if name in names}
         return by_name(msgspec.json.encode(fields))
+
+    return read
+
+
+def _with_follow_ups(
+    read_other: ArgumentDecoder, as_follow_up: ArgumentDecoder, names: Sequence[str]
+) -> ArgumentDecoder:
+    """Returns the decoder for a function whose parameter `job` has no annotation. An assignment
+    does not say whether the cluster has added that field, so the field's own keys decide."""
+
+    def read(raw: bytes) -> dict[str, Any]:
+        if raw[:1] != b"{" or raw.startswith(SINGLE_ARGUMENT):
+            return read_other(raw)
+        if _without_ended_job(raw) and _fields_of(raw).keys() <= {*names, *NOTES}:
+            return _decode_named(as_follow_up, raw, names)
+        return read_other(raw)
 
     return read
 

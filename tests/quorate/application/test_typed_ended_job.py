@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from quorate import Context, EndedJob, NonRetryable, Scheduler, Worker
+from quorate import Context, EndedJob, NonRetryable, PayloadInvalid, Scheduler, Worker
 from quorate.testing import eager, local_node
 
 PRICE = Decimal("19.99")
@@ -131,3 +131,112 @@ async def test_a_failed_step_has_no_output(ended: Any) -> None:
     with eager(app):
         await (await flow.submit()).wait()
     assert outcomes == [("failed", None)]
+
+
+def declare_unannotated(app: Scheduler, seen: dict[str, Any]) -> Any:
+    flow = app.workflow("checkout")
+
+    @app.task(name="pay")
+    async def pay():
+        return PRICE
+
+    @pay.undo
+    async def refund(job):
+        seen["call"] = job.output
+
+    @app.task(name="notify")
+    async def notify(team, job):
+        seen["on_success"] = job.output
+
+    @app.task(name="alert")
+    def alert(job):
+        seen["on_failure"] = job.status
+
+    @app.task(name="order", on_failure=alert)
+    async def order(ctx):
+        await ctx.call("pay", pay)
+        raise NonRetryable("sold out")
+
+    @flow.task()
+    async def charge():
+        return PRICE
+
+    @charge.undo
+    async def charge_back(ctx, job):
+        seen["step"] = job.output
+
+    @flow.task(after=charge)
+    async def ship():
+        raise NonRetryable("sold out")
+
+    return flow
+
+
+UNANNOTATED = {"call": PRICE, "on_success": PRICE, "on_failure": "failed", "step": PRICE}
+
+
+async def test_an_unannotated_job_parameter_gets_the_ended_job() -> None:
+    seen: dict[str, Any] = {}
+    async with local_node() as url:
+        app = Scheduler(url, name="shop")
+        flow = declare_unannotated(app, seen)
+        async with Worker(app):
+            await submit_all(app, flow)
+            await asyncio.sleep(5)
+        await app.close()
+    assert seen == UNANNOTATED
+
+
+async def test_the_test_kit_fills_an_unannotated_job_parameter_too() -> None:
+    seen: dict[str, Any] = {}
+    app = Scheduler(name="shop")
+    flow = declare_unannotated(app, seen)
+    with eager(app):
+        await submit_all(app, flow)
+        await asyncio.sleep(1)
+    assert seen == UNANNOTATED
+
+
+async def test_an_unannotated_job_parameter_after_a_failed_step_gets_the_ended_job() -> None:
+    app = Scheduler(name="shop")
+    seen = []
+    flow = app.workflow("checkout")
+
+    @flow.task()
+    async def charge(order):
+        raise NonRetryable("declined")
+
+    @flow.task(after=charge.failed)
+    async def alert(job):
+        seen.append(job.status)
+
+    @flow.task(after=charge.failed)
+    async def apologise(job, order):
+        seen.append(job.status)
+
+    with eager(app):
+        await flow.submit(order=7)
+        await asyncio.sleep(1)
+    assert seen == ["failed", "failed"]
+
+
+OUTCOME = dict.fromkeys(EndedJob.__struct_fields__, "1")
+
+
+@pytest.mark.parametrize("value", [7, {"id": "1"}, {"job": OUTCOME}])
+async def test_a_callers_own_job_argument_stays_as_it_is(value: Any) -> None:
+    app = Scheduler(name="shop")
+
+    @app.task
+    async def alone(job):
+        return job == value
+
+    @app.task
+    async def second(team, job):
+        return job == value
+
+    with eager(app):
+        assert await (await alone.submit(value)).result()
+        assert await (await second.submit("ops", value)).result()
+        with pytest.raises(PayloadInvalid):
+            await second.submit("ops")
