@@ -43,6 +43,7 @@ class Events(Resource[SentEvent]):
         if payload is not UNSET and not is_plain(payload):
             with late_import():
                 from ..values.events import types_of_event
+            payload = self._with_items(payload)
             text = payloads.encode_payload(payload)
             body.payload = Raw(text)
             body.payload_types = types_of_event(payload, text)
