@@ -65,6 +65,21 @@ async def test_an_embedded_worker_is_awaited_through_its_start_hooks(
         await require_definitions(app, welcomed)
 
 
+async def test_a_start_hook_may_wait_for_the_block() -> None:
+    async with local_node() as url:
+        app, _ = shop(url)
+        is_serving = asyncio.Event()
+
+        @app.hooks.worker_start
+        async def call_own_service() -> None:
+            await is_serving.wait()
+
+        async with asyncio.timeout(60), Worker(app) as worker:
+            is_serving.set()
+            await worker.registered.wait()
+        await app.close()
+
+
 async def test_the_block_begins_at_once_while_the_cluster_is_down() -> None:
     async with local_node() as url:
         app, _ = shop(url)
