@@ -293,6 +293,8 @@ class LimitHeadroom:
                 granted = headroom
                 is_breaker = demand.subject.kind == "breaker"
                 gate = "breaker_open" if is_breaker else f"{demand.subject.kind}_limit"
+        if not granted:  # There is nothing to reserve, and a paused limit has no entries.
+            return 0.0, gate
         for limit, subject, _, cost in limit_demands:
             if limit.concurrency:
                 self._slots[subject] -= granted / group.values

@@ -65,6 +65,15 @@ async def test_a_key_limit_applies_before_the_dispatcher_has_seen_the_jobs(api: 
     assert (await scaling(api))["default"]["wanted_slots"] == 3
 
 
+@pytest.mark.parametrize("limit", [{"concurrency": 3}, {"rate": "5/s"}])
+async def test_a_paused_key_with_a_limit_needs_no_slots(api: Api, limit: dict[str, object]) -> None:
+    assert (await api("PUT", "/v1/limits/api", limit)).status < 300
+    assert (await api("POST", "/v1/limits/api/a/pause", {})).status < 300
+    await submit(api, 3, keys={"api": "a"})
+    found = (await scaling(api))["default"]
+    assert (found["wanted_slots"], found["held_by"]) == (0, ["key_limit"])
+
+
 async def test_paused_and_dependent_jobs_need_no_slots(api: Api) -> None:
     await api.worker(slots=1, tasks=("t", "u"))
     first = await api.submit(name="u")
