@@ -51,7 +51,8 @@ class ForecastPool(Answer):
 
 class ForecastAnswer(Answer):
     """The cluster's forecast. `waiting` is the number of pending jobs, due or not, at equal
-    intervals from `at` to `until`. `assumed` lists the assumptions."""
+    intervals from `at` to `until`. Sleeping functions do not count. `assumed` lists the
+    assumptions."""
 
     at: Time | None = None
     until: Time | None = None

@@ -89,7 +89,7 @@ class ForecastInput(Struct):
     knows_day: bool
     unusual_arrivals: dict[str, tuple[int, int]]
     unknown: dict[str, set[str]]
-    later: dict[str, dict[float, int]]  # existing jobs that are not due yet, by queue and time
+    later: dict[str, dict[float, int]]  # jobs that are neither due nor asleep, by queue and time
     is_cut: bool
     steady: set[str]
     uncertain_from_ms: dict[int, float]
@@ -136,7 +136,7 @@ class _InputBuilder:
         self._mix = JobMix()
         self.cohorts: list[JobCohort] = []
         self.due: Counter[str] = Counter()
-        self.not_yet_due: dict[str, dict[float, int]] = {}
+        self.not_yet_due: dict[str, dict[float, int]] = defaultdict(Counter)
 
     def read(self, priorities: Mapping[Lane, int], traces: RunTraces) -> None:
         parts, tables = self.parts, self._state.tables
@@ -205,7 +205,7 @@ class _InputBuilder:
                 (
                     id(job.spec_row),
                     (job.run_at_ms - now_ms) // bucket_ms
-                    or job.run_at_ms > now_ms,  # as in `_count_waiting`
+                    or job.run_at_ms > now_ms,  # as in `_bucket_of`
                     job.attempt > 0,
                 )
                 for job in jobs
@@ -260,10 +260,24 @@ class _InputBuilder:
                 return  # already counted in a part that waits for other jobs
             due_ms = self._now_ms  # it is waiting for a lock
         self._specs[id(spec)] = spec
-        # A job that is due in a few seconds goes into the next bucket, because it is not waiting
-        # yet.
-        bucket = int((due_ms - self._now_ms) // self._bucket_ms or due_ms > self._now_ms)
-        self._waiting[id(spec), constraints, part, bucket] += jobs
+        self._waiting[id(spec), constraints, part, self._bucket_of(due_ms)] += jobs
+
+    def _bucket_of(self, due_ms: int) -> int:
+        """A job that is due in a few seconds goes into the next bucket, because it is not waiting
+        yet."""
+        return int((due_ms - self._now_ms) // self._bucket_ms or due_ms > self._now_ms)
+
+    def _discount_sleeping_functions(self) -> None:
+        """A suspended function needs a slot when it resumes, but is no backlog until then."""
+        tables = self._state.tables
+        for queue in tables.queues.values():
+            for job in tables.jobs.rows_of(queue.suspended):
+                is_omitted = (
+                    job.id in self._child_waits.waiting or id(job.spec_row) in self._excluded_specs
+                )
+                if not is_omitted and self._now_ms < job.run_at_ms != lifecycle.BLOCKED_DUE_MS:
+                    due_ms = self._bucket_of(job.run_at_ms) * self._bucket_ms
+                    self.not_yet_due[queue.name][due_ms] -= 1
 
     def _group_constraints(self) -> None:
         """Replaces rare keys and locks with their groups in all counts."""
@@ -292,10 +306,10 @@ class _InputBuilder:
             self.cohorts.append(JobCohort(kind, jobs, due_ms, part))
             if bucket > 0:
                 self._count_arrivals(spec.lane, due_ms, jobs)
-                not_yet_due = self.not_yet_due.setdefault(spec.lane[0], {})
-                not_yet_due[due_ms] = not_yet_due.get(due_ms, 0) + jobs
+                self.not_yet_due[spec.lane[0]][due_ms] += jobs
             else:
                 self.due[spec.lane[0]] += jobs
+        self._discount_sleeping_functions()
         busy, running = Counter[int](), list[RunningCohort]()
         for job, constraints in self._running:
             if id(job.spec_row) in self._excluded_specs:

@@ -107,3 +107,20 @@ async def test_tenants_see_only_their_own_queues(tenants: Tenants) -> None:
     assert own["waiting"][-1] == 1
     every = await tenants.get("cluster", "/v1/forecast")
     assert {each["queue"] for each in every["queues"]} == {"red.mail", "blue.mail"}
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("fields", [{}, {"keys": {"api": "a"}}])
+async def test_a_sleeping_function_is_no_backlog(api: Api, fields: dict[str, object]) -> None:
+    await api("PUT", "/v1/limits/api", {"concurrency": 3})
+    job_id = await api.submit(**fields)
+    await (await api.worker()).take()
+    move = {"job_id": job_id, "attempt": 1}
+    moves = [
+        {**move, "number": 1, "kind": "wait", "name": "w", "events": ["paid"], "wait": 1},
+        {**move, "number": 2, "kind": "leave", "seconds": 86_400},
+    ]
+    await api("POST", "/v1/steps", {"moves": moves})
+    await api.submit(delay_seconds=86_400)
+    assert (await api.get("/v1/stats"))["sleeping"] == 1
+    assert {*(await api.get("/v1/forecast?hours=1"))["waiting"]} == {1}
