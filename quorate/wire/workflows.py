@@ -528,8 +528,8 @@ class WorkflowSummary(_Workflow):
         Meta(
             description=(
                 "The arguments that it was started with: the payload of its first step that reads "
-                "no other step's result. Above 500 bytes it is truncated to a string, and above "
-                "64 KiB it is null."
+                "no other step's result, and the named arguments of later steps. Above 500 bytes "
+                "it is truncated to a string, and above 64 KiB it is null."
             )
         ),
     ] = None

@@ -16,9 +16,14 @@ _REFERENCE = b'{"$output":0}'  # No stored payload has this text.
 _split = json.Decoder(dict[str, Raw]).decode
 
 
+def written_payload(plan: StepPlan, decrypt: Callable[[bytes], bytes]) -> bytes:
+    """Return the step's payload, with a placeholder for each reference."""
+    return decrypt(_REFERENCE.join(plan.texts))
+
+
 def named_arguments(plan: StepPlan, decrypt: Callable[[bytes], bytes]) -> dict[str, Raw] | None:
     """Return the fields of the step's payload, or None unless the step has written an object."""
-    text = decrypt(_REFERENCE.join(plan.texts))
+    text = written_payload(plan, decrypt)
     with suppress(DecodeError, RecursionError):
         return None if text.startswith(_REFERENCE) else _split(text)
     return None

@@ -12,7 +12,6 @@ from msgspec import UNSET, Meta
 from msgspec.structs import replace
 
 from cluster.actors.node_parts import NodeParts
-from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.machine import views as job_views
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -29,7 +28,6 @@ from cluster.machine.workflows.commands import (
 from cluster.machine.workflows.submit_pause_cancel_retry import workflow_retry_refusal
 from cluster.machine.workflows.unique_keys import has_failed_holder, holder
 from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
-from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.key_namespaces import key_as_given, stored_workflow_key
 from cluster.services.access.payload_redaction import visible_cause
 from cluster.services.access.principals import PRINCIPAL
@@ -61,14 +59,14 @@ from cluster.services.repairs.preview import confirm_of
 from cluster.services.repairs.workflow_plans import TRIES_MAX, WorkflowPlan, keeps_changing
 from cluster.services.workflows.key_holders import require_same_workflow
 from cluster.services.workflows.list_search import SearchedWorkflow, WorkflowSearch, parse_search
+from cluster.services.workflows.run_arguments import RunArguments, run_arguments
 from cluster.services.workflows.validate_and_plan_steps import build_step_plans
 from cluster.services.workflows.waits_in_tenants import with_waits_in_tenant
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
-from quorate.wire.parsing.encoded_attributes import split_traceparent, workflow_tag
+from quorate.wire.parsing.encoded_attributes import workflow_tag
 from quorate.wire.parsing.job_fields import Instant
 
-LISTED_BYTES_MAX = 64 << 10  # A list neither shows nor searches a larger payload.
 PREVIEW_BYTES = 500
 
 
@@ -270,10 +268,9 @@ def _list_entry(
     template = views.template_of(node.raft.state, view.id)
     if query.template and query.template not in (template, template.rpartition("@")[0]):
         return None
-    payload = _start_payload(node, view.id)
-    if view.logical is not None:
-        payload = view.logical.filled(payload)
-    if search.text and not _searched(node, view, payload).matches(search):
+    arguments = _arguments(node, view)
+    payload = arguments.payload
+    if search.text and not _searched(node, view, arguments).matches(search):
         return None
     preview = output_json(truncated_text(node, payload, PREVIEW_BYTES) if payload else None)
     return wire.WorkflowSummary(
@@ -281,31 +278,26 @@ def _list_entry(
     )
 
 
-def _searched(node: NodeParts, view: views.WorkflowSummary, payload: bytes) -> SearchedWorkflow:
+def _searched(
+    node: NodeParts, view: views.WorkflowSummary, arguments: RunArguments
+) -> SearchedWorkflow:
     state = node.raft.state
     plans = [*views.job_steps(state, view.id)]
-    start = views.start_step(state, view.id)
     return SearchedWorkflow(
         view,
         specs=[plan.spec for plan in plans],
-        payload=payload,
-        contract=start.spec.contract if start else "",
+        payload=arguments.payload,
+        contract=arguments.contract,
         notes={notes_of_step(plan) for plan in plans},
         errors={*views.errors_of(state, view.id)},
     )
 
 
-def _start_payload(node: NodeParts, workflow_id: int) -> bytes:
-    """Returns the decrypted arguments of a workflow, or b"" if the list cannot show them. A key
-    that may not see payloads gets b"", so that it cannot learn them by searching."""
-    start = views.start_step(node.raft.state, workflow_id)
-    payload = start.texts[0] if start else b""
-    if not PRINCIPAL.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
-        return b""
-    try:
-        return split_traceparent(decrypt_payload(node, payload))[0]
-    except DataKeyMissing:
-        return b""  # One tenant's missing key must not hide the workflows of all others.
+def _arguments(node: NodeParts, view: WorkflowView | views.WorkflowSummary) -> RunArguments:
+    arguments = run_arguments(node, view.id)
+    if view.logical is None:
+        return arguments
+    return arguments._replace(payload=view.logical.filled(arguments.payload))
 
 
 async def get_workflow(
@@ -319,9 +311,7 @@ async def get_workflow(
     answer = await render_workflow(node, view)
     if not query.payload:
         return answer
-    payload = _start_payload(node, view.id)
-    if view.logical is not None:
-        payload = view.logical.filled(payload)
+    payload = _arguments(node, view).payload
     return replace(answer, payload=output_json(payload or None))
 
 

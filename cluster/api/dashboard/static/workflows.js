@@ -11,7 +11,7 @@ import { writeJson } from "./json.js";
 import { useFirstPageIfEmptied } from "./lists.js";
 import { usePoll } from "./live.js";
 import {
-  Chips, Drawer, Given, Json, Progress, Time, Trouble, go, link, onRowKey, schedulePath,
+  Chips, Copy, Drawer, Given, Json, Progress, Time, Trouble, go, link, onRowKey, schedulePath,
   workflowPath,
 } from "./parts.js";
 import { repair } from "./repairs.js";
@@ -247,6 +247,7 @@ export function Workflow({ fields }) {
     <h2>${workflow.name} <span class="soft">${workflow.run_date}</span></h2>
     <p class="under"><span class=${`status ${workflow.status}`}>${workflow.status}</span> workflow ${workflow.id} · started <${Time} at=${workflow.created_at} />
       ${isOver && ` · took ${duration(between(workflow.created_at, workflow.finished_at))}`}${workflow.graph_version && ` · graph ${workflow.graph_version}`}</p>
+    ${workflow.key && html`<p class="under">Key <code>${workflow.key}</code> <${Copy} text=${workflow.key} what="key" /></p>`}
     ${schedule && html`<p class="under">Run of <a href=${link("schedules", { grid: schedule.id })}>${schedule.id}</a>
       ${workflow.interval_start && ` for ${minuteIn(workflow.interval_start, schedule.timezone)} to ${minuteIn(workflow.nominal_at, schedule.timezone)}, ${schedule.timezone}`}</p>`}
     <div class="buttons">
