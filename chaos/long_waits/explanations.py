@@ -73,7 +73,7 @@ class Explanations:
             explanation = (await self._client.jobs.why(job_id)).explanation
             if "undo" not in explanation:
                 suspects["unexplained undo", job_id, 0] = f"order {job_id}: {explanation}"
-            if "undos_overdue" not in listed:
+            if {"undos_overdue", "undo_failed"}.isdisjoint(listed):
                 suspects["unlisted undo", job_id, 0] = f"order {job_id}: {explanation}"
         now_s = time.time()
         self._since_s = {key: self._since_s.get(key, now_s) for key in suspects}

@@ -33,7 +33,13 @@ CAUSES = {
     "sleep": "it sleeps",
 }
 # Every effect has an undo, and all code is correct, so an idle cluster has none of these problems.
-NEVER_LEFT = ("work_not_undone", "undos_overdue", "lock_retained", "functions_stopped")
+NEVER_LEFT = (
+    "work_not_undone",
+    "undos_overdue",
+    "undo_failed",
+    "lock_retained",
+    "functions_stopped",
+)
 # The exception is the step that ends a wait. It has no undo, and can complete as its job is ended.
 ONLY_A_WAIT = re.compile(r"completed steps \(\S+-wait-\d+\)")
 

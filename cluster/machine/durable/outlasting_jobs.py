@@ -59,19 +59,18 @@ def is_outlasting(state: State, row: LooseEnd) -> bool:
     return called is not None and called.is_abandoned
 
 
-def awaited_job(state: State, row: LooseEnd) -> Job | None:
-    """Return the job for which the undos of the row's owner wait, or None if there is none any
-    more. That job may be an undo itself, which counts until it is no dead letter either."""
-    tables = state.tables
+def unfinished_job(state: State, row: LooseEnd) -> Job | None:
+    """Return the pending or running job for which the undos of the row's owner wait, if there is
+    one. That job may be an undo itself."""
+    jobs = state.tables.jobs
     if row.kind != UNDOING:
         is_awaited = row.kind == ENDING or is_outlasting(state, row)
-        return tables.jobs.get(row.job_id) if is_awaited else None
-    for job_id in row.undo_ids:
-        if (letter := tables.dead.get(job_id)) is not None:
-            return letter.job
-        if job_id in tables.jobs:
-            return tables.jobs.get(job_id)
-    return None
+        return jobs.get(row.job_id) if is_awaited else None
+    return next((jobs.get(each) for each in row.undo_ids if each in jobs), None)
+
+
+def _has_failed_undo(state: State, row: LooseEnd) -> bool:
+    return row.kind == UNDOING and any(each in state.tables.dead for each in row.undo_ids)
 
 
 def check_loose_end(state: State, key: str, due_ms: int, effects: Effects) -> None:
@@ -81,7 +80,7 @@ def check_loose_end(state: State, key: str, due_ms: int, effects: Effects) -> No
     row = table.by_job.get(int(key))
     if row is None or key_bucket(row.check_ms) != due_ms:
         return
-    if awaited_job(state, row) is None:
+    if unfinished_job(state, row) is None and not _has_failed_undo(state, row):
         table.drop(row.job_id)
         return
     table.check_later(state, row)

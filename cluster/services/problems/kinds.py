@@ -203,6 +203,13 @@ KINDS = {
         "application {subject} is pinned to {pinned}, which holds back the newer release {newer}",
         "Run `quorate apps unpin {subject}`, or stop the workers of {newer}.",
     ),
+    "undo_failed": Kind(
+        "warning", READ_QUEUE, "jobs", "unfinished-undos",
+        "{jobs} of {subject} in {queue}: the undo of a step has failed, so that step's effect "
+        "remains",
+        "Remove the cause, and run `quorate jobs retry {job}`. Or reverse the effect by hand, and "
+        "run `quorate dlq purge {job}`.",
+    ),
     "undos_overdue": Kind(
         "warning", READ_QUEUE, "jobs", "unfinished-undos",
         "the undos of {owners} have waited for over a minute for {subject} in {queue}",

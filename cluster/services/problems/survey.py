@@ -22,7 +22,7 @@ from cluster.services.problems.nodes import NODE_KINDS, all_warnings, node_probl
 from cluster.services.problems.overdue_jobs import overdue_jobs
 from cluster.services.problems.retained_locks import retained_locks
 from cluster.services.problems.shards import misplaced_jobs
-from cluster.services.problems.undos import overdue_undos, work_not_undone
+from cluster.services.problems.undos import failed_undos, overdue_undos, work_not_undone
 from cluster.services.problems.waiting_jobs import WaitingJobs
 from cluster.services.problems.workers import resting_workers, worker_problems
 
@@ -74,6 +74,7 @@ class Survey:
             resting_workers(node),
             retained_locks(node),
             undelivered_messages(node),
+            failed_undos(node),
             overdue_undos(node),
             await work_not_undone(node),
             overdue_jobs(await node.overdue.find()),

@@ -1,11 +1,12 @@
-"""Lists the undos that are overdue, and the work that no undo covers, by queue and task."""
+"""Lists failed and overdue undos, and the work that no undo covers, by queue and task."""
 
 from functools import partial
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.durable.loose_ends import UNCOVERED, LooseEnd
-from cluster.machine.durable.outlasting_jobs import awaited_job
+from cluster.machine.durable.outlasting_jobs import unfinished_job
 from cluster.machine.durable.step_journal import Function
+from cluster.services.jobs.failed_undos import all_failed_undos
 from cluster.services.jobs.step_journal_queries import names_not_undone
 from cluster.services.problems.finding import Finding, Findings, pending_jobs, stored
 
@@ -16,12 +17,35 @@ JOURNALS_MAX = 100  # read from the history in one survey
 Groups = dict[tuple[str, str], list[LooseEnd]]  # by queue and task
 
 
+def failed_undos(node: NodeParts) -> Findings:
+    """Each finding links to its oldest dead letter."""
+    dead = node.raft.state.tables.dead
+    groups: dict[tuple[str, str], set[int]] = {}  # by queue and task
+    for undo in all_failed_undos(node.raft.state):
+        if undo is not None and undo.job_id in dead:
+            groups.setdefault(dead.spec_row_of(undo.job_id).lane, set()).add(undo.job_id)
+        yield None
+    for (queue, task), found in groups.items():
+        job_ids = sorted(found)
+        if (job_id := next(filter(dead.__contains__, job_ids), None)) is None:
+            continue
+        yield Finding(
+            "undo_failed",
+            (queue, task),
+            task,
+            {"jobs": _listed(job_ids), "job": str(job_id), "queue": stored(queue)},
+            link=pending_jobs(queue, task) | {"status": "failed", "job": str(job_id)},
+            since_ms=dead.failure_of(job_id).finished_ms,
+            queues=(queue,),
+        )
+
+
 def overdue_undos(node: NodeParts) -> Findings:
     state = node.raft.state
     groups: Groups = {}
     for row in [*state.tables.loose_ends.rows()]:
         is_overdue = node.raft.now_ms - row.since_ms >= OVERDUE_MS
-        if is_overdue and (job := awaited_job(state, row)) is not None:
+        if is_overdue and (job := unfinished_job(state, row)) is not None:
             spec = job.spec_row.spec
             groups.setdefault((spec.queue, spec.name), []).append(row)
         yield None

@@ -154,3 +154,19 @@ async def test_the_grid_marks_a_step_whose_undo_has_failed(desk: Desk) -> None:
     cells = {"charge, 2025-05-10: undo failed": "failed", "hold, 2025-05-10: undone": "cancelled"}
     for label, style in cells.items():
         await expect(desk.at.page.get_by_label(label)).to_have_class(re.compile(f"cell {style}"))
+
+
+async def test_a_failed_undo_leads_to_its_dead_letter_and_its_workflow(desk: Desk) -> None:
+    page = desk.at.page
+    job = {"name": desk.name, "queue": desk.name, "max_retries": 0}
+    steps = [{"id": "charge", **job, "undo": job}, {"id": "ship", **job, "after": ["charge"]}]
+    flow = await desk.send("POST", "workflows", {"name": desk.name, "key": "o-47", "steps": steps})
+    worker_id = await desk.register_worker(desk.name)
+    await report(desk, worker_id, "complete")
+    await report(desk, worker_id, "fail", error="no stock")
+    refund_id = await report(desk, worker_id, "fail", error="the bank is closed")
+    await desk.at.open(f"#workflows?workflow={flow['id']}")
+    await expect(page.locator("p.under", has_text="Key")).to_contain_text("o-47")
+    await desk.at.open("#now")
+    await page.locator(".needs a", has_text=f"job {refund_id} of {desk.name}").click()
+    await expect(page.locator("p.error", has_text="effect remains")).to_contain_text("“Replay”")

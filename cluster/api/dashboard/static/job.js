@@ -22,10 +22,18 @@ import { Steps } from "./steps.js";
 const WORDS = { dead_letter: "failed permanently", retrying: "next attempt", ready: "ready", scheduled: "due", waiting: "resumes" };
 const CLASSES = { passes: "resolves by itself", yours: "you can fix this", operator: "needs an operator" };
 
+/** An explanation begins with the details of its obstacles. Those of failed undos are shown as errors instead. */
+function Outcome({ why }) {
+  const failures = why.obstacles.filter((each) => each.gate === "undo_failed").map((each) => each.detail);
+  const rest = failures.reduce((text, detail) => text.replace(`${detail}; `, ""), why.explanation);
+  return html`${failures.map((detail) => html`<p class="error">${onScreen(detail)}</p>`)}
+    <p class="soft">${readable(rest)}</p>`;
+}
+
 /** Explains what blocks a pending job and who can fix that, or why another job ran when it did. */
 function Why({ job }) {
   const { data } = usePoll(`/v1/jobs/${job.id}/why`, job.finished_at ? 0 : 2000, "leader");
-  if (job.status !== "pending") return data && html`<p class="soft">${readable(data.explanation)}</p>`;
+  if (job.status !== "pending") return data && html`<${Outcome} why=${data} />`;
   if (!data?.obstacles.length) return html`<p class="why">${onScreen(readable(data?.explanation)) || job.reason}</p>`;
   const start = data.estimated_start?.p50;
   return html`<div class="why"><ul>${data.obstacles.map((each) => html`<li>${onScreen(readable(each.detail))}
