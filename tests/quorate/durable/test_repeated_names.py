@@ -530,3 +530,15 @@ async def test_a_mistake_in_the_first_name_of_a_called_function_runs_no_undo(pla
 
     async with running(place, declare) as app:
         assert (await outcome(app, await app.submit("order")), refunds) == ("stopped", [])
+
+
+async def test_a_repeated_wait_may_have_another_timeout() -> None:
+    async def order(ctx: Context) -> list[Any]:
+        found: list[Any] = []
+        for left in (3, 2):
+            found.append(await ctx.receive("bid", timeout=left))
+            found.append(await ctx.event("closed", timeout=left))
+            found.append(await ctx.ask("Sell?", bool, timeout=left))
+        return found
+
+    assert await ended("node", order) == [None] * 6
