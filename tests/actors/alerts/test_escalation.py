@@ -223,7 +223,7 @@ async def test_bad_input_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             ("waiting", 1, {"escalate_to": ["pager"], "escalate_after": 0}, ">= 1"),
             ("slowdown", 1, {"task": "*"}, "must be 1.1 to"),
             ("slowdown", 3, {"queue": "q"}, "only for: task"),
-            ("workers_lost", 30, {}, "must be 1e-06 to 1"),
+            ("workers_lost", 30, {}, "must be 0.000001 to 1"),
             ("workers_lost", 0.3, {"queue": "*"}, "only one queue at a time"),
         ):
             with pytest.raises(ValidationError, match=text):
