@@ -213,7 +213,7 @@ KINDS = {
     "undos_overdue": Kind(
         "warning", READ_QUEUE, "jobs", "unfinished-undos",
         "the undos of {owners} have waited for over a minute for {subject} in {queue}",
-        "`quorate why {owner}` names the job that they wait for, and what holds it.",
+        "`quorate why {owner}` names the job or the failing undo that they wait for.",
     ),
     "work_not_undone": Kind(
         "warning", READ_QUEUE, "jobs", "unfinished-undos",

@@ -1,20 +1,35 @@
 """Lists failed and overdue undos, and the work that no undo covers, by queue and task."""
 
+from collections.abc import Iterator
 from functools import partial
+from itertools import batched, islice
+from typing import NamedTuple
 
 from cluster.actors.node_parts import NodeParts
 from cluster.machine.durable.loose_ends import UNCOVERED, LooseEnd
 from cluster.machine.durable.outlasting_jobs import unfinished_job
-from cluster.machine.durable.step_journal import Function
-from cluster.services.jobs.failed_undos import all_failed_undos
+from cluster.machine.durable.step_journal import CANCELLED, COMPLETED, FAILED, TRIED, Function
+from cluster.machine.durable.steps_kept_on_retry import is_undo
+from cluster.machine.state import State
+from cluster.services.jobs.failed_undos import IDS_PER_YIELD, all_failed_undos
 from cluster.services.jobs.step_journal_queries import names_not_undone
 from cluster.services.problems.finding import Finding, Findings, pending_jobs, stored
 
 OVERDUE_MS = 60_000
 IDS_MAX = 10
 JOURNALS_MAX = 100  # read from the history in one survey
+LAST_RECORDS_MAX = 20  # Decisions and the ends of waits may follow the try of an undo.
 
 Groups = dict[tuple[str, str], list[LooseEnd]]  # by queue and task
+
+
+class WaitingUndo(NamedTuple):
+    """`lane` is the queue and task of the job that the undos of `owner_id` wait for. That is the
+    owner itself if it retries the undo of a step."""
+
+    owner_id: int
+    lane: tuple[str, str]
+    since_ms: int
 
 
 def failed_undos(node: NodeParts) -> Findings:
@@ -41,26 +56,57 @@ def failed_undos(node: NodeParts) -> Findings:
 
 
 def overdue_undos(node: NodeParts) -> Findings:
-    state = node.raft.state
-    groups: Groups = {}
-    for row in [*state.tables.loose_ends.rows()]:
-        is_overdue = node.raft.now_ms - row.since_ms >= OVERDUE_MS
-        if is_overdue and (job := unfinished_job(state, row)) is not None:
-            spec = job.spec_row.spec
-            groups.setdefault((spec.queue, spec.name), []).append(row)
+    groups: dict[tuple[str, str], list[WaitingUndo]] = {}  # by queue and task
+    for undo in _waiting_undos(node.raft.state):
+        if undo is not None and node.raft.now_ms - undo.since_ms >= OVERDUE_MS:
+            groups.setdefault(undo.lane, []).append(undo)
         yield None
-    for (queue, task), rows in groups.items():
-        rows.sort(key=lambda each: each.since_ms)
-        owners = [*dict.fromkeys(each.owner_id for each in rows)]
+    for (queue, task), undos in groups.items():
+        undos.sort(key=lambda each: each.since_ms)
+        owners = [*dict.fromkeys(each.owner_id for each in undos)]
         yield Finding(
             "undos_overdue",
             (queue, task),
             task,
             {"owners": _listed(owners), "owner": str(owners[0]), "queue": stored(queue)},
             link=pending_jobs(queue, task),
-            since_ms=rows[0].since_ms,
+            since_ms=undos[0].since_ms,
             queues=(queue,),
         )
+
+
+def _waiting_undos(state: State) -> Iterator[WaitingUndo | None]:
+    """Yields None between its steps, when the state may change."""
+    tables = state.tables
+    for row in [*tables.loose_ends.rows()]:
+        job = unfinished_job(state, row)
+        yield None if job is None else WaitingUndo(row.owner_id, job.spec_row.lane, row.since_ms)
+    # `failed_steps` is no index for this: it lacks postponed tries, and functions on a worker.
+    for functions in batched([*tables.functions.by_job.values()], IDS_PER_YIELD, strict=False):
+        for function in filter(_retries_undo, functions):
+            if (job := tables.jobs.get(function.job_id)) is not None:
+                yield WaitingUndo(job.id, job.spec_row.lane, _last_progress_ms(function))
+        yield None
+
+
+def _retries_undo(function: Function) -> bool:
+    """Reads only the end of the journal."""
+    for record in islice(reversed(function.records), LAST_RECORDS_MAX):
+        if record.kind == TRIED:
+            return is_undo(record)
+        if record.kind in (COMPLETED, FAILED) and not record.is_note:
+            return False
+    return False
+
+
+def _last_progress_ms(function: Function) -> int:
+    """Returns when the function failed or was cancelled, or when its previous undo ended."""
+    ends = (
+        each.at_ms
+        for each in reversed(function.records)
+        if each.kind in (COMPLETED, FAILED, CANCELLED) and not each.is_note
+    )
+    return next(ends, function.left_ms)
 
 
 async def work_not_undone(node: NodeParts) -> Findings:
