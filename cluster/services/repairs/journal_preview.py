@@ -95,6 +95,11 @@ class JournalComparison:
             for job_id, called in sorted(calls_of(self._state, row).items())
             if called.has_failed
         }
+        self._failed_undos = {
+            identity(undo.wait.name): undo.job_id
+            for undo in (row.repair or Repair()).call_undos
+            if undo.job_id in self._state.tables.dead
+        }
         self._add_interrupted_calls()
 
     def _add_interrupted_calls(self) -> None:
@@ -160,12 +165,18 @@ class JournalComparison:
             row = replace(row, attempt=self._job.attempt)
         if work.status in ("failed", "unfinished"):
             row = replace(row, error=self._error(work))
+        elif work.status == "undone" and (undo_id := self._failed_undo_of(work)):
+            # The journal marks a call as undone as soon as its undo is created.
+            row = replace(row, status="completed", error=f"its undo, job {undo_id}, has failed")
         if not PRINCIPAL.get().sees_payloads:
             return row
         if work.kind == "value":
             value = value_of(self._node, work.record)[:VALUE_BYTES_MAX]
             row = replace(row, value=value.decode(errors="replace").strip('"'))
         return replace(row, name=work.name)
+
+    def _failed_undo_of(self, work: Work) -> int | None:
+        return self._failed_undos.get(self._before.identity(work.record.name))
 
     def _error(self, work: Work) -> str | None:
         """Work that was cut short, as by a timeout, has only the error of its job."""

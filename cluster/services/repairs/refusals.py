@@ -128,10 +128,11 @@ def explain_refusal(
     own = [each for each in work if each.job_id == str(obstacle.job_id)]
     marks = {mark for each in own for mark in each.marks}
     has_only_undos = "maybe_compensated" not in marks and not calls
-    if obstacle.cause == "followed" and "after_undo" in marks and has_only_undos:
+    undone = [each.name for each in own if each.status == "undone"]
+    if obstacle.cause == "followed" and "after_undo" in marks and has_only_undos and undone:
         message = UNDONE_STEP
         if PRINCIPAL.get().sees_payloads:
-            name = next(each.name for each in own if each.status == "undone")
+            name = undone[0]
     detail = message.format(
         retried=job_id,
         chosen=obstacle.job_id if calls else job_id,

@@ -7,7 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from cluster.services.problems import undos
-from quorate import Client, Context, EndedJob, NonRetryable, Scheduler, Worker
+from quorate import Client, Context, EndedJob, NonRetryable, RetryLater, Scheduler, Worker
+from quorate.errors import Conflict
 from quorate.testing import local_node
 from quorate.wire.problems import ProblemView
 
@@ -22,10 +23,11 @@ class Shop:
         self.app = Scheduler(url, name="shop")
         self.client = self.app.client
         self.is_bank_closed = True
+        self.error: Exception = NonRetryable("the bank is closed")
 
         async def pay_back(_: None) -> None:
             if self.is_bank_closed:
-                raise NonRetryable("the bank is closed")
+                raise self.error
 
         @self.app.task(name="charge")
         async def charge() -> None: ...
@@ -35,11 +37,13 @@ class Shop:
             await pay_back(None)
 
         @self.app.task(name="order")
-        async def order(ctx: Context, form: str) -> None:
+        async def order(ctx: Context, form: str, fails: bool = False) -> None:
             if form == "step":
                 await ctx.with_options(undo=pay_back).run("charge", asyncio.sleep, 0)
             else:
                 await ctx.call("charge", charge)
+            if fails:
+                raise NonRetryable("out of stock")
             await ctx.sleep("cooling off", "2h")
 
         self.order = order
@@ -119,3 +123,47 @@ async def test_a_failure_after_a_completed_undo_is_ordinary(shop: Shop) -> None:
     assert await shop.dead_letter_id() == job.id
     assert await shop.problems() == []
     assert (await shop.client.jobs.why(job.id)).obstacles == []
+
+
+@pytest.mark.parametrize("end", ["cancelled", "failed"])
+@pytest.mark.parametrize("error", [ConnectionError(), RetryLater(5)], ids=["error", "postponed"])
+async def test_an_undo_that_keeps_raising_is_overdue(
+    shop: Shop, end: str, error: Exception
+) -> None:
+    shop.error = error
+    await shop.order.submit("step")  # It only sleeps, and is never listed.
+    with patch.object(undos, "OVERDUE_MS", 10_000):
+        job = await shop.order.submit("step", fails=end == "failed")
+        if end == "cancelled":
+            await asyncio.sleep(12)  # The delay counts from the cancellation.
+            await job.cancel()
+        await asyncio.sleep(8)
+        assert await shop.problems() == []
+        await asyncio.sleep(4)
+        (problem,) = await shop.problems()
+        assert (problem.kind, problem.subject) == ("undos_overdue", "order")
+        assert f"quorate why {job.id}" in problem.fix
+        assert "is tried again" in (await shop.client.jobs.why(job.id)).explanation
+
+        shop.is_bank_closed = False
+        await asyncio.sleep(6)
+        assert await shop.problems() == []
+
+
+async def test_a_preview_shows_a_call_as_undone_only_after_its_undo(shop: Shop) -> None:
+    job = await shop.order.submit("call", fails=True)
+    await asyncio.sleep(1)
+    (refund,) = (await shop.client.jobs.list(status="failed", name="refund")).items
+    with pytest.raises(Conflict) as refusal:
+        await shop.client.jobs.retry(job.id)
+    assert refusal.value.preview is not None
+    (call,) = refusal.value.preview.work
+    assert (call.status, call.error) == ("completed", f"its undo, job {refund.id}, has failed")
+
+    shop.is_bank_closed = False
+    await shop.client.jobs.retry(refund.id)
+    await asyncio.sleep(1)
+    preview = (await shop.client.jobs.retry(job.id, dry_run=True)).preview
+    assert preview
+    (call,) = preview.work
+    assert (call.status, call.error) == ("undone", None)
