@@ -54,6 +54,8 @@ async def test_the_columns_of_the_report_say_what_they_count(desk: Desk) -> None
     for heading in ("Outcomes", "Failures"):
         column = page.locator("th").get_by_role("button", name=heading)
         await expect(column).to_have_attribute("title", re.compile("replayed"))
+    median = page.locator("th").get_by_role("button", name="Median elapsed")
+    await expect(median).to_have_attribute("title", re.compile("including its sleeps"))
     await page.unroute_all(behavior="wait")
 
 

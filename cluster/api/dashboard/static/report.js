@@ -13,7 +13,7 @@ const SPANS = { day: "24 hours", week: "7 days", month: "30 days" };
 const ORDERS = {
   jobs: ["Outcomes", "How often a job completed, failed, or was cancelled or skipped. A replayed job counts again."],
   failed: ["Failures", "How often a job failed permanently, even if it was replayed later."],
-  slowest: ["Median attempt", "The median duration of a job's last attempt."],
+  slowest: ["Median elapsed", "The median time from the start to the end of a job's last attempt, including its sleeps and waits."],
   busy: ["Worker time", "The time in which all attempts held a slot, without sleeps and waits."],
   cost: ["Cost", "The price of the worker time."],
   waste: ["Waste", "The cost of failed and lost attempts."],
@@ -59,7 +59,7 @@ export function Report({ fields }) {
       <div class="scrolls"><table class="list report">
         <thead><tr><th>${asked.by[0].toUpperCase() + asked.by.slice(1)}</th>${head("jobs")}${head("failed")}
           <th class="right wide" title="The share of completions among completions and failures.">Success</th>
-          ${head("slowest")}<th class="right wide" title="95 % of the last attempts were shorter.">p95 attempt</th>
+          ${head("slowest")}<th class="right wide" title="95 % of the last attempts were shorter.">p95 elapsed</th>
           <th class="right wide" title="The mean time for which the last attempt was due and had not started.">Mean wait</th>${head("busy")}
           ${isPriced && html`${head("cost")}${head("waste")}<th class="right wide">Per million jobs</th><th class="right wide">Savings</th>`}</tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.name}>
