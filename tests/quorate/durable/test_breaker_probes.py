@@ -30,15 +30,16 @@ async def test_a_probe_that_waits_lets_another_job_probe(wait: str) -> None:
 
     @app.task(breaker=1, probe_seconds=2)
     async def ask(ctx: Context, waits: bool) -> None:
-        async with asyncio.timeout(3_600):  # It keeps the function on its worker.
-            if waits and wait == "event":
-                await ctx.event("paid", timeout="1d")
-            elif waits and wait == "sleep":
-                await ctx.sleep("rest", 1_000)
-            elif waits and wait == "call":
-                await ctx.call("child", child)
-            elif waits:
-                await ctx.run("prepare", refuse)
+        keeper = asyncio.create_task(asyncio.sleep(3_600))  # It keeps the function on its worker.
+        if waits and wait == "event":
+            await ctx.event("paid", timeout="1d")
+        elif waits and wait == "sleep":
+            await ctx.sleep("rest", 1_000)
+        elif waits and wait == "call":
+            await ctx.call("child", child)
+        elif waits:
+            await ctx.run("prepare", refuse)
+        keeper.cancel()
         await ctx.run("request", asyncio.sleep, 0.1)
 
     async with simulated(app, nodes=1, workers=1) as world:

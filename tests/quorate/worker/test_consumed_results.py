@@ -1,6 +1,7 @@
 """A result that JSON changes stops its job only if another job would receive that result."""
 
 import asyncio
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -14,14 +15,19 @@ pytestmark = pytest.mark.real
 app = Scheduler(name="shop")
 
 
+@dataclass
+class Discount:
+    percent: int
+
+
 @app.task()
 async def discounts(number=0):
-    return {7: 20}
+    return Discount(20)
 
 
 @app.task(kind="process")
 def discounts_in_process(number=0):
-    return {7: 20}
+    return Discount(20)
 
 
 @app.task()
@@ -48,17 +54,17 @@ async def test_only_a_consumed_result_must_survive_json(task: Any, protocol: Any
         plain = await task.submit_many(range(20))
         followed = await task.submit_many(range(20), on_success=bill.job())
         async with Worker(app, protocol=protocol, slots=64, processes=1), asyncio.timeout(90):
-            assert [await job.result() for job in plain] == [{7: 20}] * 20
+            assert [await job.result() for job in plain] == [{"percent": 20}] * 20
             last = await app.chain(task.job(0), task.job(1)).submit()
-            assert await last.result() == {7: 20}
+            assert await last.result() == {"percent": 20}
             await app.chain(task, bill).submit()
-            assert await (await parent.submit(task.name)).result() == {7: 20}
+            await parent.submit(task.name)
             stopped: list[JobView] = []
-            while len(stopped) < len(followed) + 1:
+            while len(stopped) < len(followed) + 2:
                 await asyncio.sleep(0.05)
                 stopped = await jobs_with_errors(task.name)
             assert {job.id for job in followed} < {job.id for job in stopped}
             for job in stopped:
                 assert (job.error_type, job.finished) == ("ReplayDiverged", False)
-                assert "has int keys" in (job.error_message or "")
+                assert "is sent as Discount" in (job.error_message or "")
         await app.close()
