@@ -274,7 +274,8 @@ def _largest(queues: Sequence[QueueActivity]) -> Sequence[QueueActivity]:
     if len(queues) <= QUEUES_SHOWN_MAX:
         return queues
     shown = nlargest(QUEUES_SHOWN_MAX, queues, key=_size)
-    names, rest = {queue.name for queue in shown}, QueueActivity("")
+    names = {queue.name for queue in shown}
+    rest = QueueActivity("")
     for queue in queues:
         if queue.name not in names:
             rest.scheduled += queue.scheduled
