@@ -73,8 +73,8 @@ chaos: setup  ## kill -9, pauses and restarts of real nodes under load: CYCLES=5
 bench: setup  ## run the benchmarks and append the results to bench/runs.md: make bench SCALE=full ROWS=due,restart
 	@$(BIN)/python -m bench --scale $(or $(SCALE),quick) $(if $(ROWS),--rows $(ROWS))
 
-peers: setup  ## the same work on other queues, side by side: ROUNDS=3 FILL=yes for docs/judge/comparison.md
-	@$(BIN)/python -m bench.peers --rounds $(or $(ROUNDS),1) $(if $(ONLY),--only $(ONLY)) $(if $(FILL),--fill)
+peers: setup  ## the same work on other queues, side by side: ROUNDS=1 for a quick look, FILL=yes for docs/judge/comparison.md
+	@$(BIN)/python -m bench.peers $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY)) $(if $(FILL),--fill)
 
 ##@ Other targets
 

@@ -32,7 +32,9 @@ def _parser() -> argparse.ArgumentParser:
     add("--tables", default="", help=f"comma-separated: {', '.join(TABLES)}")
     add("--seconds", type=float, default=Plan.seconds, help="duration of a throughput measurement")
     add("--latency-s", type=float, default=Plan.latency_s, help="duration of the latency run")
-    add("--rounds", type=int, default=1, help="how many times each figure is measured")
+    add(
+        "--rounds", type=int, default=page.ROUNDS_MIN, help="how many times each figure is measured"
+    )
     add("--baseline", type=Path, help="also run Quorate from this checkout of another release")
     add("--fill", action="store_true", help="write the tables into docs/judge/comparison.md")
     add("--check", action="store_true", help="only report what this machine lacks")
@@ -50,6 +52,8 @@ def main() -> int:
         peers = chosen(arguments.only, arguments.tables)
     except ValueError as error:
         parser.error(str(error))
+    if arguments.fill and arguments.rounds < page.ROUNDS_MIN:
+        parser.error(f"--fill needs at least {page.ROUNDS_MIN} rounds")
     if arguments.baseline is not None:
         if not (arguments.baseline / "node.py").is_file():
             parser.error(f"{arguments.baseline} is not a checkout of Quorate: it has no node.py")
@@ -80,18 +84,16 @@ def _compare(peers: Sequence[Peer], left_out: dict[str, str], arguments: argpars
     folder, plan = arguments.folder, Plan(arguments.seconds, arguments.latency_s)
     states, failed = [_state(folder)], dict[str, str]()
     rounds: list[dict[tuple[str, str], Figures]] = [{} for _ in range(arguments.rounds)]
-    for number in range(1, len(rounds) + 1):
-        for peer in (peer for peer in peers if peer.takes_permits or number == 1):
-            filled = [rounds[number - 1]] if peer.takes_permits else rounds
+    for number, found in enumerate(rounds, 1):
+        for peer in peers:
             turn, began = f"{peer.name}, {peer.workload}, round {number}", time.monotonic()
             try:
-                figures = _one(peer, plan, len(filled), folder, arguments.keep)
+                figures = _one(peer, plan, folder, arguments.keep)
             except Exception as error:  # The other peers and rounds are still measured.
                 failed[turn] = (str(error) or repr(error)).splitlines()[0][:300]
                 print(f"{turn} failed: {error or repr(error)}", file=sys.stderr, flush=True)
                 continue
-            for found, by_table in zip(filled, figures, strict=True):
-                found |= {(name, peer.name): each for name, each in by_table.items()}
+            found.update({(name, peer.name): each for name, each in figures.items()})
             print(f"{turn}: done in {time.monotonic() - began:.1f} s", file=sys.stderr, flush=True)
         states.append(_state(folder))
     now = datetime.now(UTC).strftime("%Y-%m-%d %H:%M")
@@ -111,12 +113,12 @@ def _compare(peers: Sequence[Peer], left_out: dict[str, str], arguments: argpars
     return 1 if failed else 0
 
 
-def _one(peer: Peer, plan: Plan, rounds: int, place: Path, keep: bool) -> list[dict[str, Figures]]:
+def _one(peer: Peer, plan: Plan, place: Path, keep: bool) -> dict[str, Figures]:
     folder = Path(tempfile.mkdtemp(prefix=f"peers-{peer.name}-", dir=place))
     folder.chmod(0o755)  # PostgreSQL runs as another user in a folder below this one.
-    limit_s = START_S + 20 * rounds * (plan.seconds + plan.latency_s)
+    limit_s = START_S + 20 * (plan.seconds + plan.latency_s)
     try:
-        return asyncio.run(interruptible(measure(peer, plan, folder, rounds), limit_s))
+        return asyncio.run(interruptible(measure(peer, plan, folder), limit_s))
     finally:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)

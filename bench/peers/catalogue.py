@@ -22,8 +22,8 @@ BATCHES, DURABLE = "batches", "durable"
 ALL_SINGLES = (SINGLES, LATENCY, WAITING, ROUND_TRIPS)
 TABLES = (MATCHED, *ALL_SINGLES, BATCHES, DURABLE)
 BASELINE = "-baseline"  # ends the name of a set-up of Quorate that runs from another checkout
-# The peers against which Quorate's targets are set.
-CLOSEST = ("huey", "dramatiq", "celery", "chasquimq", "bullmq", "dbos", "restate")
+PRODUCERS = 8
+MANY_PRODUCERS = 32
 
 
 @dataclass(frozen=True)
@@ -41,6 +41,7 @@ class Peer:
     env: Mapping[str, str] = field(default_factory=dict)
     keeps_results: bool = False
     is_node: bool = False
+    producers: int = PRODUCERS  # of single jobs
     sync_delay_ms: int = 0  # added to each sync of the servers
     code: Path = ROOT  # the checkout from which Quorate's nodes, worker and clients run
     python_path: tuple[Path, ...] = ()  # further folders for the PYTHONPATH of those processes
@@ -60,12 +61,6 @@ class Peer:
     @property
     def is_quorate(self) -> bool:
         return not self.packages
-
-    @property
-    def takes_permits(self) -> bool:
-        """Whether it is started anew in each round. The others run all their rounds back to back
-        after one start, which saves minutes but makes their figures more sensitive to drift."""
-        return self.is_quorate or (self.system in CLOSEST and self.workload != BATCHES)
 
     @property
     def version(self) -> str:
@@ -95,6 +90,7 @@ _CELERY = (
     "--without-mingle --without-heartbeat -c"
 )
 _ASYNC = {"PEERS_ASYNC": "1"}
+_OPEN = {"PEERS_NO_KEYS": "1"}
 _THREADS = "8 threads (64 for tasks that wait)"
 
 _THREE = Peer(
@@ -137,11 +133,15 @@ PEERS = (
     _THREE,
     replace(_THREE, name="quorate-options", title=f"{_THREE.title}, with options",
             env={"PEERS_OPTIONS": "1"}, tables=(MATCHED,)),
+    replace(_THREE, name="quorate-open", title=f"{_THREE.title}, without keys and limits",
+            env=_OPEN, tables=(MATCHED,)),
     replace(_THREE, name="quorate-async", title=f"{_THREE.title}, `async def`", env=_ASYNC,
             tables=(SINGLES, WAITING)),
     replace(_THREE, name="quorate-tls", title=f"{_THREE.title}, TLS", server="quorate-tls",
             tables=(SINGLES,)),
     _ONE,
+    replace(_ONE, name="quorate-1-open", title=f"{_ONE.title}, without keys and limits",
+            env=_OPEN, tables=(MATCHED,)),
     replace(_ONE, name="quorate-1-async", title=f"{_ONE.title}, `async def`", env=_ASYNC,
             tables=(SINGLES,)),
     Peer(
@@ -155,6 +155,8 @@ PEERS = (
     ),
     _DRAMATIQ_REDIS,
     _DRAMATIQ_RABBITMQ,
+    *(replace(peer, name=f"{peer.name}-32", tables=(MATCHED,), producers=MANY_PRODUCERS)
+      for peer in (_THREE, _DRAMATIQ_RABBITMQ)),
     *(replace(peer, name=f"{peer.name}-2ms", tables=(MATCHED, LATENCY), sync_delay_ms=2)
       for peer in (_ONE, _DRAMATIQ_REDIS, _THREE, _DRAMATIQ_RABBITMQ)),
     _ON_REDIS,

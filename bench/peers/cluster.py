@@ -1,6 +1,7 @@
 """A Quorate cluster with API keys, a tenant's quotas, queue limits and history switched on.
 
-No limit is ever reached, so the figures show what it costs to check the limits.
+No limit is ever reached, so the figures show what it costs to check the limits. With
+PEERS_NO_KEYS, the cluster has neither keys nor limits.
 """
 
 import asyncio
@@ -48,7 +49,10 @@ class Quorate:
         self._folder, self._env = folder, env or {}
         (folder / "admin.key").write_text(f"qrt_0_{secrets.token_hex(32)}")
         places = loopback_places(nodes)
-        flags = ["--log-level", "warning", "--access-key-file", str(folder / "admin.key")]
+        self._has_keys = not self._env.get("PEERS_NO_KEYS")
+        flags = ["--log-level", "warning"]
+        if self._has_keys:
+            flags += ["--access-key-file", str(folder / "admin.key")]
         if has_tls:
             flags += _certificates(folder, [place.raft for place in places])
         self._cluster = LocalCluster(
@@ -59,8 +63,8 @@ class Quorate:
 
     def env(self, role: str) -> dict[str, str]:
         """The environment of a process that uses the key of this role."""
-        key_file = str(self._folder / f"{role}.key")
-        return {"QUORATE_NODES": self.url, "QUORATE_KEY_FILE": key_file, **self._trust}
+        key = {"QUORATE_KEY_FILE": str(self._folder / f"{role}.key")} if self._has_keys else {}
+        return {"QUORATE_NODES": self.url, **key, **self._trust}
 
     async def start(self) -> None:
         """The cluster is set up by a child process, which reads SSL_CERT_FILE as it starts."""
@@ -107,7 +111,8 @@ class Quorate:
         key = await asyncio.to_thread((self._folder / "admin.key").read_text)
         trust = ssl.create_default_context(cafile=self._trust.get("SSL_CERT_FILE"))
         texts = []
-        async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {key}"}) as session:
+        headers = {"Authorization": f"Bearer {key}"} if self._has_keys else {}
+        async with aiohttp.ClientSession(headers=headers) as session:
             for url in self.url.split(","):
                 async with session.get(url + path, ssl=trust, raise_for_status=True) as response:
                     texts.append(await response.text())
@@ -136,6 +141,8 @@ async def _set_up() -> None:
         for url in nodes.split(","):
             while not await _is_ready(session, url):  # noqa: ASYNC110  (another process)
                 await asyncio.sleep(0.05)
+    if os.environ.get("PEERS_NO_KEYS"):
+        return
     async with Client(nodes) as client:
         for role in ROLES:
             made = await client.access.create(role, role, tenant=TENANT)

@@ -22,7 +22,6 @@ from bench.peers.cluster import Quorate
 from bench.peers.outcome import Ledger, check, latencies_ms
 from bench.peers.processes import ORDER_S, Driver, Process, cpu_seconds, memory_mib
 
-PRODUCERS = 8
 FUNCTIONS = 32  # Concurrent durable functions.
 RATE_PER_S = 200
 SLOW_DISK_RATE_PER_S = 100
@@ -71,7 +70,7 @@ class Run:
         self.ledger = Ledger(folder / "records")
         self.clients = [
             Driver(f"client-{n}", _command(peer, peer.client), folder, self._env("submitter", n))
-            for n in range(PRODUCERS if peer.workload == catalogue.SINGLES else 1)
+            for n in range(peer.producers if peer.workload == catalogue.SINGLES else 1)
         ]
         self.worker: Process | None = None
         self.submitted = 0
@@ -182,19 +181,15 @@ class Run:
             await asyncio.sleep(0.02)
 
 
-async def measure(
-    peer: Peer, plan: Plan, folder: Path, rounds: int = 1
-) -> list[dict[str, Figures]]:
-    """The peer's figures by table, for each round. Raises ValueError unless every job ran exactly
-    once."""
+async def measure(peer: Peer, plan: Plan, folder: Path) -> dict[str, Figures]:
+    """The peer's figures by table. Raises ValueError unless every job ran exactly once."""
     run = Run(peer, folder)
-    figures: list[dict[str, Figures]] = [{} for _ in range(rounds)]
+    figures: dict[str, Figures] = {}
     try:
         await run.start()
         for table in peer.tables:
             await run.use_worker(table)
-            for found in figures:
-                found[table] = await MEASUREMENTS[table](run, plan)
+            figures[table] = await MEASUREMENTS[table](run, plan)
     finally:
         await run.stop()
     if faults := check(range(run.submitted * run.records_each), run.ledger.ran()):
@@ -226,7 +221,7 @@ def _throughput(timing: Timing, each: int = 1) -> Figures:
 
 
 async def _single_jobs(run: Run, plan: Plan) -> Timing:
-    timing = await run.timed(plan.seconds, 4 * PRODUCERS)
+    timing = await run.timed(plan.seconds, 4 * run.peer.producers)
     if run.peer.keeps_results:
         await asyncio.gather(*(client.order("verify") for client in run.clients))
     return timing
@@ -252,7 +247,7 @@ async def _latency(run: Run, plan: Plan) -> Figures:
     """Milliseconds from just before the submitting call to the first line of the task."""
     rate = SLOW_DISK_RATE_PER_S if run.peer.sync_delay_ms else RATE_PER_S
     count = max(int(plan.latency_s * rate), 1)
-    await run.load(PRODUCERS)  # The clients connect and load their code.
+    await run.load(run.peer.producers)  # The clients connect and load their code.
     await run.load(math.ceil(min(count * WARM_SHARE, rate * WARM_MAX_S)), rate=rate)
     first = run.submitted
     entries_before = await _log_entries(run)
@@ -265,6 +260,7 @@ async def _latency(run: Run, plan: Plan) -> Figures:
         "p50_ms": quantile(latencies, 0.5),
         "p99_ms": quantile(latencies, 0.99),
         "server_us": _throughput(timing)["server_us"],
+        "cpu_us": _throughput(timing)["cpu_us"],
     } | ({"entries": entries / count} if entries else {})
 
 
@@ -273,11 +269,11 @@ async def _log_entries(run: Run) -> int:
 
 
 async def _waiting(run: Run, plan: Plan) -> Figures:
-    return _throughput(await run.timed(plan.seconds, 16 * PRODUCERS, (kit.WAITING,)))
+    return _throughput(await run.timed(plan.seconds, 16 * run.peer.producers, (kit.WAITING,)))
 
 
 async def _round_trips(run: Run, plan: Plan) -> Figures:
-    return _throughput(await run.timed(plan.seconds, 4 * PRODUCERS, (kit.ROUND_TRIP,)))
+    return _throughput(await run.timed(plan.seconds, 4 * run.peer.producers, (kit.ROUND_TRIP,)))
 
 
 async def _batches(run: Run, plan: Plan) -> Figures:

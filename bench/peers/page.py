@@ -17,6 +17,7 @@ from bench.peers.catalogue import ROOT, Peer
 
 PAGE = ROOT / "docs/judge/comparison.md"
 WIDTH = 150
+ROUNDS_MIN = 5
 
 
 def fill(
@@ -28,8 +29,9 @@ def fill(
         raise ValueError(f"Nothing was measured, so {PAGE} was not changed.")
     if parts[catalogue.SINGLES]:  # The table MATCHED has the absolute figures of this workload.
         parts[catalogue.SINGLES] = table.relative_lines(catalogue.SINGLES, peers, rounds)
-    if ratios := table.ratios(catalogue.MATCHED, peers, rounds):
-        parts[catalogue.MATCHED] += ["", *ratios]
+    for name in table.PAIRS:
+        if ratios := table.paired_ratios(name, rounds):
+            parts[name] += ["", *ratios]
     for name, lines in parts.items():
         if lines:
             lines.extend(["", _conditions(name, rounds, missing, folder)])

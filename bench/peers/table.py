@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import NamedTuple
 
 from bench.peers import catalogue, servers
 from bench.peers.catalogue import Peer
@@ -58,17 +59,67 @@ RELATIVE_COLUMNS = (
     Column("relative CPU time per job", "cpu_us", ".2f"),
     Column("memory, MiB", "memory_mib"),
 )
-# The ratios of the table MATCHED: a description, the figure, and the two peers that are divided.
-PAIRS = (
-    ("leader's CPU time with options, to that without", "leader_us", "quorate-options", "quorate"),
-    ("jobs/s of three nodes, to RabbitMQ", "rate", "quorate", "dramatiq-rabbitmq"),
-    ("jobs/s of three nodes with options, to RabbitMQ", "rate", "quorate-options",
-     "dramatiq-rabbitmq"),
-    ("jobs/s of three nodes, to RabbitMQ, on the slow disk", "rate", "quorate-2ms",
-     "dramatiq-rabbitmq-2ms"),
-    ("jobs/s of one node, to Redis", "rate", "quorate-1", "dramatiq"),
-    ("jobs/s of one node, to Redis, on the slow disk", "rate", "quorate-1-2ms", "dramatiq-2ms"),
-)  # fmt: skip
+DIFFERENCE_MAX = 1 / 3  # between the rounds of a ratio that is published, as a part of its median
+
+
+class Pair(NamedTuple):
+    """A published ratio: the figure of one peer, divided by that of another."""
+
+    text: str
+    figure: str
+    ours: str
+    theirs: str
+
+
+_RABBITMQ = "dramatiq-rabbitmq"
+_BEFORE = "to the baseline"
+PAIRS = {
+    catalogue.MATCHED: (
+        Pair("jobs/s of three nodes without keys, to RabbitMQ", "rate", "quorate-open", _RABBITMQ),
+        Pair("jobs/s of three nodes, to RabbitMQ", "rate", "quorate", _RABBITMQ),
+        Pair(
+            "jobs/s of three nodes with options, to RabbitMQ", "rate", "quorate-options", _RABBITMQ
+        ),
+        Pair(
+            "jobs/s of three nodes, to RabbitMQ, with 32 producers",
+            "rate",
+            "quorate-32",
+            f"{_RABBITMQ}-32",
+        ),
+        Pair(
+            "jobs/s of three nodes, to RabbitMQ, on the slow disk",
+            "rate",
+            "quorate-2ms",
+            f"{_RABBITMQ}-2ms",
+        ),
+        Pair("jobs/s of one node without keys, to Redis", "rate", "quorate-1-open", "dramatiq"),
+        Pair("jobs/s of one node, to Redis", "rate", "quorate-1", "dramatiq"),
+        Pair(
+            "jobs/s of one node, to Redis, on the slow disk",
+            "rate",
+            "quorate-1-2ms",
+            "dramatiq-2ms",
+        ),
+        Pair(
+            "leader's CPU time with options, to that without",
+            "leader_us",
+            "quorate-options",
+            "quorate",
+        ),
+        Pair(f"jobs/s of three nodes, {_BEFORE}", "rate", "quorate", "quorate-baseline"),
+        Pair(
+            f"CPU time with 32 producers, {_BEFORE}", "cpu_us", "quorate-32", "quorate-32-baseline"
+        ),
+    ),
+    catalogue.LATENCY: (
+        Pair("p50 of three nodes, to RabbitMQ", "p50_ms", "quorate", _RABBITMQ),
+        Pair("p99 of three nodes, to RabbitMQ", "p99_ms", "quorate", _RABBITMQ),
+        Pair("CPU time of three nodes, to RabbitMQ", "cpu_us", "quorate", _RABBITMQ),
+        Pair(f"p50 of three nodes, {_BEFORE}", "p50_ms", "quorate", "quorate-baseline"),
+        Pair(f"p99 of three nodes, {_BEFORE}", "p99_ms", "quorate", "quorate-baseline"),
+        Pair(f"CPU time of three nodes, {_BEFORE}", "cpu_us", "quorate", "quorate-baseline"),
+    ),
+}
 
 
 def values(table: str, name: str, figure: str, rounds: Sequence[Round]) -> list[float]:
@@ -93,7 +144,7 @@ def lines(
     notes = ["keeps results"] if table == catalogue.SINGLES else []
     headings = ["system", *(column.heading for column in columns), *notes]
     found_lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
-    rows.sort(key=lambda p: (not p.is_replicated, p.sync_delay_ms, sign * median(first[p.name])))
+    rows.sort(key=lambda p: (not p.is_replicated, _conditions(p), sign * median(first[p.name])))
     for previous, peer in zip([None, *rows], rows, strict=False):
         if previous is None or _group(previous) != _group(peer):
             found_lines.append(f"| *{_group(peer)}*" + " |" * len(headings))
@@ -116,9 +167,14 @@ def relative_lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -
     return lines(table, peers, scaled, RELATIVE_COLUMNS)
 
 
+def _conditions(peer: Peer) -> tuple[int, int]:
+    return peer.sync_delay_ms, peer.producers
+
+
 def _group(peer: Peer) -> str:
     delay = f", {peer.sync_delay_ms} ms added to each sync" if peer.sync_delay_ms else ""
-    return ("Replicated" if peer.is_replicated else "One copy") + delay
+    producers = f", {peer.producers} producers" if peer.producers != catalogue.PRODUCERS else ""
+    return ("Replicated" if peer.is_replicated else "One copy") + delay + producers
 
 
 def cell(found: Sequence[float], column: Column) -> str:
@@ -136,7 +192,7 @@ def cell(found: Sequence[float], column: Column) -> str:
 def ratios(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
     """Quorate's figures as multiples of each peer's. Each ratio is taken within one round."""
     if table == catalogue.MATCHED:
-        return _matched_ratios(rounds)
+        return paired_ratios(table, rounds)
     rows = [peer for peer in peers if table in peer.tables]
     figures = [column.figure for column in COLUMNS[table] if column.has_spread]
     found_lines = []
@@ -147,28 +203,37 @@ def ratios(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[s
             both = [r for r in rounds if (table, ours) in r and (table, theirs) in r]
             if both:
                 times = [
-                    median(r[table, ours][f] / r[table, theirs][f] for r in both) for f in figures
+                    _ratio([r[table, ours][f] / r[table, theirs][f] for r in both]) for f in figures
                 ]
-                parts.append(f"{' and '.join(f'{each:.2f}' for each in times)} x {theirs}")
+                parts.append(f"{' and '.join(times)} x {theirs}")
         if parts:
             found_lines.append(f"* {ours}: {', '.join(parts)}")
-    return found_lines
+    return found_lines + paired_ratios(table, rounds)
 
 
 def _is_compared(own: Peer, other: Peer) -> bool:
     if other.is_quorate:
         return other.name == own.name + catalogue.BASELINE
-    return other.sync_delay_ms == own.sync_delay_ms
+    return _conditions(other) == _conditions(own)
 
 
-def _matched_ratios(rounds: Sequence[Round]) -> list[str]:
+def paired_ratios(table: str, rounds: Sequence[Round]) -> list[str]:
+    """The table of the ratios in PAIRS whose peers were both measured."""
     rows = []
-    for text, figure, *names in PAIRS:
-        a, b = ((catalogue.MATCHED, name) for name in names)
-        if times := [r[a][figure] / r[b][figure] for r in rounds if a in r and b in r]:
+    for pair in PAIRS.get(table, ()):
+        ours = (table, pair.ours)
+        theirs = (table, pair.theirs)
+        both = [each for each in rounds if ours in each and theirs in each]
+        if times := [each[ours][pair.figure] / each[theirs][pair.figure] for each in both]:
             by_round = ", ".join(f"{each:.2f}" for each in times)
-            rows.append(f"| {text} | {median(times):.2f} | {by_round} |")
+            rows.append(f"| {pair.text} | {_ratio(times)} | {by_round} |")
     return ["| ratio | median | each round |", "|---|---|---|", *rows] if rows else []
+
+
+def _ratio(times: Sequence[float]) -> str:
+    """The median of the rounds, unless they differ too much to mean anything."""
+    middle = median(times)
+    return "unstable" if max(times) - min(times) > DIFFERENCE_MAX * middle else f"{middle:.2f}"
 
 
 def title(peer: Peer) -> str:

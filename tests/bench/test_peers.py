@@ -64,11 +64,11 @@ async def measure_inline(
 ) -> dict[str, harness.Figures]:
     (folder / "inline_peer.py").write_text(INLINE)
     monkeypatch.setattr(servers, "make", lambda peer, folder: NoServer())
-    monkeypatch.setattr(harness, "PRODUCERS", 2)
     env = {switch: "1"}
-    peer = catalogue.Peer("inline", "", "", (), "", "", tables, env=env, keeps_results=True)
-    _, second = await harness.measure(peer, harness.Plan(0, latency_s=0.02), folder, rounds=2)
-    return second
+    peer = catalogue.Peer(
+        "inline", "", "", (), "", "", tables, env=env, keeps_results=True, producers=2
+    )
+    return await harness.measure(peer, harness.Plan(0, latency_s=0.02), folder)
 
 
 def singles(**rates: float) -> table.Round:
@@ -105,10 +105,29 @@ def test_latency_runs_from_the_call_to_the_task() -> None:
 
 
 def test_a_ratio_compares_within_one_round() -> None:
-    rounds = [singles(quorate=q, celery=c) for q, c in ((100, 100), (200, 50), (900, 300))]
+    rounds = [singles(quorate=q, celery=c) for q, c in ((280, 100), (160, 50), (900, 300))]
     assert table.ratios("singles", SOME, [*rounds, singles(quorate=1)]) == [
         "* quorate: 3.00 x celery"
     ]
+
+
+def test_a_ratio_whose_rounds_differ_by_more_than_a_third_is_withheld() -> None:
+    def published(*rates: int) -> str:
+        theirs = {("matched", "dramatiq"): {"rate": 100.0}}
+        rounds = [theirs | {("matched", "quorate-1"): {"rate": float(rate)}} for rate in rates]
+        return table.ratios("matched", PEERS, rounds)[-1]
+
+    assert published(100, 120, 139).endswith("| 1.20 | 1.00, 1.20, 1.39 |")
+    assert published(100, 120, 141).endswith("| unstable | 1.00, 1.20, 1.41 |")
+
+
+def test_the_page_is_not_filled_from_a_few_rounds(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["peers", "--rounds", "4", "--fill"])
+    with pytest.raises(SystemExit):
+        peers_main()
+    assert "--fill needs at least 5 rounds" in capsys.readouterr().err
 
 
 def test_a_table_shows_the_median_and_half_the_range_with_the_best_row_first() -> None:
@@ -137,8 +156,10 @@ def test_a_system_on_a_slow_disk_is_compared_only_with_systems_on_that_disk() ->
     assert table.ratios("matched", PEERS, rounds)[2:] == [
         "| jobs/s of one node, to Redis, on the slow disk | 1.50 | 1.50 |"
     ]
-    paired = {name for pair in table.PAIRS for name in pair[2:]}
-    assert paired == {peer.name for peer in chosen(tables="matched")}
+    paired = {name for pair in table.PAIRS["matched"] for name in (pair.ours, pair.theirs)}
+    assert {name.removesuffix(catalogue.BASELINE) for name in paired} == {
+        peer.name for peer in chosen(tables="matched")
+    }
 
 
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
@@ -198,11 +219,11 @@ def test_every_peer_is_measured_in_every_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     starts: list[str] = []
-    rates = iter([100, 10, 20, 30, 200, 300])
+    rates = iter([100, 10, 200, 20, 300, 30])
 
-    async def measure(peer: catalogue.Peer, plan: object, folder: Path, rounds: int) -> object:
+    async def measure(peer: catalogue.Peer, plan: object, folder: Path) -> object:
         starts.append(peer.name)
-        return [{"singles": CPU | {"rate": next(rates)}} for _ in range(rounds)]
+        return {"singles": CPU | {"rate": next(rates)}}
 
     monkeypatch.setattr("bench.peers.__main__.measure", measure)
     monkeypatch.setattr("bench.peers.install.obstacle", lambda peer: "")
@@ -210,7 +231,7 @@ def test_every_peer_is_measured_in_every_round(
     flags = ["--only", "quorate,nats", "--tables", "singles", "--rounds", "3", "--no-record"]
     monkeypatch.setattr(sys, "argv", ["peers", *flags, "--folder", str(tmp_path)])
     assert peers_main() == 0
-    assert starts == ["quorate", "nats", "quorate", "quorate"]
+    assert starts == ["quorate", "nats"] * 3
     printed = capsys.readouterr().out
     assert "| 200 ±50% |" in printed
     assert "| 20 ±50% |" in printed
