@@ -99,6 +99,8 @@ class StoreResponse(msgspec.Struct, array_like=True, tag="told"):
 class CheckWaits(msgspec.Struct, array_like=True, tag="look"):
     """Tells the process that one of its durable waits may have ended."""
 
+    news: bytes = b""  # The records that came with the wake-up.
+
 
 class Ready(msgspec.Struct, array_like=True, tag="ready"):
     """The process has imported the tasks, or `error` says why it could not."""

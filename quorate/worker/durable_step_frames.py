@@ -1,7 +1,8 @@
-"""Sends completed steps to the leader over the worker's stream.
+"""Sends the moves of durable functions to the leader over the worker's stream.
 
-Steps that end in the same loop iteration share a frame. Other moves, and those left unacknowledged
-by a lost link, go by HTTP requests (see step_store.py).
+Completed steps that end in the same loop iteration share a frame `steps`. Other moves are batched
+into requests (see step_store.py), each of which travels as a frame `moves`. Whatever the node
+declines, or a lost link leaves unanswered, is repeated by HTTP.
 """
 
 import asyncio
@@ -18,8 +19,8 @@ from ..application.attempts.exception_reports import NO_MASK
 from ..clients.texts.secret_masking import SecretMask
 from ..wire.durable import FunctionStart, MoveAnswer, StepsAnswer
 from ..wire.frames import encode
-from ..wire.frames.from_node import Begun, Saved
-from ..wire.frames.from_worker import STEPS_AT_ONCE
+from ..wire.frames.from_node import Answered, Begun, Saved
+from ..wire.frames.from_worker import MOVES_BYTES_MAX, STEPS_AT_ONCE
 from .frame_decoding import AttemptKey
 
 if TYPE_CHECKING:
@@ -52,27 +53,30 @@ class StepOutbox:
     The outbox sets the event `wake` when it has frames to send. Use it only on the event loop.
     """
 
-    link: StepLink  # sends the moves that do not fit into frames
+    link: StepLink  # batches the moves that do not fit into a frame `steps`
 
     def __init__(self, wake: asyncio.Event, mask: SecretMask = NO_MASK) -> None:
         self.mask = mask
         self.is_connected = False  # whether a WebSocket takes the frames
+        self.takes_moves = False  # whether its node takes the frame `moves`
         self.hold = JobLease()
         self._wake = wake
         self._ready: dict[WorkerStepStore, None] = {}  # stores with unsent moves
         self._unsent_begins: list[Beginning] = []
         self._unacked: dict[int, list[PendingMove]] = {}
         self._unacked_begins: dict[int, list[Beginning]] = {}
+        self._unsent_requests: list[tuple[bytes, asyncio.Future[bytes]]] = []
+        self._unanswered_requests: dict[int, asyncio.Future[bytes]] = {}
 
     @property
     def has_unsent(self) -> bool:
         """Whether there is anything to send."""
-        return bool(self._ready or self._unsent_begins)
+        return bool(self._ready or self._unsent_begins or self._unsent_requests)
 
     @property
     def has_unacknowledged(self) -> bool:
         """Whether any frame is unacknowledged."""
-        return bool(self._unacked or self._unacked_begins)
+        return bool(self._unacked or self._unacked_begins or self._unanswered_requests)
 
     async def begin(self, key: AttemptKey, start: FunctionStart | None) -> Opened:
         """Announces an attempt's first step to the leader. Returns the job's empty journal, or None
@@ -85,6 +89,16 @@ class StepOutbox:
         self._wake.set()
         return await answer
 
+    async def post(self, body: bytes) -> bytes:
+        """Sends the body of POST /v1/steps as a frame, and returns the body of the response. That
+        is empty if the request must go by HTTP."""
+        if not self.takes_moves or len(body) > MOVES_BYTES_MAX:
+            return b""
+        answer: asyncio.Future[bytes] = get_running_loop().create_future()
+        self._unsent_requests.append((body, answer))
+        self._wake.set()
+        return await answer
+
     def add(self, store: WorkerStepStore) -> None:
         """Queues an attempt's step store, whose unsent moves go into the next frame. The store must
         have no move in flight."""
@@ -93,8 +107,13 @@ class StepOutbox:
         self._ready[store] = None
 
     def frames(self, next_number: Callable[[], int]) -> Iterator[bytes]:
-        """Yields the queued announcements and completed steps as frames, and passes other moves to
-        HTTP. `next_number` supplies each frame's sequence number."""
+        """Yields the queued announcements, requests and completed steps as frames, and passes other
+        moves to `link`. `next_number` supplies each frame's sequence number."""
+        while self._unsent_requests:
+            body, answer = self._unsent_requests.pop(0)
+            seq = next_number()
+            self._unanswered_requests[seq] = answer
+            yield encode(("moves", seq, body))
         while self._unsent_begins:
             announcements, self._unsent_begins = (
                 self._unsent_begins[:STEPS_AT_ONCE],
@@ -111,9 +130,9 @@ class StepOutbox:
             job_id, attempt = store.key
             while store.waiting:
                 move = store.waiting[0][0]
-                needs_http = move.kind != "completed" or move.is_shown or move.events
-                if needs_http or not isinstance(move.value, Raw):
-                    break  # This move goes by HTTP.
+                needs_request = move.kind != "completed" or move.is_shown or move.events
+                if needs_request or not isinstance(move.value, Raw):
+                    break
                 result = bytes(move.value)
                 if (result_size := len(result)) > RESULT_BYTES_MAX:
                     break
@@ -138,10 +157,15 @@ class StepOutbox:
         self._unacked[seq] = pending_moves
         return encode(("steps", seq, items))
 
-    def take(self, frame: Saved | Begun) -> None:
+    def take(self, frame: Saved | Begun | Answered) -> None:
         """Handles a response from the node."""
         if isinstance(frame, Saved):
             self._on_saved(frame)
+            return
+        if isinstance(frame, Answered):
+            request = self._unanswered_requests.pop(frame.seq, None)
+            if request is not None and not request.done():
+                request.set_result(frame.body)
             return
         announcements = self._unacked_begins.pop(frame.seq, [])
         for (item, answer), created_ms, holds in zip(
@@ -153,7 +177,7 @@ class StepOutbox:
                 answer.set_result((journal, frame.is_declared))
 
     def _on_saved(self, frame: Saved) -> None:
-        """Resolves the saved steps. Those that got no number are resent by HTTP."""
+        """Resolves the saved steps. Those that got no number are resent in a request."""
         pending_moves, unsaved = self._unacked.pop(frame.seq, ()), []
         if 0 in frame.numbers:
             unsaved = [
@@ -168,12 +192,19 @@ class StepOutbox:
             if pending.store not in resending_stores:
                 free(pending.store)
         if unsaved:
-            self.link.resend_over_http(unsaved)
+            self.link.send_request(unsaved)
 
     def close(self) -> None:
         """Resends everything unacknowledged by HTTP, because the link is lost."""
         self.is_connected = False
+        self.takes_moves = False
         self.hold.lost()
+        unsent = (answer for _, answer in self._unsent_requests)
+        for request in chain(unsent, self._unanswered_requests.values()):
+            if not request.done():
+                request.set_result(b"")
+        self._unsent_requests.clear()
+        self._unanswered_requests.clear()
         announcements, self._unacked_begins = (
             [*self._unacked_begins.values(), self._unsent_begins],
             {},
@@ -184,7 +215,7 @@ class StepOutbox:
                 answer.set_result((None, False))
         unacked, self._unacked = self._unacked, {}
         for pending_moves in unacked.values():
-            self.link.resend_over_http(pending_moves)
+            self.link.send_request(pending_moves)
         ready, self._ready = self._ready, {}
         for store in ready:
             self.link.ask(store)

@@ -7,18 +7,19 @@ from .running_attempt import RunningAttempt
 
 
 def wake_durable_functions(
-    running: Mapping[AttemptKey, RunningAttempt], keys: Iterable[AttemptKey]
+    running: Mapping[AttemptKey, RunningAttempt],
+    keys: Iterable[AttemptKey],
+    news: Mapping[int, bytes] = frozendict(),
 ) -> None:
-    """Tells the durable functions of these attempts to poll their step journals for ended waits."""
-    for key in [*keys]:
+    """Tells the durable functions of these attempts to look for ended waits. `news` has the records
+    that came with the wake-up, by job number."""
+    for key in dict.fromkeys(keys):
         run = running.get(key)
-        if (
-            run is not None
-            and run.created_context is not None
-            and run.created_context.in_process is not None
-        ):
-            run.created_context.in_process.poll()
-        if run is None or run.created_context is None or not run.created_context.has_steps:
+        if run is None or (context := run.created_context) is None:
             continue
-        function = run.created_context.function()
-        function.spawn(function.poll())
+        records = news.get(key[0], b"")
+        if context.in_process is not None:
+            context.in_process.poll(records)
+        if context.has_steps:
+            function = context.function()
+            function.spawn(function.poll(records))

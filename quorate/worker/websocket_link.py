@@ -253,6 +253,7 @@ class WebSocketLink:
         parts.reports.steps.hold.confirmed(sent_at, self._ttl_seconds)
         parts.reports.columns = frames.COLUMNS in answer.speaks
         parts.reports.steps.is_connected = True
+        parts.reports.steps.takes_moves = frames.MOVES in answer.speaks
         parts.reports.costs.is_connected = frames.COSTS in answer.speaks
         parts.reports.restart(answer.stale, parts.runner.free_slots)
         parts.runner.resend_reports()
@@ -344,14 +345,14 @@ class WebSocketLink:
                 runner.public_ids = frame.secret or frame.by_job
             elif isinstance(frame, from_node.Speaks):
                 runner.keeps_types = frames.TYPES in frame.capabilities
-            elif isinstance(frame, from_node.Saved | from_node.Begun):
+            elif isinstance(frame, from_node.Saved | from_node.Begun | from_node.Answered):
                 reports.steps.take(frame)
             elif isinstance(frame, from_node.Cancel):
                 runner.cancel(frame.keys)
             elif isinstance(frame, from_node.Stop):
                 runner.stop(frame.keys, frame.may_finish)
             elif isinstance(frame, from_node.Woken):
-                wake_durable_functions(runner.running, frame.keys)
+                wake_durable_functions(runner.running, frame.keys, frame.news)
             elif isinstance(frame, from_node.Members):
                 self._finder.learn(frame, url)
             elif isinstance(frame, from_node.Drain):

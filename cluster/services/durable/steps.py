@@ -46,6 +46,7 @@ from cluster.machine.jobs.lock_cycles import is_called_under_lock
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import Attempt, RetrySpec
+from cluster.machine.tables import Job
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.services.access.principals import PRINCIPAL
@@ -442,7 +443,7 @@ class StepsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
         ),
     ] = 0
     from_step: str = ""  # show only what a retry from this step would run again
-    news: bool = False  # omit the return values of steps
+    news: bool = False  # omit the return values of steps, and the open waits
 
 
 async def get_steps(
@@ -466,15 +467,44 @@ async def get_steps(
         return _steps_view(node, view, row, query, page)
 
 
+def latest_news(node: NodeParts, job: Job, wakeups: int, bytes_max: int) -> wire.StepsAnswer | None:
+    """Returns the records for a function that was just woken so many times. They begin after the
+    record of its previous wake-up, which its worker has. Returns None if they are too large."""
+    state = node.raft.state
+    row = state.tables.functions.find(job.id)
+    page = list[Record]()
+    for stored in reversed(row.records if row is not None else ()):
+        wakeups -= stored.kind not in SELF_SAVED_KINDS
+        if wakeups < 0:
+            break
+        page.append(_as_news(stored))
+        bytes_max -= page[-1].size
+        if bytes_max < 0:
+            return None
+    if row is None or not page:
+        return None
+    now_ms = node.raft.now_ms
+    numbered = enumerate(reversed(page), len(row.records) - len(page) + 1)
+    with acting_as_job(node, job.spec_row.spec.queue, job.id):
+        items = [_record_view(each, number, now_ms, is_over=False) for number, each in numbered]
+    return wire.StepsAnswer(
+        items,
+        room_pause_seconds=node.step_capacity.pause_seconds(job.id),
+        needs_tokens=bool(step_rates(state, job)),
+        has_stopping_calls=bool(state.tables.callers.stopping_calls(job.id)),
+        must_suspend=must_suspend(state, job.id),
+    )
+
+
+def _as_news(record: Record) -> Record:
+    return replace(record, value=b"", types="") if record.kind in STEP_RECORD_KINDS else record
+
+
 def _page_of_steps(row: Function, query: StepsQuery) -> list[Record]:
     """Returns the records for one page, limited by count and by size."""
     page, size = list[Record](), 0
     for stored in row.records[query.after :]:
-        record = (
-            replace(stored, value=b"", types="")
-            if query.news and stored.kind in STEP_RECORD_KINDS
-            else stored
-        )
+        record = _as_news(stored) if query.news else stored
         size += record.size
         if page and (size > PAGE_BYTES_MAX or len(page) == query.limit):
             break
@@ -499,6 +529,7 @@ def _steps_view(
     last, repair = query.after + len(page), row.repair or Repair()
     interruption = last_interruption(view, row)
     is_last = last >= len(row.records)
+    waits = row.waits if is_last and not query.news else ()
     job = tables.jobs.get(view.id)
     logical = None if job is None else logical_time_of(job)
     declaration = tables.functions.declarations.by_job.get(view.id)
@@ -511,7 +542,7 @@ def _steps_view(
         and row.cancellation() is not None
     )
     return wire.StepsAnswer(
-        [*steps, *(_wait_views(row.waits, now_ms) if is_last else ())],
+        [*steps, *_wait_views(waits, now_ms)],
         None if is_last else str(last),
         time_field(view.created_ms),
         row.restarts,
@@ -554,11 +585,13 @@ def _steps_view(
         ),
         cancelled_waits=[
             replace(each, status="cancelled", ended_at=each.due_at, due_at=None, due_seconds=None)
-            for each in _wait_views(row.cancelled_waits if is_last else (), now_ms)
+            for each in _wait_views(
+                row.cancelled_waits if is_last and not query.news else (), now_ms
+            )
         ],
         answer_schemas={
             str(wait.number): Raw(question.schema)
-            for wait in (row.waits if is_last and not query.news else ())
+            for wait in waits
             if (question := tables.functions.questions.find(wait.question)) is not None
         },
     )

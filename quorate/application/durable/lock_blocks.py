@@ -86,6 +86,6 @@ def awaiting_call(function: Function) -> Iterator[None]:
 
 
 async def _calls_lack_worker(function: Function, transport: Transport) -> bool:
-    answer = await function.store.read(function.known, news=True)
+    answer = await function.store.read(function.known)
     job_ids = [each.job_id for each in answer.items if each.job_id]
     return any([await job_lacks_worker(transport, job_id) for job_id in job_ids])

@@ -27,6 +27,7 @@ MEASURES = "measures"  # frame `measured`
 COSTS = "costs"  # frame `used`
 CAP_USAGE = "usage"  # frame `usage`
 STEPS = "steps"  # frames `begin`, `begun`, `steps` and `saved`
+MOVES = "moves"  # If the node lists it too: frames `moves` and `answered`, and `news` in `woken`.
 WAKING = "waking"  # Frame `woken`. Only workers with this capability get durable functions.
 WHOLE_LOGS = "whole_logs"  # The last field of frame `log`, which replaces earlier lines.
 PUBLIC_IDS = "public_ids"  # frame `public_ids`

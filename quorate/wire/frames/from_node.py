@@ -100,9 +100,12 @@ class Stop(Struct, array_like=True, tag="stop"):
 
 class Woken(Struct, array_like=True, tag="woken"):
     """Lists the attempts whose durable functions should check their waits, because one has
-    ended."""
+    ended. A worker with the capability `moves` also gets `news`, by job number: the function's
+    latest records, as the JSON of GET /v1/jobs/{id}/steps?news=true. It must send that request if a
+    job has no `news`, or if it lacks the record before the first one."""
 
     keys: list[Attempt]
+    news: dict[int, bytes] = {}
 
 
 class Ack(Struct, array_like=True, tag="ack", gc=False):
@@ -131,6 +134,14 @@ class Saved(Struct, array_like=True, tag="saved", gc=False):
 
     seq: int
     numbers: list[int]
+
+
+class Answered(Struct, array_like=True, tag="answered", gc=False):
+    """Answers `moves` with the JSON that POST /v1/steps would return. If `body` is empty, the moves
+    may or may not be saved, and the worker repeats them with that request."""
+
+    seq: int
+    body: bytes
 
 
 class Drain(Struct, array_like=True, tag="drain"):
@@ -176,6 +187,7 @@ Incoming = (
     | Ack
     | Begun
     | Saved
+    | Answered
     | Drain
     | Moved
     | Members

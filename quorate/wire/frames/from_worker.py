@@ -20,6 +20,7 @@ LABEL = Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)
 CHECKPOINTS_AT_ONCE = 100
 STEP_BYTES_MAX = 1_000
 STEPS_AT_ONCE = 1_000
+MOVES_BYTES_MAX = 512 << 10
 COSTS_AT_ONCE = 500
 
 # This limit is checked before decoding. The Python worker sends at most 16,384 results per frame.
@@ -291,6 +292,14 @@ class Steps(Struct, array_like=True, tag="steps"):
     items: Annotated[list[StepItem], Meta(max_length=STEPS_AT_ONCE)]
 
 
+class Moves(Struct, array_like=True, tag="moves", gc=False):
+    """Sends moves of any kind. `body` is the JSON of POST /v1/steps, and the reply is `answered`.
+    If the connection ends first, the worker repeats the moves with that request."""
+
+    seq: int
+    body: Annotated[bytes, Meta(max_length=MOVES_BYTES_MAX)]
+
+
 class UsedItem(Struct, array_like=True, gc=False):
     job_id: JobNumber
     attempt: AttemptNumber
@@ -347,6 +356,7 @@ Incoming = (
     | Measured
     | Begin
     | Steps
+    | Moves
     | Used
     | Over
     | Heartbeat
