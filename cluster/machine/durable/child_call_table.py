@@ -132,6 +132,7 @@ class Callers(KeyedTable[int, Caller]):
         self.warm = WarmRows()  # shared with `Tables`
         self.public_jobs: dict[int, int] = {}  # `Called.public_job`, by the id of the called job
         self.repeating_jobs: dict[int, set[int]] = {}  # the reverse
+        self._abandoning: set[int] = set()  # Invariant: has each caller with an abandoned call.
 
     def records_in_parts(self) -> RecordsInParts:
         return DictRecords([self._rows], self._records_of)
@@ -160,7 +161,7 @@ class Callers(KeyedTable[int, Caller]):
 
     def stopping_calls(self, job_id: int) -> list[int]:
         """Return the ids of the function's abandoned calls that may still complete."""
-        row = self._rows.get(job_id)
+        row = self._rows.get(job_id) if job_id in self._abandoning else None
         calls = row.calls.items() if row is not None else ()
         return [i for i, each in calls if each.is_open and each.is_abandoned]
 
@@ -189,6 +190,7 @@ class Callers(KeyedTable[int, Caller]):
     def abandon(self, row: Caller, job_id: int) -> None:
         called = row.calls[job_id]
         row.calls[job_id] = replace(called, wait=replace(called.wait, awaited_job=0))
+        self._abandoning.add(row.job_id)
 
     def forget_calls(self, job_id: int) -> None:
         """Forgets the calls of this function, except those that are still to be undone."""
@@ -207,7 +209,7 @@ class Callers(KeyedTable[int, Caller]):
             self._watched.add(row.job_id, JobWatcher(kind, row.job_id))
         for job_id, called in row.calls.items():
             self._watched.add(job_id, JobWatcher(CALLS, row.job_id))
-            self._index(job_id, called)
+            self._index(row.job_id, job_id, called)
         if row.calls:
             self.warm.callers.add(row.job_id)
 
@@ -225,9 +227,11 @@ class Callers(KeyedTable[int, Caller]):
         if existing.is_abandoned:
             calls[job_id] = replace(called, is_own=existing.is_own, public_job=existing.public_job)
         self._watched.add(job_id, JobWatcher(CALLS, caller))
-        self._index(job_id, calls[job_id])
+        self._index(caller, job_id, calls[job_id])
 
-    def _index(self, job_id: int, called: Called) -> None:
+    def _index(self, caller: int, job_id: int, called: Called) -> None:
+        if called.is_abandoned:
+            self._abandoning.add(caller)
         if called.public_job and not called.outcome:
             self.public_jobs[job_id] = called.public_job
             self.repeating_jobs.setdefault(called.public_job, set()).add(job_id)
@@ -264,6 +268,7 @@ class Callers(KeyedTable[int, Caller]):
         row = self._rows.pop(job_id, None)
         if row is None:
             return
+        self._abandoning.discard(job_id)
         for kind in (CALLERS, UNDOS):
             self._watched.drop(job_id, JobWatcher(kind, job_id))
         for each, called in row.calls.items():
@@ -273,6 +278,9 @@ class Callers(KeyedTable[int, Caller]):
     def check(self) -> None:
         for row in self._rows.values():
             for job_id, called in row.calls.items():
+                assert row.job_id in self._abandoning or not called.is_abandoned, (
+                    f"the abandoned call {job_id} is not indexed"
+                )
                 is_watched = JobWatcher(CALLS, row.job_id) in self._watched.of(job_id)
                 assert is_watched or called.outcome, (
                     f"job {row.job_id} does not watch its call, job {job_id}"

@@ -232,7 +232,7 @@ def _save_outcome(
     function = durable_functions(state).find(row.job_id)
     if function is None:
         return
-    waits = [wait for wait in function.waits if wait.awaited_job == job.id]
+    waits = durable_functions(state).waits_for_job(function, job.id)
     is_needed = waits or called.has_failed
     if state.level >= LEVEL_15 and (kind == ENDED or is_needed):
         ended = (each for child, each in reversed(effects.functions_ended) if child.id == job.id)
@@ -380,9 +380,8 @@ def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects
     if called.is_abandoned:
         return
     if function is not None:
-        for wait in function.waits:
-            if wait.awaited_job == job_id:
-                durable_functions(state).close(function, wait)
+        for wait in durable_functions(state).waits_for_job(function, job_id):
+            durable_functions(state).close(function, wait)
     should_cancel = called.is_own and not _transfer_ownership(state, row, job_id)
     job = state.mutable_job(job_id) if should_cancel and not must_finish(state, job_id) else None
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
@@ -464,8 +463,9 @@ def _transfer_ownership(state: State, row: Caller, job_id: int) -> bool:
     cancelled. Return whether there is such a function."""
     for other in state.tables.callers.callers_of(job_id) if state.level >= LEVEL_12 else ():
         function = durable_functions(state).find(other.job_id)
-        waits = function.waits if function is not None and other is not row else ()
-        if other.job_id in state.tables.jobs and any(w.awaited_job == job_id for w in waits):
+        if function is None or other is row or other.job_id not in state.tables.jobs:
+            continue
+        if durable_functions(state).waits_for_job(function, job_id):
             _make_owner(other, job_id)
             return True
     return False
@@ -477,7 +477,7 @@ def close_cancelled_wait(state: State, row: Function, wait: Wait, effects: Effec
     caller, job_id = state.tables.callers.find(row.job_id), wait.awaited_job
     if job_id and state.level >= LEVEL_14:  # The next call with this name is other work.
         row.note_cancelled_call(wait.stable_name)
-    if job_id and caller is not None and all(job_id != each.awaited_job for each in row.waits):
+    if job_id and caller is not None and not durable_functions(state).waits_for_job(row, job_id):
         _cancel(state, caller, job_id, "needs it no more", effects)
 
 
@@ -485,7 +485,7 @@ def fail_call(
     state: State, row: Function, job_id: int, outcome: bytes, reason: str, effects: Effects
 ) -> None:
     """End a function's waits for a job with this outcome, and give up the call."""
-    for wait in [each for each in row.waits if each.awaited_job == job_id]:
+    for wait in durable_functions(state).waits_for_job(row, job_id):
         end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome, effects)
     _cancel(state, state.tables.callers.get(row.job_id), job_id, reason, effects)
 

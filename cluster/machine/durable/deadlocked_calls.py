@@ -55,7 +55,7 @@ def _losing_hold(tables: Tables, cycle: Holds) -> Hold | None:
         row = tables.functions.find(hold.call.caller)
         if row is None or row.only_cleans_up() or tables.jobs[hold.call.job_id].attempt:
             continue
-        if any(wait.awaited_job == hold.call.job_id for wait in row.waits):
+        if tables.functions.waits_for_job(row, hold.call.job_id):
             return hold
     return None
 

@@ -184,7 +184,7 @@ def apply_answer(state: State, command: AnswerQuestion, effects: Effects) -> Res
     if row.end or (row.due_ms and row.due_ms <= state.now_ms):
         return Rejected.ENDED
     function = durable_functions(state).by_job[row.job_id]
-    wait = function.wait(row.wait)
+    wait = durable_functions(state).wait(function, row.wait)
     assert wait is not None, "an open question has no wait"
     table.end(row.id, ANSWERED, command.by, state.now_ms)
     end_wait(state, function, wait, ANSWER, command.value, effects, command.by)
@@ -377,7 +377,7 @@ def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -
     record = replace(move.record, attempt=job.attempt)
     size = record.size
     if move.ends:
-        wait = row.wait(move.ends)
+        wait = table.wait(row, move.ends)
         if wait is None:
             return Rejected.NOT_READY
         table.close(row, wait)
@@ -426,7 +426,7 @@ def _apply_control_move(
     if isinstance(move, Await):
         return _open_wait(state, job, row, move, effects)
     if isinstance(move, Close):
-        if (wait := row.wait(move.wait)) is not None:
+        if (wait := table.wait(row, move.wait)) is not None:
             close_cancelled_wait(state, row, wait, effects)
         return 0
     if isinstance(move, Renew):
@@ -456,7 +456,7 @@ def _call(state: State, job: Job, row: Function, move: Call, effects: Effects) -
     if move.stops_for_locks and move.end is None and ancestor_lock_of_call(state, job.id, move):
         return Rejected.LOCK_CYCLE
     rejection = call_child(state, job, row, move, effects)
-    if rejection or (wait := row.wait(move.wait.number)) is None:
+    if rejection or (wait := durable_functions(state).wait(row, move.wait.number)) is None:
         return rejection
     if move.streams_after is not None:
         after = job.attempt, move.streams_after

@@ -415,9 +415,6 @@ class Function(Struct, array_like=True, gc=False):
             return True
         return any(each.is_result for each in self.records) or self.may_have_effects()
 
-    def wait(self, number: int) -> Wait | None:
-        return next((wait for wait in self.waits if wait.number == number), None)
-
     def has_clean_up(self) -> bool:
         return any(record.kind == CLEAN_UP for record in self.records)
 

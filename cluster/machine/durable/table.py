@@ -6,7 +6,7 @@ name.
 """
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -37,6 +37,7 @@ from cluster.machine.durable.step_journal import (
     Record,
     Wait,
 )
+from cluster.machine.durable.wait_index import UNINDEXED_WAITS_MAX, WaitIndex, WaitKey
 from cluster.machine.jobs import lifecycle
 
 if TYPE_CHECKING:
@@ -70,6 +71,7 @@ class Functions:
         # The ids of waiting jobs, by event name. A single job, the usual case, is stored as a plain
         # int, because a dict would take more memory than the rest of the function.
         self._waiting: dict[str, int | dict[int, None]] = {}
+        self._wait_indexes: dict[int, WaitIndex] = {}  # by job, for functions with many waits
         self.size_bytes = 0
         self.bytes_by_tenant = Counter[str]()  # by tenant
         self.large_usage = TenantUsage()  # the part of those bytes that is in large values
@@ -213,9 +215,38 @@ class Functions:
 
     def open(self, row: Function, wait: Wait) -> None:
         self.by_job[row.job_id] = row
+        index = self._wait_index(row)
         row.waits += (wait,)
+        if index is not None:
+            index.add(wait)
+            index.waits = row.waits
         self._grow(row, wait.size)
         self._index(row, wait)
+
+    def _wait_index(self, row: Function) -> WaitIndex | None:
+        if len(row.waits) <= UNINDEXED_WAITS_MAX:
+            return None
+        index = self._wait_indexes.get(row.job_id)
+        if index is None or index.waits is not row.waits:
+            index = self._wait_indexes[row.job_id] = WaitIndex(row.waits)
+        return index
+
+    def _candidates(self, row: Function, key: WaitKey) -> Iterable[Wait]:
+        """Return open waits in their order, among which are all that have this key."""
+        index = self._wait_index(row)
+        return row.waits if index is None else index.find(key)
+
+    def wait(self, row: Function, number: int) -> Wait | None:
+        waits = self._candidates(row, ("number", number))
+        return next((wait for wait in waits if wait.number == number), None)
+
+    def waits_for_job(self, row: Function, job_id: int) -> list[Wait]:
+        waits = self._candidates(row, ("awaited_job", job_id))
+        return [wait for wait in waits if wait.awaited_job == job_id]
+
+    def waits_for_event(self, row: Function, name: str) -> Iterator[Wait]:
+        """Yield the waits for an event. Close none of them during the iteration."""
+        return (wait for wait in self._candidates(row, ("events", name)) if name in wait.events)
 
     def _index(self, row: Function, wait: Wait) -> None:
         for event in wait.events:
@@ -226,12 +257,24 @@ class Functions:
                 self._waiting[event] = {jobs: None, row.job_id: None}
 
     def close(self, row: Function, wait: Wait) -> None:
-        row.waits = tuple(each for each in row.waits if each is not wait)
+        if (index := self._wait_index(row)) is None:
+            row.waits = tuple([each for each in row.waits if each is not wait])
+        elif (position := index.remove(wait)) is not None:
+            row.waits = index.waits = row.waits[:position] + row.waits[position + 1 :]
+            if len(row.waits) <= UNINDEXED_WAITS_MAX:
+                del self._wait_indexes[row.job_id]
+        self._release(row, wait)
+        self._unindex(
+            row, {name for name in wait.events if not any(self.waits_for_event(row, name))}
+        )
+
+    def _release(self, row: Function, wait: Wait) -> None:
         self._grow(row, -wait.size)
         if wait.question:
             self.questions.end(wait.question)
-        still_awaited = {event for each in row.waits for event in each.events}
-        for event in {*wait.events} - still_awaited:
+
+    def _unindex(self, row: Function, events: set[str]) -> None:
+        for event in events:
             jobs = self._waiting[event]
             if isinstance(jobs, dict):
                 del jobs[row.job_id]
@@ -250,8 +293,14 @@ class Functions:
     def close_all(self, job_id: int) -> None:
         """Close all waits of a job. Its next attempt opens them again."""
         row = self.by_job.get(job_id)
-        for wait in row.waits if row is not None else ():
-            self.close(self.by_job[job_id], wait)
+        if self._wait_indexes:
+            self._wait_indexes.pop(job_id, None)
+        if row is None or not (waits := row.waits):
+            return
+        row.waits = ()
+        for wait in waits:
+            self._release(row, wait)
+        self._unindex(row, {name for wait in waits for name in wait.events})
 
     def drop(self, job_id: int) -> Function | None:
         """Remove a finished job's row and return it, with its waits closed."""

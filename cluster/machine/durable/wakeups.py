@@ -109,14 +109,8 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
     for count, row in enumerate(durable_functions(state).waiting_for(event.name), 1):
         if count % DELIVERIES_PER_YIELD == 0:
             yield
-        wait = next(
-            (
-                wait
-                for wait in row.waits
-                if event.name in wait.events and (not wait.due_ms or state.now_ms < wait.due_ms)
-            ),
-            None,
-        )
+        waits = durable_functions(state).waits_for_event(row, event.name)
+        wait = next((each for each in waits if not each.due_ms or state.now_ms < each.due_ms), None)
         if wait is not None:
             take_event(state, row, wait, past_event, effects)
             delivered += 1

@@ -376,8 +376,9 @@ def _operation_of(
         record = Record(name, records.SLEPT, value, move.began, now_ms + took_ms, took_ms)
         return Save(*move_identity, record), 0
     if move.kind == "missed":
-        row = node.raft.state.tables.functions.find(job_id)
-        expired_wait = None if row is None else row.wait(move.wait)
+        functions = node.raft.state.tables.functions
+        row = functions.find(job_id)
+        expired_wait = None if row is None else functions.wait(row, move.wait)
         kind = (
             records.QUESTION_TIMED_OUT
             if expired_wait is not None and expired_wait.question

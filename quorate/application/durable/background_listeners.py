@@ -4,7 +4,8 @@ Only the second kind releases the function's locks.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 lazy from .function_attempt import Function
 lazy from .open_call import OpenCall
@@ -23,23 +24,34 @@ def only_listens(function: Function) -> bool:
 def _awaited_calls(function: Function, root: Branch) -> Iterator[OpenCall]:
     """Yields the open calls that the main task awaits, directly or through other tasks."""
     calls = {call.task: call for call in function.open}
+    others = (each for each in function.scope.branches if each is not root)
+    unvisited: dict[Any, Branch] = {each.task: each for each in others if each.task is not None}
+    graph = None
     branches = [root]
     for branch in branches:
         if branch.task is not None and branch.task in calls:
             yield calls[branch.task]
             continue
-        others = (each for each in function.scope.branches if each not in branches)
-        branches += [each for each in others if _awaits(branch, each)]
+        if (tasks := _named_tasks(branch)) is None:
+            graph = _call_graph(unvisited) if graph is None else graph
+            tasks = graph.get(branch.task, [])
+        branches += [unvisited.pop(task) for task in tasks if task in unvisited]
 
 
-def _awaits(waiter: Branch, other: Branch) -> bool:
-    """In asyncio's call graph, a `TaskGroup` awaits its tasks even while its body awaits something
-    else. So that graph is only for what names no task, such as `asyncio.wait`."""
-    if other.task is None:
-        return False
+def _named_tasks(waiter: Branch) -> Iterable[object] | None:
+    """Returns the task or the gathered tasks that a branch awaits, or None for anything else."""
     if isinstance(waiter.awaited, asyncio.Task):
-        return waiter.awaited is other.task
-    if (gathered := getattr(waiter.awaited, "_children", None)) is not None:
-        return other.task in gathered
-    graph = asyncio.capture_call_graph(other.task, limit=0)
-    return graph is not None and any(each.future is waiter.task for each in graph.awaited_by)
+        return (waiter.awaited,)
+    return getattr(waiter.awaited, "_children", None)
+
+
+def _call_graph(tasks: Iterable[asyncio.Task[Any]]) -> dict[object, list[object]]:
+    """Returns these tasks by the tasks that await them. In asyncio's call graph, a `TaskGroup`
+    awaits its tasks even while its body awaits something else. So that graph is only for what names
+    no task, such as `asyncio.wait`."""
+    awaited: dict[object, list[object]] = {}
+    for task in tasks:
+        graph = asyncio.capture_call_graph(task, limit=0)
+        for waiter in graph.awaited_by if graph is not None else ():
+            awaited.setdefault(waiter.future, []).append(task)
+    return awaited
