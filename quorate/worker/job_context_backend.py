@@ -172,7 +172,7 @@ class JobPort:
             self._open_waits[key] = count
             self._waits_since.setdefault(key, self._loop.time())
         elif (since := self._waits_since.pop(key, None)) and key in self.running:
-            self._reports.measures.put_slotless(key, self._loop.time() - since)
+            self._reports.measures.put_wait(key, self._loop.time() - since)
         waiting_after = len(self._open_waits)
         if waiting_before == WAITING_MAX < waiting_after:
             logger.warning(

@@ -37,6 +37,7 @@ _key_of = itemgetter(0, 1)
 
 
 MEASUREMENTS_PER_FRAME = 10_000
+UNSENT_WAITS_MS = 1_000
 
 CHECKPOINT_INTERVAL_SECONDS = 1.0
 EARLY_SECONDS = 0.01  # tolerance for a timer that fires early
@@ -273,7 +274,7 @@ class ReportQueue:
             for start in range(0, len(pending), CHECKPOINTS_AT_ONCE):
                 frames.append(encode(("checkpoint", pending[start : start + CHECKPOINTS_AT_ONCE])))
         if self.measures:
-            frames += self.measures.frames()
+            frames += self.measures.frames(self.held)
         if self.stream_chunks:
             frames += self.stream_chunks.frames(self._next_seq)
         if self._log and (done := self._queued["done"]):  # A result carries its attempt's log.
@@ -457,6 +458,7 @@ class UsageOutbox:
 
     def __init__(self) -> None:
         self._measurements: dict[AttemptKey, MeasuredItem] = {}
+        self._unsent_waits_ms: dict[AttemptKey, int] = {}  # See `put_wait`.
         self._unsent: dict[AttemptKey, None] = {}
 
     def __bool__(self) -> bool:
@@ -476,6 +478,17 @@ class UsageOutbox:
         item.slotless_ms += max(int(seconds * 1000), 0)
         item.took_ms = int(took_seconds * 1000)
 
+    def put_wait(self, key: AttemptKey, seconds: float) -> None:
+        """Adds a wait of a running attempt. Each report costs a log entry, so brief waits are sent
+        only with the result, or once they add up to UNSENT_WAITS_MS."""
+        wait_ms = max(int(seconds * 1000), 0)
+        self._measurements.setdefault(key, MeasuredItem(*key, cpu_us=0)).slotless_ms += wait_ms
+        unsent_ms = self._unsent_waits_ms.pop(key, 0) + wait_ms
+        if unsent_ms < UNSENT_WAITS_MS:
+            self._unsent_waits_ms[key] = unsent_ms
+        else:
+            self._unsent[key] = None
+
     def put_killed_children(self, key: AttemptKey) -> None:
         self._unsent_item(key).killed_children = True
 
@@ -494,7 +507,10 @@ class UsageOutbox:
         """Returns the attempt's measurement, or None if nothing was measured."""
         return self._measurements.get(key)
 
-    def frames(self) -> list[bytes]:
+    def frames(self, ended: set[AttemptKey]) -> list[bytes]:
+        for key in sorted(self._unsent_waits_ms.keys() & ended):
+            del self._unsent_waits_ms[key]
+            self._unsent[key] = None
         items = [_trimmed(self._measurements[key]) for key in self._unsent]
         self._unsent.clear()
         parts = (
@@ -506,6 +522,7 @@ class UsageOutbox:
     def forget(self, keys: Iterable[AttemptKey]) -> None:
         for key in keys:
             self._measurements.pop(key, None)
+            self._unsent_waits_ms.pop(key, None)
             self._unsent.pop(key, None)
 
     def resend(self) -> None:

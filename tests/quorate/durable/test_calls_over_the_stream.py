@@ -37,6 +37,7 @@ async def test_calls_need_no_request(cluster: ObservedCluster) -> None:
     assert await (await caller.submit()).result() == 20
     assert cluster.to("/steps") == []
     assert len(cluster.streams[0].sent("moves")) == CALLS
+    assert len(cluster.streams[0].sent("measured")) == 1
 
 
 @simulation(fast_paths=False)
