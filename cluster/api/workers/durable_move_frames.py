@@ -14,7 +14,6 @@ from cluster.actors.node_parts import NodeParts
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.api.http.consistency import run_with_leader_proof
-from cluster.machine.jobs import wait_reasons
 from cluster.services.access.decryption import decrypt_payload
 from cluster.services.access.principals import PRINCIPAL, Principal
 from cluster.services.access.role_permissions import READ_QUEUE_PAYLOADS, REPORT
@@ -85,11 +84,8 @@ class MoveFrames:
         PRINCIPAL.set(principal)
         bytes_left = NEWS_BYTES_MAX
         for (job_id, attempt), count in wakeups.items():
-            job = wait_reasons.live_row(node.raft.state, job_id)
-            if job is None or job.attempt != attempt or not principal.sees(job.spec_row.spec.queue):
-                continue
             try:
-                if page := latest_news(node, job, count, bytes_left):
+                if page := latest_news(node, job_id, attempt, count, bytes_left):
                     news[job_id] = decrypt_payload(node, encode_json(page))
                     bytes_left -= len(news[job_id])
             except DataKeyMissing, OSError:  # The worker's read reports it.

@@ -46,7 +46,6 @@ from cluster.machine.jobs.lock_cycles import is_called_under_lock
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import Attempt, RetrySpec
-from cluster.machine.tables import Job
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.services.access.principals import PRINCIPAL
@@ -468,13 +467,20 @@ async def get_steps(
         return _steps_view(node, view, row, query, page)
 
 
-def latest_news(node: NodeParts, job: Job, wakeups: int, bytes_max: int) -> wire.StepsAnswer | None:
-    """Returns the records for a function that was just woken so many times. They begin after the
+def latest_news(
+    node: NodeParts, job_id: int, attempt: int, wakeups: int, bytes_max: int
+) -> wire.StepsAnswer | None:
+    """Returns the records for an attempt that was just woken so many times. They begin after the
     record of its previous wake-up, which its worker has. Returns None if they are too large."""
     state = node.raft.state
-    row = state.tables.functions.find(job.id)
+    job = wait_reasons.live_row(state, job_id)
+    row = state.tables.functions.find(job_id)
+    if job is None or row is None or job.attempt != attempt:
+        return None
+    if not PRINCIPAL.get().sees(job.spec_row.spec.queue):
+        return None
     page = list[Record]()
-    for stored in reversed(row.records if row is not None else ()):
+    for stored in reversed(row.records):
         wakeups -= stored.kind not in SELF_SAVED_KINDS
         if wakeups < 0:
             break
@@ -482,7 +488,7 @@ def latest_news(node: NodeParts, job: Job, wakeups: int, bytes_max: int) -> wire
         bytes_max -= page[-1].size
         if bytes_max < 0:
             return None
-    if row is None or not page:
+    if not page:
         return None
     now_ms = node.raft.now_ms
     numbered = enumerate(reversed(page), len(row.records) - len(page) + 1)
