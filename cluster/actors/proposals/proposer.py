@@ -3,8 +3,8 @@
 A single command is proposed without delay, and a burst shares one entry, one fsync and one apply.
 An entry costs far more than a command, so the next one is sent only when the first has committed,
 or if the first is slow (distant replicas). Commands that nobody waits for can be deferred briefly,
-to share the next entry. The proposer does not interpret commands. A proposal without a result is
-reported as unknown, never as failed.
+to share the next entry, and callers that submit in a loop wait briefly for each other. The proposer
+does not interpret commands. A proposal without a result is reported as unknown, never as failed.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from cluster.actors.errors import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.proposals.audit_context import SIGNER, with_audit_identity
+from cluster.actors.proposals.looping_callers import LoopingCallers
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Command, JobGroup, SubmitJobs
@@ -39,6 +40,7 @@ IN_FLIGHT_WAIT_S = 0.01  # How long to wait for the entry in flight. This adds a
 DEFERRAL_MAX_S = 0.02
 # Commands are deferred only while this many recent entries came once per DEFERRAL_MAX_S on average.
 RECENT_ENTRIES = 8
+TIMER_MIN_S = 0.001  # uvloop rounds shorter delays down to none.
 BATCH_BYTES_TARGET = 1 << 20  # A larger command gets an entry of its own.
 BATCH_COMMANDS_MAX = 2_000
 QUEUE_COMMANDS_MAX = 20_000
@@ -109,6 +111,7 @@ class QueuedCommands(msgspec.Struct, frozen=True):
     deadline: float
     jobs: int = 0  # as counted by `RoomGate.admit`
     may_defer: Callable[[], bool] | None = None  # See `Proposer.propose_lazily`.
+    is_submission: bool = False  # `LoopingCallers` knows who has submitted these jobs.
 
 
 class Proposer:
@@ -134,6 +137,8 @@ class Proposer:
         self._tick_wanted = False
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._deferral_timer: asyncio.TimerHandle | None = None
+        self.callers = LoopingCallers(self.review_deferral)
+        self._callers_timer: asyncio.TimerHandle | None = None  # Set while callers are awaited.
         # The times of the latest entries with commands that cannot be deferred.
         self._recent_entries = deque[float](maxlen=RECENT_ENTRIES)
         self.batches_total = 0
@@ -194,7 +199,11 @@ class Proposer:
         self._on_enqueued()
 
     def propose_lazily(
-        self, lazy: LazyProposals, may_defer: Callable[[], bool] | None = None
+        self,
+        lazy: LazyProposals,
+        may_defer: Callable[[], bool] | None = None,
+        *,
+        is_submission: bool = False,
     ) -> None:
         """Propose like `propose_together`, but build the commands only when their entry is built.
         The caller must encrypt their payloads, check their feature level, and ask `room` for
@@ -202,10 +211,12 @@ class Proposer:
 
         If the commands would have an entry to themselves, and `may_defer()` is true, they wait up
         to DEFERRAL_MAX_S for another command. Call `review_deferral` when its answer may have
-        changed. The proposer asks again by itself after each entry."""
+        changed. The proposer asks again by itself after each entry.
+
+        With `is_submission`, tell `callers` of each request that joins the commands."""
         self._require_leader_and_capacity()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
-        self._enqueue(QueuedCommands(lazy, [], [], 0, deadline, 0, may_defer))
+        self._enqueue(QueuedCommands(lazy, [], [], 0, deadline, 0, may_defer, is_submission))
         self._on_enqueued()
 
     def _enqueue(self, queued: QueuedCommands) -> None:
@@ -259,7 +270,7 @@ class Proposer:
         """Propose the next entry now, so that the disks write it while the last one is applied."""
         if self.skips_overlap:
             self.skips_overlap = False
-        elif self._scheduled_entry is not None and self._queue:
+        elif self._scheduled_entry is not None and self._queue and not self._may_await_callers():
             self._scheduled_entry.cancel()
             self._propose_entry()
 
@@ -278,15 +289,38 @@ class Proposer:
         return bool(self._in_flight or len(self._queue) > int(self._deferral_timer is not None))
 
     def review_deferral(self) -> None:
-        """Ask again, in the next turn of the event loop, whether deferred commands may wait."""
-        if self._deferral_timer is not None:
+        """Ask again, in the next turn of the event loop, whether the queued commands may wait."""
+        if self._deferral_timer is not None or self._callers_timer is not None:
             self._schedule_entry()
 
     def stop_deferring(self) -> None:
         """Propose the deferred commands now, because this node is about to stop leading."""
         self._recent_entries.clear()
+        self.callers.stop_waiting()
         if self._deferral_timer is not None:
             self._propose_deferred()
+        elif self._callers_timer is not None:
+            self._propose_now()
+
+    def _may_await_callers(self) -> bool:
+        """Return whether looping callers are about to return, and no queued command is urgent."""
+        if not self.callers.are_worth_waiting_for or self._tick_wanted:
+            return False
+        for queued in self._queue:
+            if not (queued.is_submission or (queued.may_defer and queued.may_defer())):
+                return False
+        return True
+
+    def _await_callers(self) -> bool:
+        """Let the queued commands wait for the last entry's callers. Return whether they wait."""
+        if self._in_flight or not self._may_await_callers():
+            return False
+        if (wait_s := self.callers.wait_s()) <= 0:
+            return False
+        if self._callers_timer is None:
+            loop = asyncio.get_running_loop()
+            self._callers_timer = loop.call_later(max(wait_s, TIMER_MIN_S), self._propose_now)
+        return True
 
     def _defer(self, now_s: float) -> bool:
         """Let the only queued commands wait for another one, if that is allowed and one is
@@ -310,6 +344,15 @@ class Proposer:
     def _propose_deferred(self) -> None:
         self._end_deferral()
         self._queue[0] = replace(self._queue[0], may_defer=_never)
+        self._propose_now()
+
+    def _end_wait_for_callers(self) -> None:
+        if self._callers_timer is not None:
+            self._callers_timer.cancel()
+            self._callers_timer = None
+
+    def _propose_now(self) -> None:
+        self._end_wait_for_callers()
         if self._scheduled_entry is not None:
             self._scheduled_entry.cancel()
         self._propose_entry()
@@ -335,6 +378,10 @@ class Proposer:
             return
         if not self._queue and not self._tick_wanted:
             return
+        if self.callers.expected and self._await_callers():
+            return
+        if self._callers_timer is not None:
+            self._end_wait_for_callers()
         now_s = asyncio.get_running_loop().time()
         if self._tick_wanted or len(self._queue) > 1 or self._queue[0].may_defer is None:
             self._recent_entries.append(now_s)
@@ -348,6 +395,7 @@ class Proposer:
         if self.overload.note(waited_s, now_s):
             self._log_overload_stage(waited_s)
         encoded, callbacks, jobs, size = self._take_queued()
+        self.callers.on_proposed(has_leftovers=bool(self._queue))
         self._in_flight += 1
         self.batches_total += 1
         self.commands_total += len(encoded)
@@ -391,6 +439,7 @@ class Proposer:
     ) -> None:
         """Handle the outcome of an entry. Raft calls this after the entry is applied or lost."""
         self._in_flight -= 1
+        self.callers.on_outcome()
         if self.room:
             self.room.note_settled(jobs, size)
         # The next entry no longer has to wait for this one.
@@ -462,6 +511,7 @@ class Proposer:
             self._schedule_entry()
             return
         self._end_deferral()
+        self._end_wait_for_callers()
         queued, self._queue, self._queue_bytes = self._queue, deque(), 0
         error = NotLeader(self._raft.leader_http)
         for each in queued:

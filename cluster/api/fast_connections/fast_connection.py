@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable, Container
 from typing import Protocol, cast
 
+from cluster.actors.proposals.looping_callers import Caller
 from cluster.api.http.connection_timeouts import KEEP_ALIVE_S, SILENT_S
 from cluster.api.http.minimal_http import (
     HEAD_BYTES_MAX,
@@ -44,10 +45,12 @@ class FastRequestHandler(Protocol):
     def note_key_use(self, credential: str, address: str) -> None:
         """Notes that a request with this API key was accepted."""
 
-    def try_submit(self, head: SubmissionHead, body: bytes, reply: ReplyCallback) -> bool:
+    def try_submit(
+        self, head: SubmissionHead, body: bytes, reply: ReplyCallback, caller: Caller | None = None
+    ) -> bool:
         """Starts a submission. Returns False if the ordinary server must handle it. Otherwise
         `reply` is later called with the response, or with None if nothing was submitted and the
-        ordinary server must take over."""
+        ordinary server must take over. `caller` stands for the client's connection."""
 
     def try_wait(self, request: WaitRequest, reply: ReplyCallback) -> bool:
         """Starts waiting for a job. The result and `reply` work as in `try_submit`."""
@@ -113,6 +116,7 @@ class FastConnection(asyncio.Protocol):
 
     def __init__(self, handler: FastRequestHandler, connections: FastConnections) -> None:
         self._handler = handler
+        self._caller = Caller()
         self._fast_connections = connections
         self._transport: asyncio.Transport | None = None
         self._received = b""  # unanswered bytes, including the current request
@@ -169,6 +173,7 @@ class FastConnection(asyncio.Protocol):
             return
         body_start = head_end + _HEAD_END_BYTES
         if received[0] == _GET:
+            self._caller.points = 0  # A caller that waits for results does not return promptly.
             self._request_length = body_start
             request = parse_wait_head(received[:head_end])
             if request is None or not self._handler.try_wait(request, self._send_response):
@@ -188,7 +193,8 @@ class FastConnection(asyncio.Protocol):
         if len(received) < body_end:
             return
         self._request_length = body_end
-        if not self._handler.try_submit(head, received[body_start:body_end], self._send_response):
+        body = received[body_start:body_end]
+        if not self._handler.try_submit(head, body, self._send_response, self._caller):
             self._request_length = 0
             self._hand_over(is_refused=True)
         elif head.credential and (head.credential, self._address) not in self._handler.recent_keys:

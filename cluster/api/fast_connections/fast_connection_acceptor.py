@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from cluster.actors.errors import NotLeader
 from cluster.actors.node_parts import NodeParts
+from cluster.actors.proposals.looping_callers import Caller
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.proposals.submission_merging import SingleOutcomes
 from cluster.api.access_log.entries import AccessLog
@@ -258,7 +259,9 @@ class Acceptor:
         if self._routes is not None:
             self._routes.on_disconnect(reply)
 
-    def try_submit(self, head: SubmissionHead, body: bytes, reply: ReplyCallback) -> bool:
+    def try_submit(
+        self, head: SubmissionHead, body: bytes, reply: ReplyCallback, caller: Caller | None = None
+    ) -> bool:
         principal = self._keyring.submitter(head.credential)
         if principal is None or not self._origins.accepts_host(head.host):
             return False
@@ -277,7 +280,7 @@ class Acceptor:
         try:
             self.rate_limits.require(self._node, principal, head.length)
             if (checked := self.options_cache.check(principal, head, body)) is not None:
-                is_submitted = self._submit_single(principal, head, *checked, reply)
+                is_submitted = self._submit_single(principal, head, *checked, reply, caller)
             else:
                 is_submitted = self._submit_batch(principal, head, body, reply)
         except Exception:
@@ -294,6 +297,7 @@ class Acceptor:
         plan: ValidatedOptions,
         job: SingleJob,
         reply: ReplyCallback,
+        caller: Caller | None,
     ) -> bool:
         node, options, quotas = self._node, plan.options, plan.quotas
         if (
@@ -305,9 +309,9 @@ class Acceptor:
         respond = partial(self._respond_to_single, principal, head, quotas, reply)
         try:
             if job.request_key or job.unique_key or job.keys or job.notes:
-                node.submissions.submit_each(options, (job,), respond)
+                node.submissions.submit_each(options, (job,), respond, caller)
             else:  # It needs no result of its own, so it can share a block with other jobs.
-                future = node.submissions.submit(replace(options, payloads=[job.payload]))
+                future = node.submissions.submit(replace(options, payloads=[job.payload]), caller)
                 future.add_done_callback(lambda done: respond(done.exception() or [done.result()]))
         except BaseException:
             node.quota_reservations.end(quotas)
