@@ -1,6 +1,7 @@
 """Tests that steps sent as stream frames are saved once, or are left to an HTTP request."""
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
@@ -61,6 +62,28 @@ async def test_functions_without_saved_steps_begin_by_a_frame(api: Api) -> None:
     for job_id, at_ms, has in zip(ids, created_ms, holds[:2], strict=False):
         told = read((await api("GET", f"/v1/jobs/{job_id}/steps")).raw, StepsAnswer)
         assert (told.created_at, told.holds) == (_empty_journal(at_ms, has, "").created_at, has)
+
+
+@pytest.mark.parametrize("has_capability", [True, False])
+async def test_only_a_worker_with_the_capability_gets_news(api: Api, has_capability: bool) -> None:
+    job_id = await api.submit()
+    wait = {"job_id": job_id, "attempt": 1, "number": 1, "kind": "wait", "events": ["go"]}
+    async with linked(api) as link:
+        await link.register(speaks=["waking", *["moves"] * has_capability])
+        await link.send("credit", 1)
+        await link.next()
+        await link.send("moves", 1, b'{"moves": 5}')
+        assert await link.next() == ["answered", 1, b""]
+        await link.send("moves", 2, json.dumps({"moves": [wait]}).encode())
+        kind, seq, body = await link.next()
+        assert (kind, seq, json.loads(body)["moves"][0].get("code")) == ("answered", 2, None)
+        assert (await api.get(f"/v1/jobs/{job_id}/steps?news=true"))["items"] == []
+        await api("POST", "/v1/events/go", {})
+        kind, keys, *news = await link.next()
+    assert (kind, keys, bool(news)) == ("woken", [[int(job_id), 1]], has_capability)
+    if has_capability:
+        page = await api.get(f"/v1/jobs/{job_id}/steps?news=true")
+        assert json.loads(news[0][int(job_id)])["items"] == page["items"]
 
 
 def _refuse(command: object) -> asyncio.Future[object]:

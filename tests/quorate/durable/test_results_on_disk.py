@@ -54,7 +54,8 @@ class Talks:
 
     async def finish(self, job_id: str) -> None:
         async with Worker(self.app, queues=["red.talk"]):
-            await self.ask("POST", "/v1/events/red.go", {})
+            with outside_tenant():
+                await self.ask("POST", "/v1/events/red.go", {})
             assert await self.app.handle(job_id).result(30) is True
 
 

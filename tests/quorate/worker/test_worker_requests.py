@@ -782,6 +782,7 @@ async def test_a_version_is_announced_until_the_cluster_answers_and_after_a_new_
         ["q"],
         None,
         lambda: Client(canned.url, retry_seconds=0, follow_members=False),
+        on_tried=lambda: None,
     )
     await announcer.announce_first()
     assert announcer.labels[VERSION_LABEL] == "shop@v"
