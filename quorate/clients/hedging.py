@@ -76,10 +76,10 @@ class HedgedTry(msgspec.Struct):
     _timeout: Timeout
     silence_seconds: float = SILENCE_SECONDS
     _begun_at: float = msgspec.field(default_factory=now)
-    _copies: list[_Copy] = msgspec.field(default_factory=list)
+    _copies: tuple[_Copy, ...] = ()
     # A connection calls `on_silence` outside of the caller's context.
     _context: Context = msgspec.field(default_factory=copy_context)
-    _cancels: list[Callable[[], object]] = msgspec.field(default_factory=list)
+    _cancels: tuple[Callable[[], object], ...] = ()
 
     async def send(self) -> Response | FailedTry:
         """Returns the outcome of the try, or raises its refusal."""
@@ -141,7 +141,7 @@ class HedgedTry(msgspec.Struct):
         if is_blocking():
             sockets = SocketPool(transport.credentials)
             sockets.rotation = rotation
-            self._cancels.append(sockets.close)
+            self._cancels += (sockets.close,)
             arguments = self._send_copy_in_thread, copy, sockets
             thread = threading.Thread(
                 target=copy_context().run, args=arguments, name="quorate-hedge", daemon=True
@@ -152,8 +152,8 @@ class HedgedTry(msgspec.Struct):
                 return
         else:
             task = asyncio.create_task(self._send_copy_on_loop(copy), context=self._context)
-            self._cancels.append(task.cancel)
-        self._copies.append(copy)
+            self._cancels += (task.cancel,)
+        self._copies += (copy,)
 
     def _send_copy_in_thread(self, copy: _Copy, sockets: SocketPool) -> None:
         with suppress(StopIteration):
@@ -204,7 +204,7 @@ class HedgedTry(msgspec.Struct):
                     self._transport.leave(self.node)
             self.node = winner.node
         if isinstance(outcome, Response) and self._method != "GET":
-            return outcome._replace(is_repeated=True)
+            return msgspec.structs.replace(outcome, is_repeated=True)
         if isinstance(outcome, QuorateError):
             raise outcome
         assert outcome is not None

@@ -266,32 +266,30 @@ def encode_requests(requests: Iterable[JobRequest]) -> Sequence[bytes]:
     if type(requests) is HomogeneousBatch:
         texts = requests.texts()
     else:
-        requests = [*requests]
-        _reject_trailing_json(requests)
-        texts = [*map(_encoder.encode, _with_caller_defaults(requests))]
-        if is_in_job:
-            texts = [*map(escape_placeholders, texts)]
+        texts = []
+        if is_in_job or WATCHERS:
+            requests = _with_caller_defaults(requests)
+        for request in requests:
+            if type(request.payload) is msgspec.Raw:
+                _reject_trailing_json(request.payload, len(texts))
+            text = _encoder.encode(request)
+            texts.append(escape_placeholders(text) if is_in_job else text)
     if is_in_job:
         refuse_secrets(texts, noun="submitted job")
     return texts
 
 
-def _reject_trailing_json(requests: Sequence[JobRequest]) -> None:
+def _reject_trailing_json(payload: msgspec.Raw, index: int) -> None:
     """Rejects a `msgspec.Raw` payload that holds more than one JSON value, because it could inject
     options or jobs. Other invalid JSON is left to the node, which refuses only that job."""
-    for index, request in enumerate(requests):
-        if type(request.payload) is not msgspec.Raw:
-            continue
-        try:
-            _check_json_syntax(request.payload)
-        except RecursionError:
-            continue
-        except msgspec.DecodeError as error:
-            if "trailing characters" in str(error):
-                message = (
-                    f"job {index}: the payload is more than one JSON value, so none was submitted"
-                )
-                raise ValidationError(message, pointer="/payload") from None
+    try:
+        _check_json_syntax(payload)
+    except RecursionError:
+        pass  # The node refuses a payload that is nested so deeply.
+    except msgspec.DecodeError as error:
+        if "trailing characters" in str(error):
+            message = f"job {index}: the payload is more than one JSON value, so none was submitted"
+            raise ValidationError(message, pointer="/payload") from None
 
 
 def _with_caller_defaults(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
@@ -356,7 +354,8 @@ def option_fields(options: Mapping[str, Any], *, keeps_contracts: bool = False) 
         if value is None or (name == "release" and value in (ANY, SAME)):
             continue
         if name in _PASS_THROUGH_OPTIONS:
-            fields[name] = dict(value) if isinstance(value, (dict, Mapping)) else value
+            is_mapping = type(value) not in (str, int) and isinstance(value, (dict, Mapping))
+            fields[name] = dict(value) if is_mapping else value
         elif name in DURATION_FIELDS:
             fields[DURATION_FIELDS[name]] = to_seconds(value)
         elif name in _TIMESTAMP_OPTIONS:

@@ -6,7 +6,7 @@
 import logging
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from ..wire.parsing.encoded_attributes import TRACEPARENT_PATTERN
@@ -41,17 +41,21 @@ def current_traceparent() -> str:
     """Returns the first valid `traceparent` that a watcher provides, or an empty string. A node
     would refuse the job for an invalid one."""
     for watcher in WATCHERS:
-        with log_watcher_errors():
+        try:
             if _is_traceparent(traceparent := str(watcher.traceparent())):
                 return traceparent
+        except Exception:
+            log_watcher_error()
     return ""
 
 
 def watchers_metadata() -> dict[str, str]:
     metadata: dict[str, str] = {}
     for watcher in WATCHERS:
-        with log_watcher_errors():
+        try:
             metadata |= watcher.job_metadata()
+        except Exception:
+            log_watcher_error()
     return metadata
 
 
@@ -62,36 +66,50 @@ def submission_telemetry(requests: Sequence[JobRequest]) -> AbstractContextManag
     return enter_all_watchers(lambda watcher: watcher.submitting(requests))
 
 
-@contextmanager
-def enter_all_watchers(enter: Callable[[Any], AbstractContextManager[Any]]) -> Iterator[None]:
+def enter_all_watchers(
+    enter: Callable[[Any], AbstractContextManager[Any]],
+) -> AbstractContextManager[None]:
     """Enters `enter(watcher)` for every watcher. A watcher's errors are logged, never raised."""
-    with ExitStack() as stack:
+    return _AllWatchers(enter)
+
+
+class _AllWatchers:
+    """The exit of a watcher's context manager can neither suppress nor raise an exception."""
+
+    def __init__(self, enter: Callable[[Any], AbstractContextManager[Any]]) -> None:
+        self._enter = enter
+        self._entered: list[AbstractContextManager[Any]] = []
+
+    def __enter__(self) -> None:
         for watcher in WATCHERS:
-            with log_watcher_errors():
-                stack.push(_Guarded(enter(watcher)).leave)
-        yield
+            try:
+                manager = self._enter(watcher)
+                manager.__enter__()
+                self._entered.append(manager)
+            except Exception:
+                log_watcher_error()
+            except BaseException as error:
+                self.__exit__(type(error), error, error.__traceback__)
+                raise
 
-
-class _Guarded:
-    """Wraps a context manager so that its exit can neither suppress nor raise an exception."""
-
-    def __init__(self, manager: AbstractContextManager[Any]) -> None:
-        self._manager = manager
-        manager.__enter__()
-
-    def leave(
+    def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: Any
-    ) -> bool:
-        try:
-            self._manager.__exit__(kind, error, trace)
-        except BaseException as raised:
-            if raised is not error:
-                logger.warning(
-                    "a job watcher (a tracing or monitoring integration) raised an exception, "
-                    "which is ignored and does not affect the job",
-                    exc_info=True,
-                )
-        return False
+    ) -> None:
+        while self._entered:
+            try:
+                self._entered.pop().__exit__(kind, error, trace)
+            except BaseException as raised:
+                if raised is not error:
+                    log_watcher_error()
+
+
+def log_watcher_error() -> None:
+    """Logs the exception that is being handled."""
+    logger.warning(
+        "a job watcher (a tracing or monitoring integration) raised an exception, which is "
+        "ignored and does not affect the job",
+        exc_info=True,
+    )
 
 
 @contextmanager
@@ -99,8 +117,4 @@ def log_watcher_errors() -> Iterator[None]:
     try:
         yield
     except Exception:
-        logger.warning(
-            "a job watcher (a tracing or monitoring integration) raised an exception, which is "
-            "ignored and does not affect the job",
-            exc_info=True,
-        )
+        log_watcher_error()

@@ -82,9 +82,9 @@ class Connection:
         listener: SilenceListener | None,
     ) -> Response:
         """Sends a request and reads its response. Raises OSError and ValueError."""
-        if listener is not None and len(request) <= UNBLOCKED_BYTES:
-            seconds = min(seconds, listener.silence_seconds)  # This saves two system calls.
-        if abs(seconds - self._timeout_seconds) > SLACK_SECONDS:
+        if listener and listener.silence_seconds < seconds and len(request) <= UNBLOCKED_BYTES:
+            seconds = listener.silence_seconds  # This saves two system calls.
+        if not -SLACK_SECONDS <= seconds - self._timeout_seconds <= SLACK_SECONDS:
             self._set_timeout(seconds)
         try:
             self.socket.sendall(request)
@@ -112,7 +112,8 @@ class Connection:
         seconds: float | None = listener.silence_seconds
         while seconds is not None:
             begun_at = monotonic()
-            seconds = min(seconds, deadline - begun_at)
+            if begun_at + seconds > deadline:
+                seconds = deadline - begun_at
             if seconds != self._timeout_seconds:
                 self._set_timeout(seconds)
             try:

@@ -11,11 +11,11 @@ import re
 import zlib
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import msgspec
-from multidict import CIMultiDict
+from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
 from ...errors import QuorateError
@@ -23,6 +23,7 @@ from .credentials import KEY_HEADER
 
 HEAD_BYTES_MAX = 64 << 10
 HEAD_END = b"\r\n\r\n"
+INDEX_FIELD = b"\r\nX-Quorate-Index: "
 IDLE_SECONDS = 15.0  # A firewall or a load balancer may forget a connection that is idle longer.
 REDIRECTS = frozenset({301, 302, 303, 307, 308})
 USER_AGENT = "quorate"
@@ -50,7 +51,7 @@ class Timeout(msgspec.Struct, frozen=True):
     connect: float
 
 
-class Response(NamedTuple):
+class Response(msgspec.Struct, frozen=True):
     """A complete response. `is_repeated` is true if an earlier try may have been applied."""
 
     status: int
@@ -125,10 +126,14 @@ class Origin:
 origin_of = lru_cache(maxsize=256)(Origin)
 
 
+@lru_cache(maxsize=64)
+def _quoted(path: str) -> str:
+    return quote(path, safe="/%?&=:@+,") if _needs_quoting(path) else path
+
+
 def target_of(path: str, query: Mapping[str, Any]) -> str:
     """Returns the path and query string of a request."""
-    if _needs_quoting(path):
-        path = quote(path, safe="/%?&=:@+,")
+    path = _quoted(path)
     if not query:
         return path
     if len(query) == 1 and "?" not in path and _is_number(str(wait := query.get("wait"))):
@@ -149,70 +154,104 @@ def require_same_method(method: str, status: int, location: str) -> None:
         )
 
 
-class ResponseParser:
-    """Parses the responses of one connection, which has one request in progress at a time."""
+class _Head(msgspec.Struct, frozen=True):
+    """The status line and the headers of a response. Equal responses share one."""
 
-    __slots__ = ("_buffer", "_chunks", "_headers", "_length", "_status", "is_reusable")
-    _headers: CIMultiDict[str]
+    status: int
+    headers: Mapping[str, str]
+    length: int | None  # None: the body is chunked, or ends with the connection.
+    is_chunked: bool
+    keeps_connection: bool
+    encoding: str | None
+
+
+@lru_cache(maxsize=32)
+def _parse_head(encoded: bytes) -> _Head | None:
+    """Returns None for an interim response, such as 103 Early Hints. Raises ValueError."""
+    text = encoded.decode("latin-1")
+    line = _status_line(text)
+    if line is None:
+        raise ValueError(f"the response is not HTTP/1.1: {text[:60]!r}")
+    status = int(line[2])
+    if status < 200:
+        return None
+    headers = CIMultiDictProxy(CIMultiDict(_fields_in(text)))
+    length = None
+    is_chunked = False
+    if status in (204, 304):
+        length = 0
+    elif "Transfer-Encoding" in headers:
+        if headers["Transfer-Encoding"].strip().lower() != "chunked":
+            raise ValueError("the response has an unknown Transfer-Encoding")
+        is_chunked = True
+    elif "Content-Length" in headers:
+        digits, *others = headers.getall("Content-Length")
+        if others or not digits.rstrip().isdecimal():
+            raise ValueError("the response has an invalid Content-Length")
+        length = int(digits)
+    keeps_connection = line[1] != "0" and "close" not in headers.get("Connection", "").lower()
+    encoding = headers.get("Content-Encoding")
+    return _Head(status, headers, length, is_chunked, keeps_connection, encoding)
+
+
+class ResponseParser:
+    """Parses the responses of one connection, which has one request in progress at a time.
+
+    Within one second, a node's responses to submissions have equal heads, except for the node's log
+    index. The SDK has no use for that header. The parser drops it, and parses equal heads once.
+    """
+
+    __slots__ = ("_body", "_chunks", "_head", "_partial_head", "is_reusable")
 
     def __init__(self) -> None:
         self.is_reusable = True  # Whether the connection can carry another request.
-        self._buffer = bytearray()
-        self._status = 0  # 0 until the head is complete.
-        self._length: int | None = None  # None: the body is chunked, or ends with the connection.
-        self._chunks: list[bytearray] | None = None
+        self._partial_head = b""
+        self._head: _Head | None = None  # It is set while the body is incomplete.
+        self._body = bytearray()
+        self._chunks: list[bytearray] = []
 
     def feed(self, data: bytes) -> Response | None:
         """Returns the response once it is complete. Empty `data` means the end of the connection.
 
         Raises ValueError for a response that is malformed or cut off."""
-        buffer = self._buffer
         if not data:
-            self.is_reusable = False
-            if not self._status or self._length is not None or self._chunks is not None:
-                raise ValueError("the connection was closed before the response was complete")
-            return self._finish(len(buffer), bytes(buffer))
-        buffer += data
-        while not self._status:
-            end = buffer.find(HEAD_END, 0, HEAD_BYTES_MAX)
-            if end < 0:
-                if len(buffer) >= HEAD_BYTES_MAX or not b"HTTP/".startswith(buffer[:5]):
-                    raise ValueError("the response is not HTTP, or its headers are too long")
-                return None
-            self._read_head(buffer[:end].decode("latin-1"))
-            del buffer[: end + 4]
-        length = self._length
-        if length is None:
-            return None if self._chunks is None else self._read_chunks(self._chunks)
-        return None if len(buffer) < length else self._finish(length, bytes(buffer[:length]))
+            return self._end_with_connection()
+        head = self._head
+        if head is None:
+            while head is None:
+                text, end, data = (self._partial_head + data).partition(HEAD_END)
+                if not end or len(text) >= HEAD_BYTES_MAX:
+                    self._keep_partial_head(text)
+                    return None
+                self._partial_head = b""
+                before_index, _, rest = text.partition(INDEX_FIELD)
+                head = _parse_head(before_index + rest.lstrip(b"0123456789"))
+            if not head.keeps_connection:
+                self.is_reusable = False
+            if len(data) == head.length:
+                return _response(head, data)
+            self._head = head
+        self._body += data
+        if head.is_chunked:
+            return self._read_chunks(head)
+        if head.length is None or len(self._body) < head.length:
+            return None
+        return self._finish(head, head.length, bytes(self._body[: head.length]))
 
-    def _read_head(self, head: str) -> None:
-        line = _status_line(head)
-        if line is None:
-            raise ValueError(f"the response is not HTTP/1.1: {head[:60]!r}")
-        status = int(line[2])
-        if status < 200:
-            return  # An interim response, such as 103 Early Hints. The final one follows.
-        self._status = status
-        headers = self._headers = CIMultiDict(_fields_in(head))
-        if line[1] == "0" or "close" in headers.get("Connection", "").lower():
-            self.is_reusable = False
-        if status in (204, 304):
-            self._length = 0
-        elif "Transfer-Encoding" in headers:
-            if headers["Transfer-Encoding"].strip().lower() != "chunked":
-                raise ValueError("the response has an unknown Transfer-Encoding")
-            self._length, self._chunks = None, []
-        elif "Content-Length" in headers:
-            text, *others = headers.getall("Content-Length")
-            if others or not text.rstrip().isdecimal():
-                raise ValueError("the response has an invalid Content-Length")
-            self._length = int(text)
-        else:
-            self._length = None
+    def _keep_partial_head(self, text: bytes) -> None:
+        if len(text) >= HEAD_BYTES_MAX or not b"HTTP/".startswith(text[:5]):
+            raise ValueError("the response is not HTTP, or its headers are too long")
+        self._partial_head = text
 
-    def _read_chunks(self, chunks: list[bytearray]) -> Response | None:
-        buffer = self._buffer
+    def _end_with_connection(self) -> Response:
+        self.is_reusable = False
+        head = self._head
+        if head is None or head.length is not None or head.is_chunked:
+            raise ValueError("the connection was closed before the response was complete")
+        return self._finish(head, len(self._body), bytes(self._body))
+
+    def _read_chunks(self, head: _Head) -> Response | None:
+        buffer = self._body
         while (end := buffer.find(b"\r\n", 0, HEAD_BYTES_MAX)) >= 0:
             digits = buffer[:end].partition(b";")[0].strip()
             if not _is_chunk_size(digits):
@@ -220,24 +259,29 @@ class ResponseParser:
             size = int(digits, 16)
             if size == 0:
                 end = buffer.find(HEAD_END, end)  # Trailers may come first.
-                return None if end < 0 else self._finish(end + 4, b"".join(chunks))
+                return None if end < 0 else self._finish(head, end + 4, b"".join(self._chunks))
             stop = end + 2 + size
             if len(buffer) < stop + 2:
                 return None
-            chunks.append(buffer[end + 2 : stop])
+            self._chunks.append(buffer[end + 2 : stop])
             del buffer[: stop + 2]
         if len(buffer) >= HEAD_BYTES_MAX:
             raise ValueError("the response has an HTTP chunk header that is too long")
         return None
 
-    def _finish(self, consumed_bytes: int, body: bytes) -> Response:
-        if len(self._buffer) > consumed_bytes:
+    def _finish(self, head: _Head, consumed_bytes: int, body: bytes) -> Response:
+        if len(self._body) > consumed_bytes:
             self.is_reusable = False  # Nothing was asked for that could follow.
-        self._buffer.clear()
-        status, self._status, self._chunks = self._status, 0, None
-        if "Content-Encoding" in self._headers and body:
-            body = _decompressed(body, self._headers["Content-Encoding"].strip().lower())
-        return Response(status, self._headers, body)
+        self._head = None
+        self._body.clear()
+        self._chunks.clear()
+        return _response(head, body)
+
+
+def _response(head: _Head, body: bytes) -> Response:
+    if head.encoding is not None and body:
+        body = _decompressed(body, head.encoding.strip().lower())
+    return Response(head.status, head.headers, body)
 
 
 def _decompressed(body: bytes, encoding: str) -> bytes:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -119,6 +119,30 @@ def test_a_response_is_parsed_wherever_it_is_cut(form: str) -> None:
         with pytest.raises(ValueError, match="closed"):
             cut_off.feed(b"")
     assert parser.is_reusable == (form != "HTTP/1.0")
+
+
+def test_heads_that_differ_only_in_the_log_index_are_parsed_once() -> None:
+    parser = http1.ResponseParser()
+
+    def headers(index: int, leader: bytes) -> Mapping[str, str]:
+        fields = b"X-Quorate-Index: %d\r\nX-Quorate-Leader: %b\r\n" % (index, leader)
+        response = parser.feed(sized(BODY, CREATED + fields))
+        assert response is not None
+        assert response.body == BODY
+        return response.headers
+
+    first = headers(9, b"http://a:1")
+    assert headers(10, b"http://a:1") is first
+    assert headers(10, b"http://a:2")["x-quorate-leader"] == "http://a:2"
+    assert first["X-Quorate-Leader"] == "http://a:1"
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_connection_is_not_reused_after_bytes_that_follow_a_response(form: str) -> None:
+    parser = http1.ResponseParser()
+    response = parser.feed(FORMS[form] + b"HTTP")
+    assert response is not None
+    assert (response.body, parser.is_reusable) == (BODY, False)
 
 
 @pytest.mark.parametrize(
