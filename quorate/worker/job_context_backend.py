@@ -117,7 +117,7 @@ class JobPort:
 
     def report_log(self, context: Context, text: str) -> None:
         """Queues a live log line; from any thread."""
-        self._on_loop(partial(self._reports.log, context.key, text))
+        self._reports.log(context.key, text, self._on_loop)
 
     def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Queues a stream chunk. If the buffer is full, a thread blocks here, and a caller on the

@@ -1,13 +1,15 @@
 """The queue of a worker's outgoing reports, including all unacknowledged results.
 
 A result is removed only when the cluster has committed or refused it. After a reconnect all results
-are resent, and their attempt numbers fence out stale ones. Use it only on the event loop.
+are resent, and their attempt numbers fence out stale ones. Use it only on the event loop,
+except for `log`.
 """
 
 import asyncio
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import zip_longest
-from operator import itemgetter
+from operator import call, itemgetter
 from typing import Any, NamedTuple
 
 from msgspec.structs import astuple
@@ -91,7 +93,8 @@ class ReportQueue:
         self._seq = 0
         self._unacked: dict[int, tuple[str, list[Item]]] = {}
         self._progress: dict[AttemptKey, Progress] = {}
-        self._log: list[Item] = []  # job_id, attempt, text, and True if it is the whole log
+        # job_id, attempt, text, and True if it is the whole log. Any thread may append.
+        self._log: deque[Item] = deque()
         self._log_chars = 0
         self._has_report_timer = False
         self.checkpoints = CheckpointOutbox(self.wake)
@@ -230,22 +233,31 @@ class ReportQueue:
         """Queues a checkpoint."""
         self.checkpoints.put(key, state)
 
-    def log(self, key: AttemptKey, text: str) -> None:
+    def log(
+        self, key: AttemptKey, text: str, on_loop: Callable[[Callable[[], None]], None] = call
+    ) -> None:
         """Queues a live log line. Excess lines are dropped, but the durable log still keeps its
-        end."""
+        end.
+
+        Any thread may call this, if `on_loop` passes a call to the event loop. Waking the loop
+        costs more than the line itself, so that happens only once in a report interval."""
         text = escape_surrogates(self.mask(text)[-LOG_BYTES_MAX:])
         self._log_chars += len(text) + ITEM_OVERHEAD_BYTES
         if self._log_chars > LIVE_LOG_CHARS_MAX:
             return
         self._log.append((key[0], key[1], text))
-        self._arm_reports()
+        if not self._has_report_timer:
+            on_loop(self._arm_reports)
+
+    def _take_log(self) -> list[Item]:
+        """Removes the queued lines. A line that a thread adds meanwhile stays queued."""
+        return [self._log.popleft() for _ in range(len(self._log))]
 
     def resend_logs(self, texts: Mapping[AttemptKey, str]) -> None:
         """Queues the whole logs of these attempts, for a node that has not received them."""
-        other_lines = [item for item in self._log if _key_of(item) not in texts]
-        self._log = [
-            (*key, escape_surrogates(self.mask(text)), True) for key, text in texts.items()
-        ] + other_lines
+        other_lines = [item for item in self._take_log() if _key_of(item) not in texts]
+        whole = [(*key, escape_surrogates(self.mask(text)), True) for key, text in texts.items()]
+        self._log.extendleft(reversed(whole + other_lines))
         if texts:
             self._arm_reports()
 
@@ -277,15 +289,16 @@ class ReportQueue:
             frames += self.measures.frames(self.held)
         if self.stream_chunks:
             frames += self.stream_chunks.frames(self._next_seq)
-        if self._log and (done := self._queued["done"]):  # A result carries its attempt's log.
+        lines = self._take_log() if self._log else []
+        if lines and (done := self._queued["done"]):  # A result carries its attempt's log.
             ended = {item[:2] for item in done if item[3]}
-            self._log = [line for line in self._log if line[:2] not in ended]
+            lines = [line for line in lines if line[:2] not in ended]
         self._add_results(frames)
         if not self._overruns_reported:
             self._overruns_reported = True
             frames.append(encode(("over", list(self.overrunning))))
-        if self._progress or self._log:
-            frames += self._report_frames()
+        if self._progress or lines:
+            frames += self._report_frames(lines)
         self._log_chars = 0
         return frames
 
@@ -336,20 +349,20 @@ class ReportQueue:
             size += item_bytes
         yield chunk
 
-    def _report_frames(self) -> list[bytes]:
+    def _report_frames(self, lines: list[Item]) -> list[bytes]:
         """Returns the progress and log frames."""
         frames = []
         if self._progress:
             reports = [(*key, *report) for key, report in self._progress.items()]
             frames.append(encode(("progress", reports)))
             self._progress = {}
-        while self._log:
+        while lines:
             size, end = 0, 0
-            while end < len(self._log) and (end == 0 or size < FRAME_BYTES_MAX):
-                size += len(self._log[end][2]) + ITEM_OVERHEAD_BYTES
+            while end < len(lines) and (end == 0 or size < FRAME_BYTES_MAX):
+                size += len(lines[end][2]) + ITEM_OVERHEAD_BYTES
                 end += 1
-            frames.append(encode(("log", self._log[:end])))
-            self._log = self._log[end:]
+            frames.append(encode(("log", lines[:end])))
+            lines = lines[end:]
         return frames
 
     def ack(self, seq: int, stale: Container[int] = ()) -> None:
@@ -416,13 +429,13 @@ class ReportQueue:
         self._text_bytes = self._credit = 0
         progress, self._progress = self._progress, {}
         lines: dict[AttemptKey, dict[str, Any]] = {}
-        for job_id, attempt, text, *is_all in self._log:
+        for job_id, attempt, text, *is_all in self._take_log():
             pending = lines.get((job_id, attempt))
             if pending is not None:
                 pending["text"] += f"\n{text}"
             else:
                 lines[job_id, attempt] = {"text": text, **({"is_all": True} if is_all else {})}
-        self._log, self._log_chars = [], 0
+        self._log_chars = 0
         return results, progress, lines
 
     def release_acknowledged(self, key: AttemptKey) -> None:

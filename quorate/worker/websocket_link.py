@@ -295,16 +295,15 @@ class WebSocketLink:
         while True:
             message = await socket.receive()
             self._silent_rounds = 0
+            if message.type is aiohttp.WSMsgType.BINARY:
+                break
             if message.type is aiohttp.WSMsgType.PING:
                 await socket.pong(message.data)
             elif message.type is not aiohttp.WSMsgType.PONG:
-                break
-        if message.type is not aiohttp.WSMsgType.BINARY:
-            # A node that could not deregister the worker sends `moved` or `error` first.
-            self._has_left = self._bye_sent and message.type is aiohttp.WSMsgType.CLOSE
-            raise LinkLost(
-                f"the node closed the worker's stream (WebSocket close code {socket.close_code})"
-            )
+                # A node that could not deregister the worker sends `moved` or `error` first.
+                self._has_left = self._bye_sent and message.type is aiohttp.WSMsgType.CLOSE
+                code = socket.close_code
+                raise LinkLost(f"the node closed the worker's stream (WebSocket close code {code})")
         self._received_at = asyncio.get_running_loop().time()
         self._parts.reports.steps.hold.note_frame(self._received_at)
         try:

@@ -1,6 +1,7 @@
 """Tests the worker's connection and `ReportQueue`: dead nodes, unknown frames and resending."""
 
 import asyncio
+from collections.abc import Callable
 
 import msgspec
 import pytest
@@ -140,6 +141,20 @@ async def test_a_log_line_after_an_earlier_round_wakes_the_link(pause_seconds: f
     outbox.log((1, 1), "second")
     await asyncio.wait_for(outbox.wake.wait(), REPORT_INTERVAL_SECONDS * 2)
     assert [unpack(frame) for frame in outbox.take_frames()] == [["log", [[1, 1, "second"]]]]
+
+
+async def test_log_lines_of_threads_wake_the_loop_once_in_a_report_interval() -> None:
+    outbox = ReportQueue()
+    calls: list[Callable[[], None]] = []
+    outbox.log((1, 1), "first", calls.append)
+    calls.pop()()
+    outbox.log((1, 1), "second", calls.append)
+    assert calls == []
+    await outbox.wake.wait()
+    (frame,) = outbox.take_frames()
+    assert unpack(frame) == ["log", [[1, 1, "first"], [1, 1, "second"]]]
+    outbox.log((1, 1), "third", calls.append)
+    assert len(calls) == 1
 
 
 async def test_a_flood_of_live_log_is_cut() -> None:
