@@ -8,6 +8,8 @@ from bench.breadth.interfaces import Sdk
 from bench.breadth.workload import ASYNC_AND_KIT, SDK, Run, Setup, expect, workload
 from quorate import Context, SyncContext, Task
 
+NEEDS_REPEATS = "JobView.output_types"  # It came together with repeated names.
+
 
 async def same(number: int) -> int:
     return number
@@ -26,6 +28,17 @@ def blocking_steps(count: int, ctx: SyncContext) -> int:
 @app.task()
 async def steps_with_undo(count: int, ctx: Context) -> int:
     return sum([await ctx.with_options(undo=same).run(n, same, n) for n in range(count)])
+
+
+async def first_number(lines: list[dict[str, int]]) -> int:
+    return lines[0]["number"]
+
+
+@app.task()
+async def steps_with_lines(count: int, line_count: int, is_repeated: bool, ctx: Context) -> int:
+    lines = [{"number": 1, "position": n} for n in range(line_count)]
+    names = ["poll"] * count if is_repeated else range(count)
+    return sum([await ctx.run(name, first_number, lines) for name in names])
 
 
 @app.task()
@@ -62,6 +75,19 @@ _declare("undo", "step", steps_with_undo, {2: 30, 200: 1})
 _declare("call", "call", calls, {2: 20, 60: 1}, [Setup.THREE_NODES])
 _declare("parallel-calls", "call", parallel_calls, {2: 20, 200: 1})
 _declare("sleep", "sleep", sleeps, {2: 20, 50: 1})
+
+
+def _declare_arguments(name: str, *, is_repeated: bool, needs: str = "") -> None:
+    @workload(f"functions.{name}", "step", {15: 200, 300: 100}, needs=needs)
+    async def function(run: Run, sdk: Sdk) -> None:
+        """The size is the number of dicts in each step's argument."""
+        with run.timed(run.count):
+            total = await sdk.result(steps_with_lines, run.count, run.size, is_repeated)
+        expect(total, run.count)
+
+
+_declare_arguments("step-arguments", is_repeated=False)
+_declare_arguments("repeated-name", is_repeated=True, needs=NEEDS_REPEATS)
 
 
 @app.task()

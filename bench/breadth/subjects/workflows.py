@@ -3,6 +3,10 @@
 from bench.breadth.application import app, double
 from bench.breadth.interfaces import Cli, Http, Sdk
 from bench.breadth.workload import SDK_AND_KIT, Interface, Run, Setup, expect, workload
+from quorate import Results
+
+NEEDS_LISTS = "JobView.output_types"  # It came together with the list as a result.
+RESULT_CHARACTERS = 50_000  # just below the default limit of an output
 
 flow = app.workflow("fan-out")
 
@@ -20,6 +24,35 @@ async def twice(number: int) -> int:
 @flow.task()
 async def summed(twice: list[int]) -> int:
     return sum(twice)
+
+
+final_flow = app.workflow("final-fan-out")
+stream_flow = app.workflow("large-fan-in")
+
+
+@final_flow.task()
+async def widths(count: int, width: int) -> list[int]:
+    return [width] * count
+
+
+@final_flow.task(each=widths)
+async def filled(width: int) -> str:
+    return "x" * width
+
+
+@stream_flow.task()
+async def pages(count: int) -> list[int]:
+    return list(range(count))
+
+
+@stream_flow.task(each=pages)
+async def rendered(page: int) -> str:
+    return "x" * RESULT_CHARACTERS
+
+
+@stream_flow.task()
+async def characters(rendered: Results[str]) -> int:
+    return sum([len(text) async for text in rendered])
 
 
 @app.task()
@@ -65,6 +98,26 @@ async def fan_out(run: Run, sdk: Sdk) -> None:
     with run.timed(run.count * run.size):
         results = [await sdk.result(flow, run.size) for _ in range(run.count)]
     expect(results, [run.size * (run.size - 1)] * run.count)
+
+
+@workload("workflows.large-fan-in", "item", {50: 4, 500: 1})
+async def large_fan_in(run: Run, sdk: Sdk) -> None:
+    with run.timed(run.count * run.size):
+        results = [await sdk.result(stream_flow, run.size) for _ in range(run.count)]
+    expect(results, [run.size * RESULT_CHARACTERS] * run.count)
+
+
+def _declare_final_list(feature: str, width: int, counts: dict[int, int]) -> None:
+    @workload(feature, "item", counts, needs=NEEDS_LISTS)
+    async def final_list(run: Run, sdk: Sdk) -> None:
+        """The workflow ends with a fan-out, so its result is the list of the items' results."""
+        with run.timed(run.count * run.size):
+            results = [await sdk.result(final_flow, run.size, width) for _ in range(run.count)]
+        expect(results, [["x" * width] * run.size] * run.count)
+
+
+_declare_final_list("workflows.final-list", 10, {5: 20, 2000: 1})
+_declare_final_list("workflows.large-final-list", RESULT_CHARACTERS, {50: 4, 500: 1})
 
 
 @workload("workflows.show", "command", {1000: 2}, [Interface.CLI])
