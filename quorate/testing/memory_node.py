@@ -246,8 +246,7 @@ class MemoryNode(SingleNode):
 
     def workflow(self, workflow_id: int) -> tuple[str, str] | None:
         """Returns the name and status of a workflow."""
-        view = workflow_views.workflow(self.state, workflow_id)
-        return None if view is None else (view.name, view.status)
+        return workflow_views.name_and_status(self.state, workflow_id)
 
     # -- shards ----------------------------------------------------------------------------------
 
@@ -281,9 +280,7 @@ class MemoryNode(SingleNode):
     async def _meet_requirements(self, job_ids: Iterable[int]) -> None:
         """Adds a worker for each set of labels and resources that these jobs require."""
         keys = self.state.tables.job_keys
-        for requirements in (
-            dict.fromkeys(map(keys.wants, job_ids)) if keys.sets_with_requirements else ()
-        ):
+        for requirements in dict.fromkeys(map(keys.wants, job_ids)):
             if requirements is None or any(
                 meets_requirements(spec.labels, requirements) for spec in self._workers.values()
             ):
@@ -296,10 +293,11 @@ class MemoryNode(SingleNode):
             if meets_requirements(labels, requirements):
                 await self._register(labels)
 
-    def take(self, pending: Collection[int]) -> Assignment | None:
+    def take(self, pending: Iterable[int]) -> Assignment | None:
         """Offers one slot, and returns the job that the dispatcher assigns to it."""
         if not self.inbox.jobs and self._tasks:
-            self.call(self._meet_requirements(pending))
+            if self.state.tables.job_keys.sets_with_requirements:
+                self.call(self._meet_requirements(pending))
             for worker_id in [*self._workers]:
                 self.call(self._offer_slot(worker_id))
                 self.call(self._withdraw_slot(worker_id))

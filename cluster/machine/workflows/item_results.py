@@ -7,6 +7,7 @@ an item takes only a few bytes of memory.
 Invariant: a step with `keeps_items` has exactly one result for each completed item.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -68,6 +69,7 @@ class ItemResults:
 
     def __init__(self) -> None:
         self._pages: dict[int, dict[str, dict[int, list[ResultPage]]]] = {}
+        self._counts: dict[int, dict[str, int]] = {}  # of the results, by workflow and step id
         self.bytes_by_workflow: dict[int, int] = {}
         self.warm = WarmRows()
 
@@ -78,7 +80,7 @@ class ItemResults:
         return self._pages.get(workflow_id, {}).get(step, {})
 
     def count(self, workflow_id: int, step: str) -> int:
-        return sum(len(page.offsets) for page in chain(*self.blocks(workflow_id, step).values()))
+        return self._counts.get(workflow_id, {}).get(step, 0)
 
     def pages_of(self, workflow_id: int) -> Iterator[ResultPage]:
         for _, blocks in sorted(self._pages.get(workflow_id, {}).items()):
@@ -104,17 +106,20 @@ class ItemResults:
             typed = typed | {types: typed.get(types, b"") + bytes([offset])}
         offsets = last.offsets + bytes([offset])
         pages[-1] = ResultPage(workflow_id, step, block, offsets, data, typed)
+        self._counts[workflow_id][step] += 1
         self.bytes_by_workflow[workflow_id] += _size(pages[-1:]) - _size([last])
         self.warm.item_blocks.add((workflow_id, step, block))
 
     def drop_step(self, workflow_id: int, step: str) -> None:
         if blocks := self._pages.get(workflow_id, {}).pop(step, None):
+            del self._counts[workflow_id][step]
             self.bytes_by_workflow[workflow_id] -= _size(chain(*blocks.values()))
             if not self._pages[workflow_id]:
                 self.drop(workflow_id)
 
     def drop(self, workflow_id: int) -> None:
         self._pages.pop(workflow_id, None)
+        self._counts.pop(workflow_id, None)
         self.bytes_by_workflow.pop(workflow_id, None)
 
     def records(self) -> Iterator[list[ResultPage]]:
@@ -131,6 +136,8 @@ class ItemResults:
         for page in record:
             blocks = self._pages.setdefault(page.workflow_id, {}).setdefault(page.step, {})
             blocks.setdefault(page.block_number, []).append(page)
+            counts = self._counts.setdefault(page.workflow_id, {})
+            counts[page.step] = counts.get(page.step, 0) + len(page.offsets)
             sizes[page.workflow_id] = sizes.get(page.workflow_id, 0) + _size([page])
             self.warm.item_blocks.add((page.workflow_id, page.step, page.block_number))
 
@@ -140,11 +147,14 @@ class ItemResults:
     def check(self) -> None:
         sizes = {each: _size(self.pages_of(each)) for each in self._pages}
         assert sizes == self.bytes_by_workflow, "wrong size of item results"
+        assert self._counts.keys() == self._pages.keys(), "a workflow's results are not counted"
         for workflow_id in self._pages:
             items = [
                 (p.step, p.block_number, n) for p in self.pages_of(workflow_id) for n in p.offsets
             ]
             assert len(items) == len(set(items)), f"workflow {workflow_id}: an item has two results"
+            counts = Counter(step for step, _, _ in items)
+            assert counts == self._counts[workflow_id], "wrong count of item results"
 
 
 def _size(pages: Iterable[ResultPage]) -> int:

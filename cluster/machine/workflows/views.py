@@ -106,6 +106,11 @@ def workflow(state: State, workflow_id: int) -> WorkflowView | None:
     return None if flow is None else _view(state, flow)
 
 
+def name_and_status(state: State, workflow_id: int) -> tuple[str, str] | None:
+    flow = state.tables.workflows.by_id.get(workflow_id)
+    return None if flow is None else (flow.name, _status(flow))
+
+
 def workflows(
     state: State, before_id: int, status: str, name: str, queues: QueueSet | None = None
 ) -> Iterator[WorkflowSummary | None]:

@@ -8,9 +8,9 @@ from cluster.actors.node_parts import NodeParts
 from cluster.history.record_types import HistoryQuery
 from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.views import JobFilter, JobView
-from cluster.machine.workflows.item_results import BLOCK_ITEMS, ItemResult, read_block
+from cluster.machine.workflows.item_results import BLOCK_ITEMS, ItemResult, ResultPage, read_block
 from cluster.machine.workflows.job_tags import STEP_TAG, results_tag
-from cluster.machine.workflows.step_readiness import why_outputs_are_lost
+from cluster.machine.workflows.step_readiness import ITEMS_MAX, why_outputs_are_lost
 from cluster.machine.workflows.table import RUNNING, Workflow
 from cluster.services.access.principals import PRINCIPAL
 from cluster.services.base import pagination
@@ -22,6 +22,7 @@ from quorate.wire.base import Page
 
 PAGE_BYTES = 1 << 20  # A page ends with the result that exceeds this.
 JOBS_PER_READ = 200
+SAMPLED_JOBS = 8  # Their size tells how many more jobs fit a page.
 
 
 def find_map_step(flow: Workflow, step_id: str) -> int | None:
@@ -62,21 +63,39 @@ async def read_items(
     start = first_item(flow, index, query)
     stored = node.raft.state.tables.workflows.results.blocks(flow.id, flow.plans[index].id)
     blocks = [stored[n] for n in sorted(stored) if n >= start // BLOCK_ITEMS]
-    results, size = list[ItemResult](), 0
+    results: list[ItemResult] = []
+    size = 0
     for block in blocks:
-        pages = [
-            each for each in block if each.block_number * BLOCK_ITEMS + max(each.offsets) >= start
-        ]
+        pages, end = _next_pages(block, start, PAGE_BYTES - size)
         is_in_memory = all(isinstance(each.data, bytes) for each in pages)
         for result in (
             read_block(pages) if is_in_memory else await asyncio.to_thread(read_block, pages)
         ):
             if len(results) == query.limit or size > PAGE_BYTES:
                 return results, True
-            if result[0] >= start:
+            if start <= result[0] < end:
                 results.append(result)
                 size += len(result[2])
+        if end < ITEMS_MAX:
+            return results, True
     return results, False
+
+
+def _next_pages(block: list[ResultPage], start: int, room: int) -> tuple[list[ResultPage], int]:
+    """Returns the stored pages that have about `room` bytes of the results from item `start` on.
+    Also returns the index of the first item that they lack, or ITEMS_MAX if they lack none."""
+    first_index = block[0].block_number * BLOCK_ITEMS
+    by_next_index = {}
+    for page in block:
+        if offsets := [offset for offset in page.offsets if first_index + offset >= start]:
+            by_next_index[first_index + min(offsets)] = page
+    pages: list[ResultPage] = []
+    for index in sorted(by_next_index):
+        if room < 0:
+            return pages, index
+        pages.append(by_next_index[index])
+        room -= len(pages[-1].data)
+    return pages, ITEMS_MAX
 
 
 def _step_of(node: NodeParts, job_filter: JobFilter) -> tuple[Workflow, int] | None:
@@ -132,8 +151,28 @@ async def read_completed(
 ) -> list[JobView] | None:
     """Reads as many of these jobs from the history as fit a page. Returns None if one is lost."""
     ids = [*job_ids]
+    jobs: list[JobView] = []
+    size = 0
+    count = SAMPLED_JOBS
+    while size <= pagination.PAGE_BYTES_MAX and (part := ids[len(jobs) :][:count]):
+        if (found := await _read_from_last(node, tag, part, preview)) is None:
+            return None
+        for job in found:
+            size += lookup_and_listing.view_bytes(job)
+            if size <= pagination.PAGE_BYTES_MAX or not jobs:
+                jobs.append(job)
+        count = (pagination.PAGE_BYTES_MAX - size) * len(jobs) // max(size, 1) + 1
+    return jobs
+
+
+async def _read_from_last(
+    node: NodeParts, tag: str, job_ids: list[int], preview: int
+) -> list[JobView] | None:
+    """Like `read_completed`, but it reads all the jobs, because the history lists the newest
+    first. It keeps only a page of them in memory."""
+    ids = [*job_ids]
     rows: dict[int, JobView] = {}
-    while missing := [each for each in ids if each not in rows]:  # Retried items have later ids.
+    while missing := {each for each in ids if each not in rows}:  # Retried items have later ids.
         read = HistoryRead(
             "list",
             query=HistoryQuery("completed", tag=tag),
