@@ -103,12 +103,22 @@ def to_plain(value: Any, *, round_trip: bool = False) -> Any:
 
 def dump_model(model: Any, *, round_trip: bool = False) -> tuple[Any, bytes]:
     """Returns the fields of a pydantic model in JSON's own types, and as JSON."""
-    dump = model.model_dump
-    fields = dump(mode="json", round_trip=True) if round_trip else dump(mode="json")
+    if round_trip:
+        fields = model.model_dump(mode="json", round_trip=True)
+    elif _has_pydantics_dump(type(model)):  # `model_dump` takes as long as the call that it wraps.
+        fields = model.__pydantic_serializer__.to_python(model, mode="json")
+    else:
+        fields = model.model_dump(mode="json")
     text = _encode(fields)
     if text.find(STARS) >= 0:  # It is much faster than `in`.
         _warn_of_masked_secret(type(model).__name__)
     return fields, text
+
+
+@lru_cache(maxsize=1_000)
+def _has_pydantics_dump(cls: Any) -> bool:
+    """Returns whether the class is a pydantic model that does not override `model_dump`."""
+    return is_pydantic_model(cls) and cls.model_dump is sys.modules["pydantic"].BaseModel.model_dump
 
 
 @cache

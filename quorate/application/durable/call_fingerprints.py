@@ -15,50 +15,80 @@ from weakref import ref
 VALUES_MAX = 2_000  # A call with more values equals no other call.
 TEXT_CHARACTERS_MAX = 100  # A longer text is kept as its hash.
 SCALARS = frozenset({int, float, bool, type(None)})
+_NAMED = (type, Enum, ModuleType)  # They are compared as they are, without their attributes.
 
 
 class Fingerprint:
     """It keeps no large argument alive, and is valid only in this process."""
 
-    __slots__ = ("is_mutable", "tokens")
+    __slots__ = ("is_mutable", "kinds", "tokens")
 
     def __init__(self, call: object, context: object) -> None:
         self.is_mutable = False  # Another fingerprint of the same objects may differ.
-        self.tokens: list[Any] | None = None  # None if the call cannot be compared.
+        self.kinds: list[type] = []  # The type of each value.
+        self.tokens: list[Any] | None = None  # One for each value, if the call can be compared.
         with suppress(Exception):  # An argument may raise anything when it is inspected.
             self.tokens = self._walk(call, context)
 
     def matches(self, other: Fingerprint) -> bool:
+        if self.tokens is None or self.kinds != other.kinds:
+            return False
         try:
-            return self.tokens is not None and self.tokens == other.tokens
+            return self.tokens == other.tokens
         except Exception:  # An array has no truth value.
             return False
 
     def _walk(self, call: object, context: object) -> list[Any] | None:
+        """Visits a group of values at a time. The items of the built-in containers in a group form
+        the next group, so plain data needs no call for each value."""
         tokens: list[Any] = []
-        pending: list[tuple[Any, bool]] = [(call, False)]  # With whether it is in a plain object.
+        pending: list[tuple[Any, bool]] = [((call,), False)]  # With whether they are in an object.
         functions: set[FunctionType] = set()  # A closure may contain its own function.
+        count = 1
         while pending:
-            value, is_attribute = pending.pop()
-            kind = type(value)
-            if kind is str or kind is bytes:
-                token = value if len(value) <= TEXT_CHARACTERS_MAX else hash(value)
-            elif kind in SCALARS or issubclass(kind, type | Enum | ModuleType):
-                token = value
-            elif value is context or (kind is FunctionType and value in functions):
-                token = None
-            else:
-                if kind is FunctionType:
-                    functions.add(value)
-                elif kind is not tuple:
-                    self.is_mutable = True
-                token, parts = _split(value, is_attribute)
-                if len(tokens) + len(pending) + len(parts) > VALUES_MAX:
-                    return None
-                is_attribute |= isinstance(token, ref)
-                pending += [(part, is_attribute) for part in parts]
-            tokens.append((kind, token))
+            group, is_attribute = pending.pop()
+            self.kinds += map(type, group)
+            items: list[Any] = []
+            for value in group:
+                kind = type(value)
+                if kind is str or kind is bytes:
+                    tokens.append(value if len(value) <= TEXT_CHARACTERS_MAX else hash(value))
+                elif kind in SCALARS:
+                    tokens.append(value)
+                elif kind is dict or kind is tuple or kind is list:
+                    count += 2 * len(value) if kind is dict else len(value)
+                    if count > VALUES_MAX:
+                        return None
+                    self.is_mutable |= kind is not tuple
+                    tokens.append(len(value))
+                    items += value
+                    if kind is dict:
+                        items += value.values()
+                else:
+                    token, parts = self._of_object(value, is_attribute, context, functions)
+                    count += len(parts)
+                    if count > VALUES_MAX:
+                        return None
+                    tokens.append(token)
+                    pending.append(([*parts], is_attribute or type(token) is ref))
+            if items:
+                pending.append((items, is_attribute))
         return tokens
+
+    def _of_object(
+        self, value: Any, is_attribute: bool, context: object, functions: set[FunctionType]
+    ) -> tuple[Any, Any]:
+        """Like `_split`, but it stops at the values whose parts are not compared."""
+        kind = type(value)
+        if issubclass(kind, _NAMED):
+            return value, ()
+        if value is context or (kind is FunctionType and value in functions):
+            return None, ()
+        if kind is FunctionType:
+            functions.add(value)
+        else:
+            self.is_mutable = True
+        return _split(value, is_attribute)
 
 
 def _split(value: Any, is_attribute: bool) -> tuple[Any, Any]:

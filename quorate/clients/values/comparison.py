@@ -7,12 +7,13 @@ Descriptions name types and places but no values, which may be confidential.
 import gc
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from itertools import chain, islice
-from operator import attrgetter, ne, sub
+from operator import attrgetter, itemgetter, ne, sub
 from pathlib import PurePath
 from types import NoneType
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ from msgspec import UNSET, Raw, UnsetType, to_builtins
 
 from ..custom_codecs import is_numpy_scalar, is_pydantic_model, to_plain
 from ..secret_reference import Secret
+from .columns import Column, columns_of
 from .type_structure import (
     class_to_annotate,
     common_item_type,
@@ -41,15 +43,15 @@ SCALARS: frozenset[type] = frozenset((str, int, float, bool, NoneType))
 _STR = frozenset((str,))
 _CONTAINERS = frozenset((list, dict))
 _JSON_TYPES = SCALARS | _CONTAINERS
+_PLAIN_TYPES = _JSON_TYPES | {Raw, Secret}
+_EXACT_LEAVES = frozenset((Decimal, UUID, date, bytes))  # For these, `==` misses nothing.
 _BULK_LEVELS_MAX = 8
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 _SETS = (set, frozenset)
 _DICT_SUBCLASSES = (defaultdict, Counter, OrderedDict)
 _private_attributes = attrgetter("__pydantic_private__")
 _extra_fields = attrgetter("__pydantic_extra__")
-_set_fields = attrgetter("__pydantic_fields_set__")
-
-Column = list[Any]
+set_fields_of = attrgetter("__pydantic_fields_set__")
 
 
 class Difference(NamedTuple):
@@ -193,6 +195,8 @@ class Comparison:
             return self._of_collections(sent, got, member, checks_plain)
         if issubclass(cls, Mapping):
             return self._of_mappings(sent, got, member, checks_plain)
+        if cls in _EXACT_LEAVES and cls is type(got[0]) and sent == got:
+            return None
         return _first(map(_of_scalars, sent, got))
 
     def _is_enum_value(self, sent: Any, got: Any) -> bool:
@@ -267,8 +271,8 @@ class Comparison:
             return found
         record = member if member is cls or is_record(member) else cls
         names = fields_of(cls)
-        sent_fields = [getattr(each, name, UNSET) for each in sent for name in names]
-        got_fields = [getattr(each, name, UNSET) for each in got for name in names]
+        sent_fields = _field_values(sent, names)
+        got_fields = _field_values(got, names)
         width = len(names)
         for position, name in enumerate(names):
             before = sent_fields[position::width]
@@ -331,6 +335,9 @@ class Comparison:
         if not isinstance(got[0], Mapping):  # The annotation asks for a record.
             return None
         self.has_conversion |= type(sent[0]) is not dict
+        sent_table = columns_of(sent)
+        if sent_table and (got_table := columns_of(got)).keys() == sent_table.keys():
+            return self._of_table(sent_table, got_table, member, checks_plain)
         sent_values: list[Iterable[Any]] = []
         got_values: list[Iterable[Any]] = []
         for row, (before, after) in enumerate(zip(sent, got, strict=True)):
@@ -376,14 +383,35 @@ class Comparison:
         lengths = [*map(len, sent)]
         if found := _first_unequal(lengths, [*map(len, got)], _CHANGED):
             return found
+        if (sent_table := columns_of(sent)) and (got_table := columns_of(got)):
+            return self._of_table(sent_table, got_table, member, checks_plain)
         return self._of_items(map(range, lengths), sent, got, member, checks_plain)
+
+    def _of_table(
+        self, sent: dict[Any, Column], got: dict[Any, Column], container: Any, checks_plain: bool
+    ) -> _Found | None:
+        """Compares containers that all have the same keys or the same length."""
+        for key, column in sent.items():
+            if found := self._of_column(column, got[key], item_type(container, key), checks_plain):
+                return found.at(found.row, key)
+        return None
+
+
+def _field_values(records: Column, names: Collection[str]) -> Column:
+    """Returns the fields of each record in turn, with UNSET for those that a record lacks."""
+    if len(records) > 1 and len(names) > 1:  # For one name, a getter returns no tuple.
+        with suppress(AttributeError, KeyError):  # A field is missing.
+            if is_pydantic_model(type(records[0])):  # Its `__getattr__` slows down all attributes.
+                return [*chain.from_iterable(map(itemgetter(*names), map(vars, records)))]
+            return [*chain.from_iterable(map(attrgetter(*names), records))]
+    return [getattr(each, name, UNSET) for each in records for name in names]
 
 
 def _groups_of(sent: Column, got: Column, checks_plain: bool) -> Iterable[Any] | None:
     """Returns a group for each value, or None if all values can be compared in the same way."""
     if len({*map(type, sent)}) > 1 or len({*map(type, got)}) > 1:
         return zip(map(type, sent), map(type, got), strict=True)
-    if not checks_plain and type(sent[0]) in _CONTAINERS and any(map(is_plain, sent)):
+    if not checks_plain and type(sent[0]) in _CONTAINERS and _has_plain(sent):
         return map(is_plain, sent)
     cls: Any = type(got[0])
     is_mutable = cls in (list, deque) or is_record(cls) or issubclass(cls, Mapping)
@@ -391,6 +419,14 @@ def _groups_of(sent: Column, got: Column, checks_plain: bool) -> Iterable[Any] |
         # A repeated object may be the parent of its holders, and the columns would grow for ever.
         return range(len(got))
     return None
+
+
+def _has_plain(containers: Column) -> bool:
+    """Returns whether any of them is plain. One column without JSON's own types rules that out."""
+    for column in columns_of(containers).values():
+        if _PLAIN_TYPES.isdisjoint(map(type, column)):
+            return False
+    return any(map(is_plain, containers))
 
 
 def _first(differences: Iterable[Difference | None]) -> _Found | None:
@@ -411,7 +447,11 @@ def _in_order_of(sent: Iterable[Any], got: Iterable[Any]) -> list[Any]:
 
 
 def _newly_set(sent: Column, got: Column) -> _Found | None:
-    for row, names in enumerate(map(sub, map(_set_fields, got), map(_set_fields, sent))):
+    before = [*map(set_fields_of, sent)]
+    after = [*map(set_fields_of, got)]
+    if before == after:
+        return None
+    for row, names in enumerate(map(sub, after, before)):
         if names and (changed := names - _extra_names(sent[row])):
             return _Found(row, _SET._replace(path=f".{min(changed)}"))
     return None

@@ -25,14 +25,15 @@ own workers have written. Otherwise `path` is empty, and the class comes from th
 """
 
 import typing
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache, lru_cache
+from itertools import chain, repeat
 from pathlib import Path, PurePosixPath, PureWindowsPath
-from types import UnionType
+from types import GenericAlias, UnionType
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo, available_timezones
@@ -47,7 +48,8 @@ from ..custom_codecs import cached, is_pydantic_model
 from . import markers
 from . import type_structure as types
 from .class_paths import find_class, is_value_class, path_of
-from .comparison import is_plain
+from .columns import ROWS_MIN, Column, columns_of
+from .comparison import SCALARS, is_plain
 
 type Description = list[Any] | None
 
@@ -59,6 +61,7 @@ LEAVES: dict[str, type] = {
 }
 ARRAYS: dict[str, type] = {each.__name__: each for each in (list, tuple, set, frozenset)}
 _NAMES = {cls: name for name, cls in (LEAVES | ARRAYS).items()} | {type(Path()): "Path"}
+_SHAPELESS = (SCALARS | _NAMES.keys()) - {datetime, *ARRAYS.values()}  # The class tells all.
 
 
 def describe(value: Any, *, with_classes: bool = False, with_tuples: bool = True) -> Description:
@@ -102,7 +105,35 @@ def by_keys(description: Description, value: Any) -> Description:
 
 
 def _items_by_keys(entries: list[Any], items: Collection[Any]) -> list[Any]:
+    if len(entries) == 1 and len(items) >= ROWS_MIN and _have_same_keys(entries[0], [*items]):
+        items = [next(iter(items))]
     return _shortened([by_keys(part, item) for part, item in _paired(entries, items)])
+
+
+def _have_same_keys(description: Description, column: Column) -> bool:
+    """Returns whether one result of `by_keys` fits all these values. False means unknown."""
+    if description is None or description[0] in (*LEAVES, "zone"):
+        return True
+    if description[0] in ARRAYS and len(description[1]) == 1 and {*map(type, column)} == {list}:
+        return all(column) and _have_same_keys(description[1][0], [*chain.from_iterable(column)])
+    parts = _parts_of_columns(description, columns := columns_of(column), type(column[0]))
+    return bool(parts) and all(_have_same_keys(parts[key], columns[key]) for key in columns)
+
+
+def _parts_of_columns(
+    description: list[Any], columns: dict[Any, Column], cls: type
+) -> dict[Any, Description]:
+    """Returns the description of each column of dicts or lists, or {} if they do not match."""
+    match description:
+        case ["dict", parts] if cls is dict:
+            return {key: parts.get(key) for key in columns}
+        case [_, entries] if len(entries) not in (1, len(columns)):
+            return {}
+        case ["object", entries] if cls is dict:
+            return _by_key(entries, columns)
+        case [name, entries] if name in ARRAYS and cls is list:
+            return {index: part for part, index in _paired(entries, columns)}
+    return {}
 
 
 def parse_types(text: bytes | str) -> Description:
@@ -142,11 +173,20 @@ class _Writer(msgspec.Struct, frozen=True):
         return ["list", parts] if any(parts) else None
 
     def _of_items(self, items: Collection[Any]) -> list[Any]:
-        parts = [*map(self.describe, items)]
+        parts = self._of_each(items)
         present = [part for part, item in zip(parts, items, strict=True) if item is not None]
         if present and present.count(present[0]) == len(present):  # None fits any description.
             return present[:1]
         return _shortened(parts)
+
+    def _of_each(self, items: Collection[Any]) -> list[Description]:
+        """Describes only one of the items that have the same shape."""
+        if len(items) < ROWS_MIN:
+            return [*map(self.describe, items)]
+        shapes = _shapes_of([*items])
+        samples = dict(zip(shapes, items, strict=True))
+        by_shape = {shape: self.describe(item) for shape, item in samples.items()}
+        return [*map(by_shape.__getitem__, shapes)]
 
     def _of_mapping(self, value: Mapping[Any, Any]) -> Description:
         keys = _shortened([*map(self._of_key, value)])
@@ -171,6 +211,20 @@ class _Writer(msgspec.Struct, frozen=True):
             return ["class", "", described, []] if described else None
         unset = sorted({*names} - value.model_fields_set) if is_pydantic_model(cls) else []
         return ["class", path_of(types.generic_model_of(cls)), fields, unset]
+
+
+def _shapes_of(column: Column) -> list[Hashable]:
+    """Returns a key for each value. Values with equal keys have equal descriptions."""
+    classes = {*map(type, column)}
+    if classes <= _SHAPELESS:
+        return [*map(type, column)]
+    if classes <= _SHAPELESS | {datetime}:
+        return [(id(x.tzinfo), x.fold) if type(x) is datetime else type(x) for x in column]
+    if is_plain(column):
+        return [each is None for each in column]
+    if columns := columns_of(column):
+        return [*zip(*map(_shapes_of, columns.values()), strict=True)]
+    return [*range(len(column))]
 
 
 def needs_annotation(value: Any) -> bool:
@@ -257,10 +311,39 @@ class _Reader(msgspec.Struct, frozen=True):
     def _array(self, got: Any, member: Any, cls: type, entries: list[Any]) -> Any:
         if isinstance(got, set | frozenset) and len(entries) > 1:  # The set has lost their order.
             return _without_positions(got, member, entries)
+        if len(entries) == 1 and (item_kind := types.common_item_type(member)) is not None:
+            return cls(self._column(entries[0], [*got], item_kind))
         return cls(
             self.restored(part, item, types.item_type(member, index))
             for index, (part, item) in enumerate(_paired(entries, got))
         )
+
+    def _column(self, description: Description, column: Column, kind: Any) -> Column:
+        """Restores values that have the same description and annotation."""
+        if description is None or _has_validator(kind):
+            return column
+        if len(column) >= ROWS_MIN and (found := self._table(description, column, kind)):
+            return found
+        return [self.restored(description, each, kind) for each in column]
+
+    def _table(self, description: list[Any], column: Column, kind: Any) -> Column:
+        """Restores similar values together. Returns [] if they must be restored one by one."""
+        name = description[0]
+        if name in LEAVES and kind is Any and SCALARS.issuperset(map(type, column)):
+            leaves: Column = _decoded(GenericAlias(list, LEAVES[name] | None), column)
+            return leaves
+        cls = type(column[0])
+        columns = columns_of(column)
+        if not (columns and (parts := _parts_of_columns(description, columns, cls))):
+            return []
+        if cls is list and Any in types.members_of(kind):
+            if not is_plain(column):
+                return []
+            cls = ARRAYS[name]
+        member = types.member_for(kind, column[0])
+        done = [self._column(parts[k], columns[k], types.item_type(member, k)) for k in columns]
+        rows = zip(*done, strict=True)
+        return [*map(cls, map(zip, repeat(columns), rows) if cls is dict else rows)]
 
     def _entries(self, name: str, got: Any, member: Any, *details: Any) -> Iterable[Any]:
         if name == "map":
