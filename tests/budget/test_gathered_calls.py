@@ -27,6 +27,16 @@ async def gather(count: int, ctx: Context) -> None:
     await asyncio.gather(*(ctx.call(number, same, number) for number in range(count)))
 
 
+@app.task(locks=["ledger"])
+async def book(number: int) -> None:
+    await asyncio.sleep(0.01)
+
+
+@app.task(locks=["account"])
+async def gather_under_locks(count: int, ctx: Context) -> None:
+    await asyncio.gather(*(ctx.call(number, book, number) for number in range(count)))
+
+
 @app.task(locks=["account"])
 async def listen_under_lock(count: int, ctx: Context) -> None:
     listener = asyncio.create_task(ctx.event("stop", "stop", timeout="1h"))
@@ -40,7 +50,9 @@ async def give_up(count: int, ctx: Context) -> None:
             await asyncio.gather(*(ctx.call(number, "unserved") for number in range(count)))
 
 
-@pytest.mark.parametrize("task", [gather, listen_under_lock, give_up], ids=lambda task: task.name)
+@pytest.mark.parametrize(
+    "task", [gather, gather_under_locks, listen_under_lock, give_up], ids=lambda task: task.name
+)
 async def test_ten_times_the_calls_cost_ten_times_as_much(task: Task[None]) -> None:
     async def cost_per_call(count: int) -> float:
         with (steps := Steps()).counting():
