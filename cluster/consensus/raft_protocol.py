@@ -11,6 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from cluster.utils.auto_slots import AutoSlots
+
 from .component_dependencies import RaftComponent, RaftDependencies
 from .counters import RaftCounters
 from .log.full_disk_handling import DiskSpace
@@ -89,7 +91,7 @@ DEFERRED_BYTES_MAX = 16 << 10  # of one message; larger entries gain nothing by 
 FAST_PATH_MESSAGES = (Append, AppendReply)
 
 
-class RaftCore:
+class RaftCore(metaclass=AutoSlots):
     """Connects the components of one Raft node and drives them.
 
     `wake()` schedules a single `run()`. `later(work, delay_s)` delays commit announcements; it is

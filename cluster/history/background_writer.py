@@ -66,6 +66,7 @@ from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.key_and_date_filter import KeysAndDates
 from cluster.machine.jobs.lifecycle import FAILED, STATUS
 from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.utils.auto_slots import AutoSlots
 from cluster.utils.node_warning import NodeWarning
 from cluster.vitals.throttle_background_threads import UNTHROTTLED, ThreadThrottle
 
@@ -90,7 +91,7 @@ _Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
 IDS_PER_LOOKUP = 50  # Ids that are looked up before other searches get a turn.
 
 
-class History:
+class History(metaclass=AutoSlots):
     """The finished jobs of this node. All methods are called from one event loop."""
 
     def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:

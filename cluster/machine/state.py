@@ -28,6 +28,7 @@ from cluster.machine.tables import Job, Tables, Totals, copy_row
 from cluster.machine.time.forward_jump_records import ForwardJump
 from cluster.machine.time.replicated_timers import Timers
 from cluster.machine.workflows.commands import ItemAllowance
+from cluster.utils.auto_slots import AutoSlots
 
 FIRST_ID = 1
 NO_JOBS = range(0)
@@ -41,7 +42,7 @@ def _keep_in_memory(state: State, added_bytes: int) -> None:
     state.tables.warm.size += added_bytes
 
 
-class State:
+class State(metaclass=AutoSlots):
     """The replicated state: tables, timers, replicated time and id counters.
 
     `now_ms` is the latest leader clock seen, and only `SetTimeBack` moves it back. `epoch` is the

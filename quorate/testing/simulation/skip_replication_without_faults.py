@@ -9,6 +9,7 @@ from random import Random
 from typing import Any, cast
 
 from cluster.consensus import Role
+from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
 from .consensus import SimConsensus
@@ -119,6 +120,8 @@ class LazyState(RaftState):
     `__getattr__`. A leader keeps the plain attribute, so its reads cost nothing extra.
     """
 
+    _behind: State | None = None  # The state while the attribute is removed.
+
     def __getattr__(self, name: str) -> Any:
         if name != "state":
             raise AttributeError(name)
@@ -126,8 +129,10 @@ class LazyState(RaftState):
         return self._behind
 
     def show(self) -> None:
-        if "state" not in self.__dict__:
-            self.state = self.__dict__.pop("_behind")
+        if self._behind is not None:
+            self.state = self._behind
+            self._behind = None
 
     def hide(self) -> None:
-        self._behind = self.__dict__.pop("state")
+        self._behind = self.state
+        del self.state
