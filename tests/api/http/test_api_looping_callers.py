@@ -5,7 +5,7 @@ import itertools
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from acceptor_rig import RawClient, Served, post
@@ -121,6 +121,31 @@ async def test_other_work_ends_the_wait(served: Served, urgent: str) -> None:
             await asyncio.sleep(0)
         assert len(node.log.pending) == 1
         assert not node.proposer.queued
+
+
+async def test_a_success_waits_too_until_somebody_needs_it(served: Served) -> None:
+    proposer = served.node.proposer
+    may_defer = Mock(return_value=True)
+    async with looping(served):
+        await until_an_entry_waits(served)
+        proposer.propose_lazily(Mock(build=list), may_defer)
+        assert await is_entry_waiting(served)
+        may_defer.return_value = False
+        proposer.review_deferral()
+        await asyncio.sleep(0)
+        assert not proposer.queued
+
+
+async def test_a_caller_that_reads_its_jobs_is_not_expected(served: Served) -> None:
+    served.node.log.latency_s = ENTRY_S
+    client = await served.connect()
+    for _ in range(2 * POINTS_NEEDED):
+        await submit(client)
+    assert served.node.proposer.callers.expected
+    client.send(b"GET /v1/jobs/1?wait=0 HTTP/1.1\r\nHost: here\r\n\r\n")
+    assert (await client.answer())[0] == 200
+    await submit(client)
+    assert not served.node.proposer.callers.expected
 
 
 @pytest.mark.parametrize("entry_s", [ENTRY_S, 0.005, 0.009])
