@@ -22,9 +22,24 @@ SHARED_MAX = 50  # The most alerts, and the most channels, per tenant.
 TRIGGER_RESOURCES_MAX = 500  # The most check-ins, hooks or rules (each) per tenant.
 
 
+class _PendingCounts:
+    """The pending jobs of the tenants that have submitted since the log entry `index`."""
+
+    def __init__(self) -> None:
+        self.index = 0
+        self.by_tenant: dict[str, int] = {}
+
+
 def count_pending_jobs(node: NodeParts, tenant: str) -> int:
-    """Counts the pending jobs in all queues of a tenant."""
-    return access_views.tenant_pending_count(node.raft.state, tenant)
+    """Counts the pending jobs in all queues of a tenant, once for each log entry. The count may
+    lack the jobs of an entry that is being applied, whose quota is still reserved."""
+    counts = node.singletons.of(_PendingCounts)
+    if counts.index != (index := node.raft.applied_index):
+        counts.index = index
+        counts.by_tenant = {}
+    if tenant not in counts.by_tenant:
+        counts.by_tenant[tenant] = access_views.tenant_pending_count(node.raft.state, tenant)
+    return counts.by_tenant[tenant]
 
 
 def count_schedules(node: NodeParts, tenant: str) -> int:

@@ -19,7 +19,6 @@ from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.views import JobFilter
 from cluster.services.access.principals import prefix_for_tenant
 from cluster.services.access.proposing import propose
-from cluster.services.access.quota_enforcement import count_pending_jobs
 from cluster.services.access.tenant_work import (
     count_unfinished_workflows,
     reject_adoption,
@@ -126,7 +125,8 @@ async def delete_tenant(node: NodeParts, name: str) -> None:
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
         )
     _require_tenant(node, name)
-    jobs = count_pending_jobs(node, name) + access_views.tenant_running_count(node.raft.state, name)
+    jobs = access_views.tenant_pending_count(node.raft.state, name)
+    jobs += access_views.tenant_running_count(node.raft.state, name)
     schedules, flows = (
         await schedule_ids(node, name),
         await count_unfinished_workflows(node, name),

@@ -2,11 +2,13 @@
 
 import asyncio
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from acceptor_rig import Served, post
 from tenants_rig import Tenants
 
+from cluster.machine.access import views
 from cluster.services.access import quota_enforcement
 from cluster.services.alerts import checkins
 from quorate.cli.access.keys_and_tenants import QUOTA_FIELDS
@@ -94,6 +96,17 @@ async def test_quotas_hold_for_concurrent_requests(
         tenants.api.node.log.release()
         statuses = [answer.status for answer in await asyncio.gather(*answers)]
         assert sorted(statuses) == [201, 201, 429, 429, 429]
+
+
+async def test_a_tenants_pending_jobs_are_counted_once_for_each_entry(tenants: Tenants) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 1})
+    first = await tenants("red", "POST", "/v1/jobs", {"name": "t"})
+    with patch.object(views, "tenant_pending_count", wraps=views.tenant_pending_count) as count:
+        for _ in range(3):
+            assert (await tenants("red", "POST", "/v1/jobs", {"name": "t"})).status == 429
+    assert count.call_count == 1
+    await tenants("red", "POST", f"/v1/jobs/{first.json['id']}/cancel")
+    assert (await tenants("red", "POST", "/v1/jobs", {"name": "t"})).status == 201
 
 
 async def test_a_full_tenant_cannot_trigger_retry_or_clone_but_gets_idempotent_replays(
