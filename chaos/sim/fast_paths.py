@@ -29,6 +29,7 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.jobs import assignment_limit_checks
 from cluster.machine.jobs.storage import (
     attempt_start,
     blocks,
@@ -52,6 +53,7 @@ PATHS: dict[str, dict[str, Probe]] = {
         "slices": (blocks.Block, "start_together", bool),
     },
     "bulk operations": {
+        "share limit checks": (assignment_limit_checks._Admission, "_share", lambda _: True),
         "complete slices": (bulk_fast_paths, "_complete_slices", bool),
         "complete rows": (bulk_fast_paths, "_complete_rows", bool),
         "cancel blocks": (bulk_fast_paths.cancel, "attempt", bool),

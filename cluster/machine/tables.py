@@ -515,11 +515,9 @@ class Tables:
             self.declared_limits.count_task(spec_row.lane, delta)
         tenant, dot, _ = spec_row.lane[0].partition(".")
         counted = self.tenants_running
-        if not dot:
-            return
-        if is_limited := tenant in counted:
+        if dot and tenant in counted:
             counted[tenant] += delta
-        if len(counted) > is_limited and (name := tenant_task_name(spec_row.lane)) in counted:
+        if self.limits.tenant_tasks and (name := tenant_task_name(spec_row.lane)) in counted:
             counted[name] += delta
 
     def count(self, row: Job, state: int, delta: int) -> None:

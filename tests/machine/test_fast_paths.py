@@ -23,6 +23,7 @@ from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Re
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import AssignNext
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.limits.table import NO_RATE, Rate, SetLimit, rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -176,6 +177,63 @@ def test_a_block_starts_under_several_changing_rates_as_rows_do(seed: int) -> No
         pair.apply(c.Batch(1, now_ms, [limit, c.AssignJobs(1, [*range(41, 241)])]))
         assert [*pair.fast.tables.starts.rows()] == [*pair.plain.tables.starts.rows()]
     assert pair.fast.tables.queues[queue].running
+
+
+LANES = [(queue, task) for queue in ("red.a", "red.b", "default") for task in ("find", "work")]
+SUBJECTS = [("queue", "red.a"), ("queue", "default"), ("tenant", "red"), ("task", "find")]
+
+
+def single_jobs(dice: Random, places: list[int], has_keys: bool = False) -> SubmitEach:
+    """Returns requests for the LANES at these places, whose jobs are all assigned."""
+    jobs = [SingleJob(b"1", f"r{dice.random()}", 1, 60_000) for _ in places]
+    for job in dice.sample(jobs, len(jobs) // 2) if has_keys else ():
+        job.keys = (JobKey("customer", f"c{dice.randrange(9)}"),)
+        job.unique_key = dice.choice(["", f"u{dice.randrange(200)}"])
+    options = [c.JobGroup(JobSpec(task, queue), []) for queue, task in LANES]
+    return SubmitEach(options, places, jobs, [1] * len(jobs))
+
+
+@pytest.mark.matrix(6)
+@pytest.mark.parametrize("seed", range(60))
+def test_jobs_that_share_a_check_start_as_if_each_were_checked(seed: int) -> None:
+    dice = Random(seed)
+    pair = with_idle_rate_limiters(Pair())
+    if seed % 2:
+        pair.tell(SetLimit("key", "customer", concurrency=4, rate=NO_RATE))
+    now_ms = 6_000
+    for _ in range(8):
+        rate = rate_of(dice.choice([7, 90, 5_000]), 1_000, dice.choice([0, 1, 2, 7, 30]))
+        concurrency = dice.choice([0, 0, 1, 15, 50])
+        limit = SetLimit(
+            *dice.choice(SUBJECTS), "", concurrency, dice.choice([rate, rate, NO_RATE])
+        )
+        places = dice.choices(range(dice.choice([2, 4, 6])), k=dice.randrange(2, 20))
+        if dice.random() < 0.3:  # A block starts between the rows.
+            places[1:1] = [dice.randrange(len(LANES))] * 9
+        command = single_jobs(dice, places, has_keys=seed % 3 > 0)
+        now_ms += dice.choice([0, 3, 200, 5_000])
+        pair.apply(c.Batch(1, now_ms, [limit, command]))
+        assert [*pair.fast.tables.starts.rows()] == [*pair.plain.tables.starts.rows()]
+
+
+def test_a_block_uses_up_the_room_that_an_earlier_check_found() -> None:
+    pair = Pair()
+    places = [0, *[1] * 9, 0, 1, 0, 1]
+    pair.tell(SetLimit("queue", "red.a", concurrency=11), single_jobs(Random(0), places))
+    assert pair.fast.tables.queues["red.a"].running == 11
+
+
+def test_a_command_checks_the_limits_of_each_queue_once() -> None:
+    pair = Pair()
+    rate = rate_of(9_000, 1_000, 9_000)
+    pair.tell(SetLimit("queue", "red.a", "", 9_000, rate), SetLimit("tenant", "red", "", 9_000))
+    pair.tell(SetLimit("task", "another", concurrency=1))
+    command = single_jobs(Random(0), [0, 2, 1, 3] * 7)
+    with Profile() as profile:
+        book(pair.fast, c.encode_batch(c.Batch(1, 6_000, [command])))
+    calls = Counter({key[2]: row[0] for key, row in Stats(profile).stats.items()})
+    assert pair.fast.tables.tenants_running["red"] == len(command.jobs)
+    assert (calls["_check_and_admit"], calls["record"], calls["remember_request"]) == (2, 1, 0)
 
 
 def test_limits_with_room_cost_a_block_no_call_for_each_job() -> None:

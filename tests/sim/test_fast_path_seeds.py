@@ -16,6 +16,7 @@ from cluster.machine.state import State
 
 MINUTES = 0.2
 RUNS = [("jobs", 4), ("flows", 4), ("undo", 1), ("batches", 4), ("clocks", 3), ("splits", 363)]
+RUNS += [("limits", 1)]
 
 
 def run(world: str, seed: int, way: str = "both") -> Told:

@@ -9,7 +9,11 @@ from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.storage.room_gate import RoomGate
 from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.machine.jobs.assignment_limit_checks import has_full_limit, key_limit_checks
+from cluster.machine.jobs.assignment_limit_checks import (
+    LimitScope,
+    has_full_limit,
+    key_limit_checks,
+)
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.tables import Job, Tables
@@ -30,9 +34,12 @@ class AwaitedSuccesses:
         tables = self._raft.state.tables
         if not report.may_defer or self._room.is_short or self._is_worker_waiting(report.worker_id):
             return True
+        full_scopes: dict[LimitScope, bool] = {}
         for job_id in report.job_ids:
             job = tables.jobs.get(job_id)
             if job is None or self._has_caller(job_id) or _holds_up_work(tables, job):
+                return True
+            if is_lane_full(tables, job.spec_row.lane, full_scopes):
                 return True
         return False
 
@@ -60,7 +67,6 @@ def _holds_up_work(tables: Tables, job: Job) -> bool:
         or job.id in tables.functions.by_job
         or (job.extra is not None and job.extra.timing is not NO_TIMING)  # a schedule or deadline
         or (keys is not None and _holds_resources_or_full_key(tables, job, keys))
-        or is_lane_full(tables, job.spec_row.lane)
     )
 
 

@@ -19,22 +19,27 @@ from cluster.machine.jobs.storage.rows import Job, SpecRow
 from cluster.machine.limits import budgets
 from cluster.machine.limits.circuit_breakers import passes_breakers
 from cluster.machine.limits.declared_limits import Lane
-from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject
+from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject, Rate
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 from cluster.machine.workers.job_requirements import Wants, meets_requirements
 
+type LimitScope = str | Lane  # see `limit_scope`
+
 _name_of, _running_of = attrgetter("name"), attrgetter("running")
 
 
-def admission_filter(state: State, over_budget: dict[int, str] | None = None) -> _Admission | None:
-    """Return a function, valid for one command, that takes a spec, job ids and their workers and
-    returns the ids that may start. Returns None if there are no pauses, limits or keys, so that all
-    may. `over_budget` gets the error message of each refused job that a budget fails."""
+def admission_filter(
+    state: State, job_count: int, over_budget: dict[int, str] | None = None
+) -> _Admission | None:
+    """Return the filter that decides which jobs of one command may start. Returns None if there are
+    no pauses, limits or keys, so that all may. `over_budget` gets the error message of each refused
+    job that a budget fails."""
     tables = state.tables
     has_gates = tables.controls.has_pauses or len(tables.limits) or tables.breakers.open
     if has_gates or tables.job_keys.jobs or tables.limits.has_tasks_in_code:
-        return _Admission(state, {} if over_budget is None else over_budget)
+        return _Admission(state, job_count, {} if over_budget is None else over_budget)
     return None
 
 
@@ -139,6 +144,16 @@ def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
     if tables.lock_holders.by_place:
         found += _retained_places(tables, found)
     return found
+
+
+def limit_scope(tables: Tables, lane: Lane) -> LimitScope:
+    """Return the lane's queue, or the lane itself if it has limits or an exemption of its own.
+    Lanes with the same scope have the same `limit_checks`."""
+    limits = tables.limits
+    any_task_is_limited = limits.tasks or limits.has_tasks_in_code or tables.breakers.open
+    if lane == NOTIFICATION_LANE or (any_task_is_limited and _task_checks(tables, lane)):
+        return lane
+    return lane[0]
 
 
 def _task_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
@@ -246,8 +261,23 @@ def worker_can_run(tables: Tables, worker_id: int, wants: Wants) -> bool:
     )
 
 
+def _allows_bursts(check: LimitCheck) -> bool:
+    """Return whether each start after the first only adds one interval to this limit's debt."""
+    rate = check.limit.rate
+    return not rate.count or not (
+        check.subject.kind == "breaker" or rate.is_single or rate.tolerance_ns >= DEBT_MAX_NS
+    )
+
+
 class _Admission:
-    def __init__(self, state: State, over_budget: dict[int, str]) -> None:
+    """Admits the jobs of one command. The caller starts each admitted job before it asks about the
+    next, and calls `record_repeats` at the end.
+
+    Fast path: the first job of a `limit_scope` is checked, and recorded in the rate limiters. While
+    all checked limits surely have room, further jobs of that scope are only counted.
+    """
+
+    def __init__(self, state: State, job_count: int, over_budget: dict[int, str]) -> None:
         self._over_budget = over_budget
         self._state = state
         self._tables = tables = state.tables
@@ -269,6 +299,11 @@ class _Admission:
         self._unlimited_lanes: set[Lane] = set()
         # Fast path: key limits restrict only concurrency, so comparing counters suffices.
         self._only_concurrency_limits = not tables.breakers.open and not limits.keys_need_checks
+        self._shares_checks = job_count > 1 and state.uses_fast_paths
+        self._checked: dict[LimitScope, list[LimitSubject]] = {}  # with the subjects of their rates
+        self._room = 0  # Invariant: each limit of a checked scope allows so many further starts.
+        self._rates: dict[LimitSubject, Rate] = {}
+        self._repeats: list[LimitSubject] = []  # the starts that the rate limiters lack, in order
 
     def has_rate_limit(self, lane: tuple[str, str]) -> bool:
         """Return whether the lane's starts are recorded. Each record also prunes the table, so
@@ -281,24 +316,63 @@ class _Admission:
         lane = job.spec_row.lane
         if self._has_pauses and self._is_paused(lane):
             return False
-        checks = self._lane_checks(lane, (job.id,)) if self._has_lane_limits else []
-        for check in checks:
-            if not check.headroom(self._tables, self._now_ns):
-                return False
-        if job.id in self._key_rows and not self._admit_by_keys(lane, (job.id,), (worker_id,), 1):
+        if not self._has_lane_limits or lane in self._unlimited_lanes:
+            return job.id not in self._key_rows or self._admit_one_by_keys(job, worker_id)
+        rated = self._checked.get(limit_scope(self._tables, lane)) if self._room else None
+        if rated is None or job.id in self._tables.functions.by_job:
+            return self._check_and_admit(job, worker_id)
+        if job.id in self._key_rows and not self._admit_one_by_keys(job, worker_id):
             return False
-        if checks:
-            self._record_starts(checks, (job.id,))
+        self._room -= 1
+        self._repeats += rated
         return True
+
+    def _check_and_admit(self, job: Job, worker_id: int) -> bool:
+        """The plain path for one job. Further jobs of its scope may share the check."""
+        if self._repeats:
+            self.record_repeats()
+        tables, lane = self._tables, job.spec_row.lane
+        checks = self._lane_checks(lane, (job.id,))
+        room = self._room or COUNT_MAX
+        for check in checks:
+            if not (headroom := check.headroom(tables, self._now_ns)):
+                return False
+            room = min(room, headroom)
+        if job.id in self._key_rows and not self._admit_one_by_keys(job, worker_id):
+            return False
+        self._record_starts(checks, (job.id,))
+        if self._shares_checks:
+            self._share(job, checks, room - 1)
+        return True
+
+    def _share(self, job: Job, checks: list[LimitCheck], room: int) -> None:
+        """Let up to `room` further jobs start without a check."""
+        if not self._room:
+            self._checked.clear()
+        self._room = room
+        if job.id not in self._tables.functions.by_job and all(map(_allows_bursts, checks)):
+            rates = {each.subject: each.limit.rate for each in checks if each.limit.rate.count}
+            self._rates |= rates
+            self._checked[limit_scope(self._tables, job.spec_row.lane)] = [*rates]
+
+    def record_repeats(self) -> None:
+        """Bring the rate limiters up to date with the jobs that have shared a check."""
+        if self._repeats:
+            self._tables.starts.repeat(self._rates, self._repeats, self._now_ns)
+            self._repeats = []
 
     def __call__(
         self, spec_row: SpecRow, ids: Sequence[int], worker_ids: Sequence[int]
     ) -> Sequence[int]:
+        """Admit jobs of one spec, and return the ids that may start."""
         lane = spec_row.lane
         if self._has_pauses and self._is_paused(lane):
             return ()
+        self.record_repeats()
+        self._room = 0
         checks = self._lane_checks(lane, ids) if self._has_lane_limits else []
-        if len(ids) > 1 and self._records_each_start and self.has_rate_limit(lane):
+        has_rate = any(check.limit.rate.count for check in checks)
+        if len(ids) > 1 and self._records_each_start and has_rate:
             return self._admit_as_rows(lane, checks, ids, worker_ids)
         admitted = self._admit_together(lane, checks, ids, worker_ids)
         if admitted and checks:
@@ -349,7 +423,7 @@ class _Admission:
             if are_alike:
                 rest = self._admit_together(lane, checks, ids[end:], worker_ids[end:])
                 rates = {each.subject: each.limit.rate for each in checks if each.limit.rate.count}
-                self._tables.starts.repeat(rates, len(rest), self._now_ns)
+                self._tables.starts.repeat(rates, [*rates] * len(rest), self._now_ns)
                 return [job_id, *rest]
         return admitted
 
@@ -357,13 +431,10 @@ class _Admission:
         """Return whether each start after the first only adds one interval to the lane's debts."""
         if not (self._only_concurrency_limits or self._key_rows.keys().isdisjoint(ids)):
             return False
-        return not any(
-            subject.kind == "breaker"
-            or limit.rate.is_single
-            or limit.rate.tolerance_ns >= DEBT_MAX_NS
-            for limit, subject, _, _ in checks
-            if limit.rate.count
-        )
+        return all(map(_allows_bursts, checks))
+
+    def _admit_one_by_keys(self, job: Job, worker_id: int) -> bool:
+        return bool(self._admit_by_keys(job.spec_row.lane, (job.id,), (worker_id,), 1))
 
     def _admit_by_keys(
         self, lane: Lane, ids: Sequence[int], worker_ids: Sequence[int], headroom: int
@@ -418,6 +489,7 @@ class _Admission:
 
     def _try_admit(self, lane: Lane, row: KeyRow, job_id: int, worker_id: int) -> bool:
         tables = self._tables
+        self.record_repeats()
         if row.wants is not None and not worker_can_run(tables, worker_id, row.wants):
             return False
         limit_demands = key_limit_checks(tables, tables.declared_limits.with_scoped(lane, row.asks))

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from functools import partial
-from itertools import compress, repeat
+from itertools import compress, groupby, repeat
 
 from msgspec.structs import replace
 
@@ -45,7 +45,11 @@ from cluster.machine.jobs.keys.in_order_and_debounce import (
 )
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.jobs.keys.request_runs import are_unique_keys_free, remember_if_all_new
+from cluster.machine.jobs.keys.request_runs import (
+    are_requests_new,
+    are_unique_keys_free,
+    remember_new_requests,
+)
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forms_in_use, stopping_predecessor
 from cluster.machine.jobs.single_submissions import RUN_JOBS_MIN, SingleJob, SubmitEach
 from cluster.machine.jobs.storage import bulk_fast_paths
@@ -56,6 +60,7 @@ from cluster.machine.tables import Job, JobExtra
 from quorate.wire.parsing.encoded_attributes import is_cache_key
 
 CREATIONS_PER_YIELD = 200  # groups, or jobs with unique keys, between yields
+SHARED_REQUESTS_MIN = 3  # For fewer requests, storing their keys together is no faster.
 CANCELLATIONS_PER_YIELD = 500
 ROWS_PER_YIELD = 1_000  # yield after a mixed group that is larger than this
 
@@ -145,45 +150,63 @@ def submit_each(state: State, command: SubmitEach, effects: Effects) -> Yielding
                 command, options=[*map(partial(group_with_contract, state), command.options)]
             )
             break
-    options, places = command.options, command.places
     results: list[Submitted | Rejected] = []
-    if len(places) < RUN_JOBS_MIN:
-        for index, job in enumerate(command.jobs):
-            results.append(_submit_single(state, options[places[index]], job, effects))
-    else:
-        yield from _submit_runs(state, command, results, effects)
+    end = 0
+    for place, run in groupby(command.places) if len(command.places) >= RUN_JOBS_MIN else ():
+        start = end
+        end += len([*run])
+        if end - start >= RUN_JOBS_MIN:
+            yield from _submit_up_to(state, command, start, results, effects)
+            results += _submit_run(state, command.options[place], command.jobs[start:end], effects)
+    yield from _submit_up_to(state, command, len(command.jobs), results, effects)
     return SubmittedEach(results, _assign_new(state, results, command.worker_ids, effects))
 
 
-def _submit_runs(
-    state: State, command: SubmitEach, results: list[Submitted | Rejected], effects: Effects
+def _submit_up_to(
+    state: State,
+    command: SubmitEach,
+    end: int,
+    results: list[Submitted | Rejected],
+    effects: Effects,
 ) -> Yielding[None]:
-    """Append each request's result. A run of new requests is created as one group, so that it is
-    stored and dispatched like a batch."""
-    for options, jobs in command.runs():
-        if len(jobs) >= RUN_JOBS_MIN and (created := _submit_run(state, options, jobs, effects)):
+    """Submit the requests before position `end` that have no result yet, each with its own row."""
+    options = command.options
+    while (start := len(results)) < end:
+        stop = min(end, start - start % CREATIONS_PER_YIELD + CREATIONS_PER_YIELD)
+        jobs = command.jobs[start:stop]
+        requests = zip(command.places[start:stop], jobs, strict=True)
+        is_worth_sharing = len(jobs) >= SHARED_REQUESTS_MIN and state.uses_fast_paths
+        if is_worth_sharing and are_requests_new(state, jobs):
+            created = [_create_single(state, options[at], job, effects) for at, job in requests]
+            remember_new_requests(state, jobs, created)
             results += created
-            continue
-        for job in jobs:
-            results.append(_submit_single(state, options, job, effects))
-            if not len(results) % CREATIONS_PER_YIELD:
-                yield
+        else:
+            results += [_submit_single(state, options[at], job, effects) for at, job in requests]
+        if not stop % CREATIONS_PER_YIELD:
+            yield
 
 
 def _submit_run(
     state: State, options: JobGroup, jobs: list[SingleJob], effects: Effects
 ) -> list[Submitted]:
-    """Return the results of these requests. Return [], and change nothing, unless all are new."""
+    """Create the jobs of these requests as one group, so that they are stored and dispatched like a
+    batch. Return [], and change nothing, unless all are new."""
+    results = _create_run(state, options, jobs, effects) if are_requests_new(state, jobs) else []
+    if results:
+        remember_new_requests(state, jobs, results)
+    return results
+
+
+def _create_run(
+    state: State, options: JobGroup, jobs: list[SingleJob], effects: Effects
+) -> list[Submitted]:
     group = replace(options, payloads=[job.payload for job in jobs], unique_keys=None)
     if not (jobs[0].unique_key or [j for j in jobs if j.unique_key or j.keys or j.notes]):
-        is_new = remember_if_all_new(state, jobs)
-        return [*map(Submitted, create_group(state, group, effects), repeat(1))] if is_new else []
+        return [*map(Submitted, create_group(state, group, effects), repeat(1))]
     unique_keys = [job.unique_key for job in jobs]
-    if not (
-        state.uses_fast_paths
-        and (not any(unique_keys) or _may_create_together(state, group, unique_keys))
-        and remember_if_all_new(state, jobs)
-    ):
+    if not state.uses_fast_paths:
+        return []
+    if any(unique_keys) and not _may_create_together(state, group, unique_keys):
         return []
     if unique_keys[0]:
         ids = _create_with_free_keys(state, group, unique_keys, effects)
@@ -219,10 +242,17 @@ def _create_with_free_keys(
 def _submit_single(
     state: State, options: JobGroup, job: SingleJob, effects: Effects
 ) -> Submitted | Rejected:
-    if job.request_key:
-        earlier_result = unique_and_idempotency_keys.find_prior_result(state, job)
-        if earlier_result is not None:
-            return earlier_result
+    if not job.request_key:
+        return _create_single(state, options, job, effects)
+    earlier_result = unique_and_idempotency_keys.find_prior_result(state, job)
+    if earlier_result is not None:
+        return earlier_result
+    result = _create_single(state, options, job, effects)
+    unique_and_idempotency_keys.remember_request(state, job, result)
+    return result
+
+
+def _create_single(state: State, options: JobGroup, job: SingleJob, effects: Effects) -> Submitted:
     tables, new_id = state.tables, state.next_job_id
     if key := job.unique_key:
         if tables.keys.limited:
@@ -243,8 +273,6 @@ def _submit_single(
         tables.job_keys.add(new_id, job.keys)
     if job.notes and result.count:
         tables.job_notes.by_job[new_id] = job.notes
-    if job.request_key:
-        unique_and_idempotency_keys.remember_request(state, job, result)
     return result
 
 

@@ -6,7 +6,7 @@ would delay all later ones. The next start may therefore come earlier, and the t
 starts ensure that no period has too many.
 """
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import starmap
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -160,13 +160,15 @@ class RateLimiters:
         expected_ns = now_ns + units * rate.interval_ns
         return expected_ns - new_debt.next_ns(rate) > LATENESS_MS * MS_NS
 
-    def repeat(self, rates: dict[LimitSubject, Rate], count: int, now_ns: int) -> None:
-        """Repeat the start that was just recorded under these rates, which must allow bursts. The
-        table ends up as after `count` rounds of `record`."""
-        for subject, rate in rates.items():
-            self._add_debt(subject, rate, count, now_ns)
+    def repeat(
+        self, rates: dict[LimitSubject, Rate], starts: list[LimitSubject], now_ns: int
+    ) -> None:
+        """Do `record` for one start of each subject in `starts`, in that order. Each subject must
+        already have a start at `now_ns` under its rate, and that rate must allow bursts."""
+        for subject, count in Counter(starts).items():
+            self._add_debt(subject, rates[subject], count, now_ns)
         if len(self._debts) > 1:
-            for subject in [*rates] * count:
+            for subject in starts:
                 self._prune_after(subject, now_ns)
 
     def _prune_after(self, subject: LimitSubject, now_ns: int) -> None:

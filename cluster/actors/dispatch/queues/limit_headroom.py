@@ -16,10 +16,12 @@ from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.assignment_limit_checks import (
     Exemptions,
     LimitCheck,
+    LimitScope,
     exemptions_of,
     job_limit_checks,
     key_limit_checks,
     limit_checks,
+    limit_scope,
 )
 from cluster.machine.jobs.keys.limit_key_table import (
     JobKey,
@@ -38,6 +40,7 @@ from cluster.machine.tables import Job
 LaneKey = tuple[str, str]
 # How many jobs can start. If none can, also the limit and when it reopens (0: when a job ends).
 Room = tuple[int, LimitSubject | None, int]
+KnownRooms = dict[LimitSubject | LimitScope, int]  # under one limit, or under all of a scope
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.
 
 
@@ -113,18 +116,22 @@ class Headroom:
             checks = key_limit_checks(tables, self.with_scoped(lane, asks))
         return self._for_all(exemptions.apply(checks))
 
-    def room_for_new(self, lane: LaneKey, rooms: dict[LimitSubject, int]) -> int:
+    def room_for_new(self, lane: LaneKey, rooms: KnownRooms) -> int:
         """Return how many new jobs of this lane the limits let start now. Always 0 if the queue
-        uses a fair-share key or sticky routing. `rooms` caches the room under each limit, for a
-        caller that asks about several lanes at once."""
-        tables, room = self._state().tables, COUNT_MAX
+        uses a fair-share key or sticky routing. `rooms` is a cache, for a caller that asks about
+        several lanes at once."""
+        tables = self._state().tables
+        if (scope := limit_scope(tables, lane)) in rooms:
+            return rooms[scope]
         limit = tables.limits.queues.get(lane[0])
         if limit is not None and (limit.sticky_by or limit.fair_by):
             return 0
+        room = COUNT_MAX
         for demand in limit_checks(tables, lane):
             if demand.subject not in rooms:
                 rooms[demand.subject] = self.room_under(demand)[0]
             room = min(room, rooms[demand.subject])
+        rooms[scope] = room
         return room
 
     def for_lane(self, lane: LaneKey, *, is_entered: bool = False) -> Room:

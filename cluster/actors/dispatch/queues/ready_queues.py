@@ -27,7 +27,7 @@ from cluster.actors.dispatch.queues.keyed_lane import (
 )
 from cluster.actors.dispatch.queues.lane_context import LaneContext
 from cluster.actors.dispatch.queues.lanes import RESUME_PRIORITY_BOOST, STALE_ROWS_MIN, Lane, Line
-from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.limit_headroom import Headroom, KnownRooms
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
     NewlyReadyBuffer,
     NewlyReadyEntry,
@@ -58,7 +58,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
     to_queue_entry,
 )
 from cluster.machine.limits.circuit_breakers import waits_to_probe
-from cluster.machine.limits.table import Limit, LimitSubject
+from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, Control, Controls
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec
 from cluster.machine.state import State
@@ -733,7 +733,7 @@ class ReadyQueues:
             self.blocked.note_start(line)
         return jobs
 
-    def room_for_new(self, spec: JobSpec, rooms: dict[LimitSubject, int] | None = None) -> int:
+    def room_for_new(self, spec: JobSpec, rooms: KnownRooms | None = None) -> int:
         """Return how many new jobs would be first in their lane, with nothing blocking them. For a
         job with limit keys, also ask `are_keys_free`. For `rooms`, see `Headroom.room_for_new`."""
         key = spec.queue, spec.name

@@ -8,8 +8,10 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.jobs.assignment_limit_checks import (
+    LimitScope,
     has_full_limit,
     limit_checks,
+    limit_scope,
 )
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
@@ -38,13 +40,13 @@ class WithheldCredit:
         checks_lanes = _may_have_full_lane(tables, credit)
         if row is None or not (checks_lanes or tables.job_keys.jobs):
             return 0
-        full_lanes: dict[tuple[str, str], bool] = {}
+        full_scopes: dict[LimitScope, bool] = {}
         count = 0
         for job_id, attempt in attempts:
             if count == credit:
                 break
             is_awaited = _holds_awaited_key(tables, job_id) or (
-                checks_lanes and _is_in_full_lane(tables, job_id, full_lanes)
+                checks_lanes and _is_in_full_lane(tables, job_id, full_scopes)
             )
             if is_awaited and job_id not in self.slots and row.running.get(job_id) == attempt:
                 self.slots[job_id] = WithheldSlot(session, session.sink, attempt)
@@ -99,16 +101,15 @@ def _may_have_full_lane(tables: Tables, jobs: int) -> bool:
     return False
 
 
-def _is_in_full_lane(tables: Tables, job_id: int, known: dict[tuple[str, str], bool]) -> bool:
+def _is_in_full_lane(tables: Tables, job_id: int, known: dict[LimitScope, bool]) -> bool:
     job = tables.jobs.find(job_id)
-    if job is None:
-        return False
-    lane = job.spec_row.lane
-    if lane not in known:
-        known[lane] = is_lane_full(tables, lane)
-    return known[lane]
+    return job is not None and is_lane_full(tables, job.spec_row.lane, known)
 
 
-def is_lane_full(tables: Tables, lane: tuple[str, str]) -> bool:
-    """Return whether the lane's queue, task or tenant is at its concurrency limit."""
-    return has_full_limit(limit_checks(tables, lane))
+def is_lane_full(tables: Tables, lane: tuple[str, str], known: dict[LimitScope, bool]) -> bool:
+    """Return whether the lane's queue, task or tenant is at its concurrency limit. `known` caches
+    the answers while the state does not change."""
+    scope = limit_scope(tables, lane)
+    if scope not in known:
+        known[scope] = has_full_limit(limit_checks(tables, lane))
+    return known[scope]

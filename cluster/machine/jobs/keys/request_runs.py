@@ -18,32 +18,34 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
 
 if TYPE_CHECKING:
+    from cluster.machine.command_results import Submitted
     from cluster.machine.jobs.single_submissions import SingleJob
     from cluster.machine.jobs.storage.rows import JobExtra
     from cluster.machine.state import State
 
 
-def remember_if_all_new(state: State, jobs: list[SingleJob]) -> bool:
-    """Do `remember_request` for requests whose jobs will get the next ids. Return False, and store
-    nothing, unless their keys are all ordinary, distinct and unknown, and have the same TTL.
-    Either all of the jobs have a unique key, or none has."""
-    ttl_ms, table = jobs[0].request_ttl_ms, state.tables.requests
-    expires_ms = max(state.now_ms + ttl_ms, 1)
-    records = {
-        job.request_key: KeyRecord(job.fingerprint, job_id, 1, None, expires_ms)
-        for job_id, job in enumerate(jobs, state.next_job_id)
-        if job.request_ttl_ms == ttl_ms
-    }
-    if "" in records:
+def are_requests_new(state: State, jobs: list[SingleJob]) -> bool:
+    """Return whether no request has an idempotency key, or else whether the keys are all ordinary,
+    distinct and unknown, and have the same TTL."""
+    ttl_ms = jobs[0].request_ttl_ms
+    keys = [job.request_key for job in jobs if job.request_ttl_ms == ttl_ms]
+    if "" in keys:
         return not any(job.request_key for job in jobs)
-    keys = [*records]
-    if len(keys) < len(jobs) or NUMBERED_PREFIX in "".join(keys) or table.has_any(keys):
+    if len({*keys}) < len(jobs) or NUMBERED_PREFIX in "".join(keys):
         return False
-    if jobs[0].unique_key:
-        for record in records.values():
-            record.ids = [record.first]
-    _keep_new_until(state, REQUEST, keys, [*records.values()], expires_ms)
-    return True
+    return not state.tables.requests.has_any(keys)
+
+
+def remember_new_requests(state: State, jobs: list[SingleJob], results: list[Submitted]) -> None:
+    """Do `remember_request` for requests that have passed `are_requests_new`."""
+    if not jobs[0].request_key:
+        return
+    expires_ms = max(state.now_ms + jobs[0].request_ttl_ms, 1)
+    records = [
+        KeyRecord(job.fingerprint, result.first, result.count, result.ids, expires_ms)
+        for job, result in zip(jobs, results, strict=True)
+    ]
+    _keep_new_until(state, REQUEST, [job.request_key for job in jobs], records, expires_ms)
 
 
 def _keep_new_until(

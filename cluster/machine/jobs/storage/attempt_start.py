@@ -44,7 +44,7 @@ def start_attempts(
     """Start the next attempt of each job on its worker in `worker_ids`. Returns the refused job
     ids. For `over_budget`, see `admission_filter`."""
     table, index, overdue = state.tables.jobs, 0, _OverdueTimers(state)
-    admit = admission_filter(state, over_budget)
+    admit = admission_filter(state, len(ids), over_budget)
     refused: list[int] = []
     last_run_start = len(ids) - SHARE_JOBS_MIN if state.uses_fast_paths else -1
     previous = None  # While the specs of single rows alternate, a search for a run is wasted.
@@ -79,6 +79,8 @@ def start_attempts(
         else:
             refused.append(ids[index])
         index += 1
+    if admit is not None:
+        admit.record_repeats()
     return refused
 
 

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from cluster.machine.undo.job_restoration import UndoPageData
 
 BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
+NOTED_RUN_JOBS_MIN = 4  # a shorter run costs the readers of the effects more than it saves
 STATE_AFTER_COMPLETE = lifecycle.transitions("complete")
 CANCEL = lifecycle.transitions("cancel")
 
@@ -200,7 +201,8 @@ def _complete_rows(
     logs, has_prices = command.logs, bool(tables.workers.rates)
     ended = effects.jobs_finished
     for start, index, _ in spans:
-        ended.note_run(len(ended) + start, index - start)
+        if index - start >= NOTED_RUN_JOBS_MIN:
+            ended.note_run(len(ended) + start, index - start)
     has_details = command.outputs or logs or notes or needs_of is not None or has_prices
     if not has_details:  # the common case
         ended += map(Finished, jobs, repeat(state.now_ms))
