@@ -65,13 +65,15 @@ class Spending(dict[int, SpentByJob]):
 
     def use_of(self, job: Job) -> Use:
         """Return what is recorded about the job's latest attempt."""
-        uses = self.of(job.id).uses
+        uses = self[job.id].uses if job.id in self else ()
         return uses[-1] if uses and uses[-1].attempt == job.attempt else Use(job.attempt)
 
     def put_use(self, job_id: int, use: Use, level: int) -> None:
         """Record an attempt's resource use, replacing an earlier report for the same attempt. From
         level 19 on, it takes over the times of the uses that are dropped."""
-        row = self.of(job_id)
+        if (row := self.get(job_id)) is None:
+            self[job_id] = SpentByJob(job_id, uses=(use,))
+            return
         other_uses = [each for each in row.uses if each.attempt != use.attempt]
         kept = other_uses[1 - USES_KEPT_MAX :]
         if level >= LEVEL_19:
