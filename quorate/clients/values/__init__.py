@@ -7,6 +7,7 @@ two differ, it adds markers for the member of a union and for unset pydantic fie
 and compares again. If they still differ, it describes the value's types (value_types.py), which
 travel in a field beside the JSON, and compares once more. A remaining difference is an error, and
 so is a change of type that conversions.py does not list.
+Stored types are described and restored by columns too (columns.py).
 The sender of a message does not know the annotation, so its receiver checks too (messages.py).
 
 Invariants:

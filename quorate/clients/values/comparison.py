@@ -13,7 +13,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import partial
 from itertools import chain, islice
-from operator import attrgetter, itemgetter, ne, sub
+from operator import attrgetter, ne, sub
 from pathlib import PurePath
 from types import NoneType
 from typing import Any, NamedTuple
@@ -23,7 +23,7 @@ from msgspec import UNSET, Raw, UnsetType, to_builtins
 
 from ..custom_codecs import is_numpy_scalar, is_pydantic_model, to_plain
 from ..secret_reference import Secret
-from .columns import Column, columns_of
+from .columns import ROWS_MIN, Column, columns_of
 from .type_structure import (
     class_to_annotate,
     common_item_type,
@@ -270,7 +270,8 @@ class Comparison:
         if is_model and self.checks_unset and (found := _newly_set(sent, got)):
             return found
         record = member if member is cls or is_record(member) else cls
-        names = fields_of(cls)
+        are_same = is_model and type(got[0]) is cls and _have_same_plain_fields(sent, got)
+        names = () if are_same else fields_of(cls)
         sent_fields = _field_values(sent, names)
         got_fields = _field_values(got, names)
         width = len(names)
@@ -397,12 +398,20 @@ class Comparison:
         return None
 
 
+def _have_same_plain_fields(sent: Column, got: Column) -> bool:
+    """Compares pydantic models by their `__dict__`, because their attributes are slow to read.
+    False means unknown."""
+    if len(sent) < ROWS_MIN:
+        return False
+    before = [*map(vars, sent)]
+    after = [*map(vars, got)]
+    return _are_plain_in_bulk(before) and _are_plain_in_bulk(after) and before == after
+
+
 def _field_values(records: Column, names: Collection[str]) -> Column:
     """Returns the fields of each record in turn, with UNSET for those that a record lacks."""
-    if len(records) > 1 and len(names) > 1:  # For one name, a getter returns no tuple.
-        with suppress(AttributeError, KeyError):  # A field is missing.
-            if is_pydantic_model(type(records[0])):  # Its `__getattr__` slows down all attributes.
-                return [*chain.from_iterable(map(itemgetter(*names), map(vars, records)))]
+    if len(records) > 1 and len(names) > 1:  # For one name, `attrgetter` returns no tuple.
+        with suppress(AttributeError):  # A field is missing.
             return [*chain.from_iterable(map(attrgetter(*names), records))]
     return [getattr(each, name, UNSET) for each in records for name in names]
 

@@ -114,6 +114,18 @@ def test_each_model_keeps_its_own_unset_fields(rows: list[Any]) -> None:
     assert [each.model_fields_set for each in got] == [each.model_fields_set for each in rows]
 
 
+def test_one_field_that_a_validator_changes_again_is_refused() -> None:
+    class Padded(Item):
+        @model_validator(mode="after")
+        def pad(self) -> Any:
+            self.__dict__["note"] *= 2
+            return self
+
+    rows = [Padded(number=n, note="a" * (n == 7)) for n in range(9)]
+    with pytest.raises(PayloadInvalid, match=r"at `\$\[7\]\.note` arrives with another value"):
+        sender_of(list[Padded])(rows)
+
+
 def test_a_models_own_dump_is_sent() -> None:
     class Sparse(Item):
         def model_dump(self, **options: Any) -> dict[str, Any]:
