@@ -103,15 +103,16 @@ def to_plain(value: Any, *, round_trip: bool = False) -> Any:
 
 def dump_model(model: Any, *, round_trip: bool = False) -> tuple[Any, bytes]:
     """Returns the fields of a pydantic model in JSON's own types, and as JSON."""
+    cls: Any = type(model)
     if round_trip:
         fields = model.model_dump(mode="json", round_trip=True)
-    elif _has_pydantics_dump(type(model)):  # `model_dump` takes as long as the call that it wraps.
+    elif _has_pydantics_dump(cls):  # `model_dump` takes as long as the call that it wraps.
         fields = model.__pydantic_serializer__.to_python(model, mode="json")
     else:
         fields = model.model_dump(mode="json")
     text = _encode(fields)
     if text.find(STARS) >= 0:  # It is much faster than `in`.
-        _warn_of_masked_secret(type(model).__name__)
+        _warn_of_masked_secret(cls.__name__)
     return fields, text
 
 
