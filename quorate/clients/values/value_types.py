@@ -25,7 +25,7 @@ own workers have written. Otherwise `path` is empty, and the class comes from th
 """
 
 import typing
-from collections.abc import Collection, Hashable, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -213,7 +213,7 @@ class _Writer(msgspec.Struct, frozen=True):
         return ["class", path_of(types.generic_model_of(cls)), fields, unset]
 
 
-def _shapes_of(column: Column) -> list[Hashable]:
+def _shapes_of(column: Column) -> list[Any]:
     """Returns a key for each value. Values with equal keys have equal descriptions."""
     classes = {*map(type, column)}
     if classes <= _SHAPELESS:
