@@ -41,4 +41,4 @@ def test_properties_and_defaults_are_not_replaced() -> None:
 
 
 def test_the_state_has_only_slots() -> None:
-    assert vars(State()) == {}
+    assert vars(State()) == vars(State().tables) == {}

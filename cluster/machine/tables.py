@@ -81,6 +81,7 @@ from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.item_results import ItemResults
 from cluster.machine.workflows.table import WorkflowTable
 from cluster.timerwheel import Timer
+from cluster.utils.auto_slots import AutoSlots
 
 __all__ = [  # re-exported, so that other modules need not know the storage package
     "Job",
@@ -278,7 +279,7 @@ class Totals(Struct, gc=False):
     unskipped: int = 0
 
 
-class Tables:
+class Tables(metaclass=AutoSlots):
     """All tables of the replicated state, with the indexes and counters derived from them."""
 
     def __init__(self) -> None:

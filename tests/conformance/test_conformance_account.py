@@ -1,5 +1,7 @@
 """Every resource type declares a kind for its bytes, and the node's account finds those bytes."""
 
+from typing import cast
+
 import pytest
 from conformance_examples import dead_job, use_everything
 from conformance_site import ENCRYPTED, Site
@@ -22,7 +24,8 @@ WITHOUT_ROWS = {
 def test_every_table_has_a_kind() -> None:
     state = State()
     counted = {id(part) for _, part in parts_of(state)}
-    assert {n for n, part in vars(state.tables).items() if id(part) not in counted} == WITHOUT_ROWS
+    _, attributes = cast("tuple[None, dict[str, object]]", state.tables.__getstate__())
+    assert {name for name, part in attributes.items() if id(part) not in counted} == WITHOUT_ROWS
 
 
 def test_a_resource_type_without_a_kind_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
