@@ -160,7 +160,8 @@ async def test_outputs_errors_and_events_that_are_passed_on_stay_text(
     async with rigged(encrypted=encrypted) as rig, rig.worker():
         where, own = {"queue": rig.queue}, {"key": OWN}
         event = "red.paid" if encrypted else "paid"
-        await rig.client.events.send(event, STRANGER)
+        with outside_tenant():
+            await rig.client.events.send(event, STRANGER)
         see = {"name": "see", **where}
         steps: list[dict[str, Any]] = [
             {"id": "a", "name": "fetch", **where},
