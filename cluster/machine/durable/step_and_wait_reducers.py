@@ -230,6 +230,8 @@ def advance_functions(
     too. Otherwise a command that is repeated after a lost response could not tell which moves were
     applied."""
     codes, refused = list[int](), set[int]()
+    if state.unblocked_jobs and state.level >= LEVEL_19:
+        state.unblocked_jobs = []  # The assignments that follow are meant for this command's calls.
     for start in range(0, len(command.moves), MOVES_PER_YIELD):
         if start:
             yield

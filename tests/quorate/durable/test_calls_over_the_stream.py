@@ -40,6 +40,23 @@ async def test_calls_need_no_request(cluster: ObservedCluster) -> None:
     assert len(cluster.streams[0].sent("measured")) == 1
 
 
+@pytest.mark.parametrize("limited", ["other", "double"])
+@simulation()
+async def test_a_limit_with_room_costs_a_call_no_entry(
+    cluster: ObservedCluster, limited: str
+) -> None:
+    async def entries() -> int:
+        before = cluster.leader.parts.proposer.batches_total
+        assert await (await caller.submit()).result() == 20
+        return cluster.leader.parts.proposer.batches_total - before
+
+    caller = declare(cluster, [])
+    await cluster.start_worker()
+    without_limits = await entries()
+    await cluster.app.client.task_names.change(limited, concurrency=1)
+    assert await entries() < without_limits + CALLS
+
+
 @simulation(fast_paths=False)
 async def test_a_node_without_the_capability_gets_requests(cluster: ObservedCluster) -> None:
     caller = declare(cluster, [])
