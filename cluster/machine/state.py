@@ -129,6 +129,8 @@ class State(metaclass=AutoSlots):
         self.tables.declared_limits.let_all_releases_bind(level >= LEVEL_18)
         if level >= LEVEL_13:
             self.tables.workflows.keep_failures(self.tables.dead)
+        if level >= LEVEL_19:
+            self.tables.starts.save_order()
         # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store
         # jobs in the same way.
         self.uses_fast_paths = self._wants_fast_paths or level < LEVEL_12

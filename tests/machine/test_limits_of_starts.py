@@ -18,7 +18,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject, Rate, rate_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from tests.machine_driver import apply_batch
+from tests.machine_driver import apply_batch, reloaded
 
 SEEDS = int(os.environ.get("LIMIT_SEEDS", "16"))
 STEPS = 150
@@ -154,6 +154,14 @@ def test_a_low_rate_makes_up_for_late_starts(count: int, period_ms: int) -> None
     later = zip(starts, starts[count:], strict=False)
     assert all(after - before >= period_ms for before, after in later)
     assert len(starts) >= (1 - 0.3 / count - 0.02) * count * periods
+
+
+def test_a_snapshot_keeps_the_order_in_which_rate_limiters_are_pruned() -> None:
+    state = State()
+    state.level = HIGHEST_LEVEL
+    for name in "abca":
+        state.tables.starts.record(LimitSubject("queue", name), rate_of(9, 1_000, 9), 1, MS_NS)
+        assert [*reloaded(state).tables.starts.rows()] == [*state.tables.starts.rows()]
 
 
 def test_an_idle_period_allows_no_burst() -> None:

@@ -120,6 +120,14 @@ class RateLimiters:
     def __init__(self) -> None:
         self._debts: OrderedDict[LimitSubject, RateLimiterState] = OrderedDict()
         self.catches_up = False  # whether late starts are caught up, from level 11 on
+        self._saves_order = False
+
+    def save_order(self) -> None:
+        """Let snapshots have the order of pruning, from level 19 on. They read the dict in the
+        order of insertion, which `move_to_end` does not change."""
+        if not self._saves_order:
+            self._saves_order = True
+            self._debts = OrderedDict(self._debts)
 
     def __len__(self) -> int:
         return len(self._debts)
@@ -172,13 +180,19 @@ class RateLimiters:
                 self._prune_after(subject, now_ns)
 
     def _prune_after(self, subject: LimitSubject, now_ns: int) -> None:
-        self._debts.move_to_end(subject)
+        self._move_to_end(subject)
         for _ in range(2):
             oldest_subject, debt = next(iter(self._debts.items()))
             if debt.free_ns + debt.late_max_ns > now_ns:
-                self._debts.move_to_end(oldest_subject)
+                self._move_to_end(oldest_subject)
             else:
                 del self._debts[oldest_subject]
+
+    def _move_to_end(self, subject: LimitSubject) -> None:
+        if self._saves_order:
+            self._debts[subject] = self._debts.pop(subject)
+        else:
+            self._debts.move_to_end(subject)
 
     def _add_debt(
         self, subject: LimitSubject, rate: Rate, units: int, now_ns: int
