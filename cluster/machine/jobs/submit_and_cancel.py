@@ -151,6 +151,18 @@ def submit_each(state: State, command: SubmitEach, effects: Effects) -> Yielding
             )
             break
     results: list[Submitted | Rejected] = []
+    if len(command.jobs) < SHARED_REQUESTS_MIN:
+        for place, job in zip(command.places, command.jobs, strict=True):
+            results.append(_submit_single(state, command.options[place], job, effects))
+    else:
+        yield from _submit_runs(state, command, results, effects)
+    return SubmittedEach(results, _assign_new(state, results, command.worker_ids, effects))
+
+
+def _submit_runs(
+    state: State, command: SubmitEach, results: list[Submitted | Rejected], effects: Effects
+) -> Yielding[None]:
+    """Append each request's result. Long runs with the same options may become one group."""
     end = 0
     for place, run in groupby(command.places) if len(command.places) >= RUN_JOBS_MIN else ():
         start = end
@@ -159,7 +171,6 @@ def submit_each(state: State, command: SubmitEach, effects: Effects) -> Yielding
             yield from _submit_up_to(state, command, start, results, effects)
             results += _submit_run(state, command.options[place], command.jobs[start:end], effects)
     yield from _submit_up_to(state, command, len(command.jobs), results, effects)
-    return SubmittedEach(results, _assign_new(state, results, command.worker_ids, effects))
 
 
 def _submit_up_to(
