@@ -343,7 +343,7 @@ async def test_a_lost_answer_and_an_overload_are_told_apart(api, node):
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (504, "outcome_unknown")
 
-    def overloaded(command):
+    def overloaded(command, is_submission):
         raise Overloaded("too much is queued", 3)
 
     node.parts.proposer.propose_lazily = overloaded
@@ -360,7 +360,7 @@ async def test_a_lost_answer_and_an_overload_are_told_apart(api, node):
 
 
 async def test_a_bug_is_a_problem_and_not_a_traceback(api, node, caplog):
-    node.parts.proposer.propose_lazily = lambda command: 1 / 0
+    node.parts.proposer.propose_lazily = lambda command, is_submission: 1 / 0
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (500, "internal")
     assert "division" not in answer.json["detail"]
