@@ -27,6 +27,10 @@ FRAMES: dict[str, Callable[[], list[Any]]] = {
     "pieces": lambda: [5, [(*attempt, 1, [b"1"]) for attempt in ATTEMPTS]],
     "begin": lambda: [6, ATTEMPTS[:1_000]],
     "steps": lambda: [7, [(*attempt, 1, b'"a"', b"1" * 4_000) for attempt in ATTEMPTS[:1_000]]],
+    "moves": lambda: [9, msgspec.json.encode({"moves": [
+        {"job_id": "1", "attempt": 1, "number": n, "kind": "completed", "name": text(n, 400)}
+        for n in range(1, 1_001)
+    ]})],
     "used": lambda: [8, [(*attempt, "k" * 128, 10**9) for attempt in ATTEMPTS[:500]]],
     "over": lambda: [ATTEMPTS],
     "heartbeat": list,

@@ -6,6 +6,8 @@ from contextlib import contextmanager, suppress
 
 from quorate.clients.sync import LoopThread
 
+ACCEPT_TURNS = 10  # An accepted connection gets its task within four turns of the event loop.
+
 
 class Relay:
     """Listens on the loopback port `port`, and passes everything on to the port `target`."""
@@ -26,12 +28,20 @@ class Relay:
             self._thread.loop.call_soon_threadsafe(self._is_open.set)
 
     def close(self) -> None:
-        self._thread.run(self._stop())  # The thread cancels only the connections that exist by now.
+        self._thread.run(self._stop_accepting())
         self._thread.stop()
+
+    async def _stop_accepting(self) -> None:
+        """asyncio leaks a connection whose server closes while it is still being accepted."""
+        for listener in self._server.sockets:
+            asyncio.get_running_loop().remove_reader(listener)
+        for _ in range(ACCEPT_TURNS):
+            await asyncio.sleep(0)
 
     async def _stop(self) -> None:
         self._server.close()
-        await asyncio.sleep(0.05)  # An accepted connection needs a few turns to get its task.
+        self._server.abort_clients()
+        await self._server.wait_closed()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

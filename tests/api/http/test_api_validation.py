@@ -350,7 +350,7 @@ async def test_a_lost_answer_and_an_overload_are_told_apart(api, node):
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code, answer.headers["Retry-After"]) == (503, "overloaded", "3")
 
-    def full(command):
+    def full(command, is_submission):
         raise DiskFull("disk full: on n2, n3", 5)
 
     node.parts.proposer.propose_lazily = full
