@@ -34,7 +34,7 @@ def figure(section: str, row: str, column: int = 1) -> float:
     [
         ("One job per call", 0, "jobs/s of one node, to Redis"),
         ("One job per call", 1, "jobs/s of three nodes, to RabbitMQ"),
-        ("The same, with unique keys", 1, "jobs/s of three nodes with options, to RabbitMQ"),
+        ("The same, without API keys", 1, "jobs/s of three nodes without keys, to RabbitMQ"),
     ],
 )
 def test_a_published_ratio_is_quoted(workload: str, cell: int, row: str) -> None:
