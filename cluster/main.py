@@ -13,7 +13,7 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 
-from quorate.wire import lazy_ca_loading  # noqa: F401
+from quorate.system import lazy_ca_loading  # noqa: F401
 
 # isort: split
 lazy import uvloop

@@ -22,8 +22,8 @@ from quorate.clients.resources.backups import Backups
 from quorate.clients.resources.debug import DebugBundles
 from quorate.clients.transport import Transport
 from quorate.clients.upload_file_to_url import upload
+from quorate.system.disk_sync import sync_file
 from quorate.utils.atomic_files import AtomicFile, sync_folder
-from quorate.wire.disk_sync import sync_file
 
 
 class Disk:

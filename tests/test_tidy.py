@@ -157,7 +157,7 @@ def test_nothing_that_apply_reaches_imports_inside_a_function() -> None:
     assert {"cluster.utils.scratch_files", "quorate.wire.parsing.size_limits"} <= reached.keys()
     importing = [functions_that_import(name, text_of(path)) for name, path in reached.items()]
     assert {*chain(*importing)} == {
-        "quorate.wire.fork_safety.import_module",  # A function that calls it is found too.
+        "quorate.system.fork_safety.import_module",  # A function that calls it is found too.
         "quorate.wire.schedule_logical_time.local_time",  # The next test covers its callers.
     }
 
@@ -325,6 +325,7 @@ FORBIDDEN_IMPORTS = {
     "cluster.api.server": "quorate.errors",
     "cluster.machine.views": "cluster.machine.jobs.storage.blocks",
     "cluster.services.base.errors": "cluster.machine.jobs.storage.bulk_fast_paths",
+    "quorate.system": "quorate.wire",
     "quorate.wire": "quorate.clients",
     "quorate.clients": "quorate.application",
     "quorate.worker": "quorate.contrib",

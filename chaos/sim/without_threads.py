@@ -19,8 +19,8 @@ from cluster.consensus.network.mesh import Mesh
 from cluster.consensus.network.peer_connection import PeerLink
 from cluster.history import History
 from cluster.history.background_writer import BATCH_WAIT_SECONDS
+from quorate.system.parent_only_descriptors import PARENT_ONLY_LOCKS
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
-from quorate.wire.parent_only_descriptors import PARENT_ONLY_LOCKS
 
 
 class MemoryMesh(Mesh):

@@ -24,8 +24,8 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from cluster.settings.otlp_headers import collector_headers
 from cluster.startup.consensus_settings import release
+from quorate.system.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire import decoders
-from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.trace_ids import (
     ALL,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.utils.under_gevent import call_blocking, let_loop_run
-from quorate.wire.disk_sync import sync_file
+from quorate.system.disk_sync import sync_file
 
 TEMPORARY_SUFFIX = ".part"  # The suffix of a file that is still being written.
 

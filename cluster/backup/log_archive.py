@@ -25,6 +25,8 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
+from quorate.system.disk_sync import sync_file_data
+from quorate.system.fork_safety import allow_fork_with_threads
 from quorate.wire.archived_log_format import (
     ENTRY_BYTES_MAX,
     MAGIC,
@@ -33,8 +35,6 @@ from quorate.wire.archived_log_format import (
     encode_record,
     encode_sync_marker,
 )
-from quorate.wire.disk_sync import sync_file_data
-from quorate.wire.fork_safety import allow_fork_with_threads
 
 from .atomic_files import make_folder
 from .errors import BackupError

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from cluster.settings import mask_url_credentials
-from quorate.wire.file_stores.fsspec_transfer import get_file, put_file, rename_over_sftp
-from quorate.wire.file_stores.timed_file_system import (
+from quorate.system.file_stores.fsspec_transfer import get_file, put_file, rename_over_sftp
+from quorate.system.file_stores.timed_file_system import (
     TimedFileSystem,
     close_file_system,
     file_system_class,

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, BinaryIO, NamedTuple
 
-from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
+from quorate.system.self_cleaning_temp_folders import LockedTempFolder
 
 from .errors import BackupError
 from .manifest import MANIFEST, Manifest, decode_manifest

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from quorate.wire.transfer_progress import Report
+from quorate.system.transfer_progress import Report
 
 from .errors import BackupError
 from .manifest import MANIFEST, Manifest, ManifestPart, encode_manifest

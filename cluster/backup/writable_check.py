@@ -4,7 +4,7 @@ import errno
 import os
 from pathlib import Path
 
-from quorate.wire.disk_sync import sync_file
+from quorate.system.disk_sync import sync_file
 
 from .atomic_files import make_folder, temporary_name
 from .errors import BackupError

@@ -22,7 +22,7 @@ from cluster.history.record_types import HistoryError
 from cluster.history.retention.file_space import FREELIST_OFFSET, FileSpace
 from cluster.history.retention.startup import FRAME_HEADER, WAL_HEADER
 from cluster.history.schema import transaction
-from quorate.wire.disk_sync import sync_file
+from quorate.system.disk_sync import sync_file
 
 PAGES_PER_STEP = 512
 WRITTEN_PAGES_PER_STEP = 8_192

@@ -68,7 +68,7 @@ def _normalized(address: str) -> list[tuple[str, int]]:
 
 def check_outgoing(alerts_to: str | None, dashboard_url: str, traces_to: str) -> None:
     """Validate the settings for alerts, dashboard links and traces. Raises SettingsError."""
-    from quorate.wire.outgoing.allowed_ip_rules import AddressRules
+    from quorate.system.outgoing.allowed_ip_rules import AddressRules
 
     try:
         if alerts_to is not None:

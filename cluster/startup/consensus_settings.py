@@ -16,7 +16,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
 from cluster.vitals.budgets import UNLIMITED, Budgets, volume_bytes
 from cluster.vitals.memory import MACHINE, MemoryLimit
-from quorate.wire.installed_package_version import package_version
+from quorate.system.installed_package_version import package_version
 
 LOG_MEMORY_DIVISOR = (
     8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.

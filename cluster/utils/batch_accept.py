@@ -10,8 +10,8 @@ import errno
 import socket
 from collections.abc import Callable
 
-from quorate.wire.fork_safety import fork_lock
-from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
+from quorate.system.fork_safety import fork_lock
+from quorate.system.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 PAUSE_S = 0.1
 OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from quorate.wire.fork_safety import allow_fork_with_threads
+from quorate.system.fork_safety import allow_fork_with_threads
 
 _is_forked_child = False
 

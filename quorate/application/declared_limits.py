@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 
 from ..errors import TaskDefinitionError
+from ..system.fork_safety import late_import
 from ..wire import decoders
-from ..wire.fork_safety import late_import
 from ..wire.limits import KEY_LIMITS_MAX, DeclaredLimit
 from ..wire.parsing.cron.errors import TimingError
 lazy from .app import Scheduler

@@ -13,8 +13,8 @@ from ..clients.texts.bisect_report import (
     clock_of,
     replay_lines,
 )
+from ..system.self_cleaning_temp_folders import LockedTempFolder
 from ..wire.parsing.timestamp_or_time_of_day import MomentError, parse_past_timestamp
-from ..wire.self_cleaning_temp_folders import LockedTempFolder
 from .options import Subparsers, UsageError, add_subcommand, command, option, with_client
 from .output import print_json, print_lines, wants_json
 from .progress import doing

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from ..clients.texts import escape_controls
-from ..wire.transfer_progress import DISPLAY
+from ..system.transfer_progress import DISPLAY
 from .output import before_output, complain, hide_progress, is_terminal
 from .value_formats import format_duration, format_size
 lazy from ..errors import OutcomeUnknown, Unavailable

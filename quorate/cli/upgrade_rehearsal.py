@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 lazy import asyncio
 
-from ..wire.self_cleaning_temp_folders import LockedTempFolder
+from ..system.self_cleaning_temp_folders import LockedTempFolder
 from .bisect_and_incident import REPLAY_MODULE, SUPPORTED_FLAGS
 from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, print_lines, wants_json

@@ -8,7 +8,8 @@ and sent by the `Transport` (transport.py), which retries and fails over between
 
 Invariants:
 
-* This layer imports only `quorate.wire`, `quorate.utils`, `quorate.errors` and the extension
-  registry. It sees the job in which it is called only as a `RunningJob` (current_job.py).
+* This layer imports only `quorate.wire`, `quorate.system`, `quorate.utils`, `quorate.errors` and
+  the extension registry. It sees the job in which it is called only as a `RunningJob`
+  (current_job.py).
 * This file imports nothing, so that importing one module does not load the HTTP client.
 """

@@ -29,8 +29,8 @@ from uuid import UUID
 
 import msgspec
 
+from ..system.fork_safety import late_import
 from ..wire import decoders
-from ..wire.fork_safety import late_import
 
 logger = logging.getLogger("quorate")
 

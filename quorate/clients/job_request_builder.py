@@ -12,8 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ..errors import PayloadInvalid, ValidationError
+from ..system.fork_safety import late_import
 from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, COMPACT_BATCH_PREFIX
-from ..wire.fork_safety import late_import
 from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from ..wire.parsing.job_fields import METADATA_MAX
 from ..wire.parsing.value_types import types_after_edit

@@ -27,8 +27,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
-from ..utils.atomic_files import AtomicFile, make_synced_folder, share_with_group
-from ..wire.file_stores.timed_file_system import (
+from ..system.file_stores.timed_file_system import (
     LISTING_BYTES,
     StoreTimeoutError,
     close_file_system,
@@ -38,6 +37,7 @@ from ..wire.file_stores.timed_file_system import (
     open_file_system,
     sized,
 )
+from ..utils.atomic_files import AtomicFile, make_synced_folder, share_with_group
 from ..wire.large_value_store import Versioning
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from . import large_value_encryption

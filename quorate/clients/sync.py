@@ -23,7 +23,7 @@ lazy from uuid import UUID
 from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
-from ..wire.fork_safety import ProcessLock, late_import
+from ..system.fork_safety import ProcessLock, late_import
 from .connection import gevent_threads
 from .connection.credential_paths import absolute_path
 from .connection.gevent_threads import CrossThreadFuture, gevent_monkey

@@ -12,14 +12,14 @@ from typing import BinaryIO
 lazy import aiohttp
 
 from ..errors import QuorateError, Unavailable
-from ..utils.atomic_files import AtomicFile
-from ..wire.file_stores.fsspec_transfer import put_whole_file
-from ..wire.file_stores.timed_file_system import (
+from ..system.file_stores.fsspec_transfer import put_whole_file
+from ..system.file_stores.timed_file_system import (
     StoreTimeoutError,
     connected,
     deadline_seconds,
     file_system_class,
 )
+from ..utils.atomic_files import AtomicFile
 from ..wire.parsing.url_credential_masking import USERINFO_PATTERN
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.

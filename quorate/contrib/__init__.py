@@ -17,6 +17,6 @@ Invariants, which `.importlinter` and `tests/quorate/public_api/test_extend.py` 
 
 * The core never imports an extension. It finds extensions in `quorate.extension_registry`.
 * An extension imports only the public API, `quorate.extend`, the types of the HTTP API in
-  `quorate.wire`, `quorate.run_installed_module` and other bundled extensions.
+  `quorate.wire`, `quorate.system`, `quorate.run_installed_module` and other bundled extensions.
 * An extension neither uses nor overrides a private attribute of an object of the core.
 """

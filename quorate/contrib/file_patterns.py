@@ -24,7 +24,7 @@ from urllib.parse import unquote, urljoin, urlsplit
 
 from ..errors import NonRetryable
 from ..extend import strip_credentials
-from ..wire.file_stores.timed_file_system import LISTING_BYTES, sized
+from ..system.file_stores.timed_file_system import LISTING_BYTES, sized
 from ..wire.parsing.url_credential_masking import mask_url_credentials, strip_password
 
 WILDCARD = re.compile(r"[*?[]")

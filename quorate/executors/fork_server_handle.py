@@ -10,9 +10,9 @@ import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 
+from ..system.fork_safety import fork_lock, without_forks
+from ..system.parent_only_descriptors import PARENT_ONLY_SOCKETS
 from ..utils.new_session import start_in_new_session, status_fields
-from ..wire.fork_safety import fork_lock, without_forks
-from ..wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
 from .fork_conditions import has_start_up_code, inherited_state
 from .fork_server import FORK, REPORT, RETIRE
 from .new_interpreter import NewInterpreter

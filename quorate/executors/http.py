@@ -19,8 +19,8 @@ from ..application.context import GetContext
 from ..clients.payloads import PayloadWithSecrets
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import NonRetryable
+from ..system.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
 from ..wire import decoders
-from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
 from ..wire.parsing import stored_secret_references as references
 from ..wire.parsing.nesting_depth import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds

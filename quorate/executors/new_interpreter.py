@@ -7,8 +7,8 @@ import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
 
+from ..system.fork_safety import without_forks
 from ..utils.new_session import start_in_new_session
-from ..wire.fork_safety import without_forks
 
 PROCESS_PROGRAM = "from quorate.executors.process_child import main; main()"
 EXIT_POLL_SECONDS = 0.01

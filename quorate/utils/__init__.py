@@ -3,5 +3,5 @@
 Every layer may use them. These modules are not public API, and extensions do not import them. The
 helpers that `quorate.extend` exports are public under the names that they have there.
 
-Invariant, which `.importlinter` checks: this package imports nothing else from Quorate.
+Invariant, which `.importlinter` checks: this package imports only `quorate.system` from Quorate.
 """

@@ -10,7 +10,7 @@ import stat
 from pathlib import Path
 from typing import BinaryIO, Self
 
-from ..wire.disk_sync import sync_file
+from ..system.disk_sync import sync_file
 
 NO_SYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EACCES, errno.EPERM})
 

@@ -1,5 +1,5 @@
-"""The code that clients and the server share: request and response types, parsers and outgoing
-calls. This package imports neither the client nor the server.
+"""What clients and the server send to each other: request and response types, frames and their
+parsers. This package imports neither the client nor the server.
 
 Each resource type has one module, named like its routes:
 

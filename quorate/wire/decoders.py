@@ -15,7 +15,7 @@ from typing import Any, overload
 
 import msgspec
 
-from .fork_safety import fork_lock
+from ..system.fork_safety import fork_lock
 
 Json = bytes | bytearray | memoryview | str | msgspec.Raw
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from ..application.context import CURRENT
+from ..system.fork_safety import without_forks
 from ..utils.new_session import start_in_new_session
-from ..wire.fork_safety import without_forks
 from .running_attempt import RunningAttempt
 from .watchdog_process import CALL, CALLS_MAX, CHECKS_PER_TTL, NAME_BYTES, TTL_SECONDS
 

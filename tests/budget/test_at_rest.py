@@ -17,7 +17,7 @@ LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
     *("cluster.insight.forecast", "cluster.api.http.route_table", "cluster.backup.tar_format"),
-    *("cluster.cells", "quorate.wire.outgoing.mail"),
+    *("cluster.cells", "quorate.system.outgoing.mail"),
 }
 LAZY_IN_WORKERS = {
     *(
@@ -45,7 +45,7 @@ from _abc import _get_dump
 from pathlib import Path
 
 def tell():
-    late = sys.modules.get("quorate.wire.lazy_ca_loading")
+    late = sys.modules.get("quorate.system.lazy_ca_loading")
     read = [] if late and late._unloaded_contexts else [{certificates!r}]
     errors = getattr(sys.modules.get("aiohttp.web"), "HTTPException", object)
     if errors is not object and len(_get_dump(errors)[2]) > {most}:
@@ -82,7 +82,7 @@ async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Pa
     assert {"cluster.node", "aiohttp"} <= in_node
     assert {"quorate.worker", "aiohttp"} <= in_worker
     assert in_node & {*LAZY_IN_NODES, CERTIFICATES, ASKED} == set()
-    assert in_worker & {*LAZY_IN_WORKERS, "quorate.wire.lazy_ca_loading"} == set()
+    assert in_worker & {*LAZY_IN_WORKERS, "quorate.system.lazy_ca_loading"} == set()
 
 
 def loaded_by(program: str, *flags: str) -> set[str]:

@@ -23,9 +23,9 @@ from quorate import Client, sensors
 from quorate.application.context import CURRENT, Context
 from quorate.clients.large_outputs import LargeOutputStore, OutputMissing
 from quorate.errors import RetryLater, Unavailable
+from quorate.system.file_stores.known_hosts import HostKeyRefused
+from quorate.system.file_stores.timed_file_system import connected
 from quorate.tables import copy
-from quorate.wire.file_stores.known_hosts import HostKeyRefused
-from quorate.wire.file_stores.timed_file_system import connected
 
 pytestmark = [pytest.mark.real, pytest.mark.nightly, pytest.mark.timeout(300)]
 

@@ -32,7 +32,7 @@ IMPORTED = (
 # Nodes and workers import most modules of these packages on first use.
 IMPORTED_PACKAGES = (
     *("cluster.api", "cluster.services", "cluster.insight"),
-    *("quorate.application", "quorate.clients", "quorate.wire"),
+    *("quorate.application", "quorate.clients", "quorate.system", "quorate.wire"),
     "quorate.worker",
 )
 

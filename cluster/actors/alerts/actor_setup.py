@@ -18,7 +18,7 @@ from cluster.history.background_writer import History
 from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
-from quorate.wire.outgoing import AddressRules
+from quorate.system.outgoing import AddressRules
 
 
 def build_sender(

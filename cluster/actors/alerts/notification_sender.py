@@ -18,7 +18,13 @@ from cluster.clock import Clock
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.alerts.channels import Channel
 from cluster.raft_state import RaftState
-from quorate.wire.outgoing import AddressNotAllowed, AddressRules, NotAllowed, NotAnswered, Outgoing
+from quorate.system.outgoing import (
+    AddressNotAllowed,
+    AddressRules,
+    NotAllowed,
+    NotAnswered,
+    Outgoing,
+)
 from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.substitute_secrets_in_urls import (
     SmtpServer,
@@ -138,7 +144,7 @@ class NotificationSender:
         self, channel: Channel, notification: ChannelMessage, delivered_to: Sequence[str]
     ) -> str:
         from cluster.actors.daemon_threads import run_in_daemon_thread
-        from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
+        from quorate.system.outgoing.mail import Delivery, MailNotSent, message
 
         try:
             server = SmtpServer.parse(channel.url, self._secret)

@@ -20,8 +20,8 @@ import msgspec
 from cluster.consensus import Role, TransferError
 from cluster.consensus.read_only_views import member_health_of
 from cluster.utils.node_warning import NodeWarning
+from quorate.system.disk_sync import sync_file
 from quorate.wire import decoders
-from quorate.wire.disk_sync import sync_file
 lazy from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.agreement")

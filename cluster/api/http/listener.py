@@ -19,8 +19,8 @@ from typing import Any
 from cluster.api.http.tls_hellos import AwaitedHellos
 from cluster.utils.batch_accept import OUT_OF_RESOURCES, BatchAcceptor
 from cluster.vitals import file_descriptors
-from quorate.wire.fork_safety import fork_lock
-from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
+from quorate.system.fork_safety import fork_lock
+from quorate.system.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 log = logging.getLogger("quorate.api")
 

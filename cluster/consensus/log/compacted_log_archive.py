@@ -20,7 +20,7 @@ from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.public_types import ConsensusConfig, DiskAccount
 from cluster.consensus.snapshots.file import SNAPSHOT_PATTERN as SNAPSHOT
 from cluster.consensus.snapshots.file import SnapshotFile
-from quorate.wire.disk_sync import sync_file
+from quorate.system.disk_sync import sync_file
 
 logger = logging.getLogger("quorate.consensus.past")
 

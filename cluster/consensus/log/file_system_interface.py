@@ -16,9 +16,9 @@ from typing import Protocol
 
 from cluster.consensus.public_types import DiskAccount
 from cluster.utils.under_gevent import call_blocking
-from quorate.wire.disk_sync import sync_file, sync_file_data
-from quorate.wire.fork_safety import fork_lock
-from quorate.wire.parent_only_descriptors import PARENT_ONLY_LOCKS
+from quorate.system.disk_sync import sync_file, sync_file_data
+from quorate.system.fork_safety import fork_lock
+from quorate.system.parent_only_descriptors import PARENT_ONLY_LOCKS
 
 IOV_PARTS_MAX = 512  # below IOV_MAX (1,024) everywhere
 FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})

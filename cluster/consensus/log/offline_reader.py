@@ -12,7 +12,7 @@ from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.replication.applier import COMMAND_PREFIX
 from cluster.consensus.snapshots.file import SnapshotFile, read_snapshot_copy
 from cluster.consensus.snapshots.store import SnapshotStore
-from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
+from quorate.system.self_cleaning_temp_folders import LockedTempFolder
 
 from . import binary_format
 from .compacted_log_archive import (

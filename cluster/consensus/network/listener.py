@@ -14,8 +14,8 @@ import socket
 from cluster.consensus.counters import RaftCounters
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.utils.batch_accept import OUT_OF_RESOURCES, BatchAcceptor, OnAccept
-from quorate.wire.fork_safety import fork_lock
-from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
+from quorate.system.fork_safety import fork_lock
+from quorate.system.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 logger = logging.getLogger("quorate.consensus.listener")
 

@@ -16,7 +16,7 @@ from typing import cast
 import msgspec
 
 from cluster.consensus.members.refused_connection_messages import COPIED_FOLDER, REPORTED_REASONS
-from quorate.wire.parent_only_descriptors import PARENT_ONLY_SOCKETS
+from quorate.system.parent_only_descriptors import PARENT_ONLY_SOCKETS
 
 from .message_format import (
     EMPTY_BLOB,

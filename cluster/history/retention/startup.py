@@ -25,7 +25,7 @@ from cluster.history.retention.policy import Dropped, Retention
 from cluster.history.retention.pruner import END_MS, Pruner
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.vitals.budgets import MIB, Budgets
-from quorate.wire.disk_sync import sync_file
+from quorate.system.disk_sync import sync_file
 
 WORKING_BYTES = 6 * MIB  # With this much free space, ordinary transactions can prune.
 START_BYTES_MAX = 256 * MIB  # The running node frees the rest.

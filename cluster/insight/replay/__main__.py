@@ -17,8 +17,8 @@ from cluster.backup import BackupError
 from cluster.backup.log_archive import format_utc
 from cluster.backup.writable_check import require_writable
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from quorate.system.self_cleaning_temp_folders import LockedTempFolder
 from quorate.wire.parsing.timestamp_or_time_of_day import MomentError, parse_past_timestamp
-from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 
 from .anonymize_log import Pseudonymizer
 from .bisect import BisectResult, TimeRange, bisect_log

@@ -22,8 +22,8 @@ import msgspec
 from cluster.machine.access import views
 from cluster.machine.access.trusted_sso_issuers import Grant, SignOn
 from cluster.services.base.errors import CredentialError, ProblemError
+from quorate.system.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire import decoders
-from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 lazy from cluster.machine.state import State
 
 log = logging.getLogger("quorate.access")

@@ -17,8 +17,8 @@ from cluster.services.base.times import time_field
 from cluster.services.nodes.health import node_warnings, readiness_checks
 from cluster.settings import Settings
 from cluster.vitals.event_loop_watchdog import task_stacks, thread_stacks
+from quorate.system.installed_package_version import package_version
 from quorate.wire.health import DebugAnswer, DebugFile
-from quorate.wire.installed_package_version import package_version
 
 FILES_MAX = 500
 LINES_MAX = 500

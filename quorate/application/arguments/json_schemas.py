@@ -12,8 +12,8 @@ import msgspec
 from ...clients.custom_codecs import has_pydantic_model
 from ...clients.values import type_structure as types
 from ...clients.values.markers import has_pydantic_rules, name_of, needs_pydantic
+from ...system.fork_safety import late_import
 from ...wire.contracts import CLASS_KEYWORD, ORDER_KEYWORD
-from ...wire.fork_safety import late_import
 from .sender_shapes import numbered_names
 
 Schema = dict[str, Any]

@@ -27,7 +27,7 @@ from ...clients.current_job import CURRENT, RunningJob
 from ...clients.response_types import EndedJob
 from ...clients.values.markers import without_validation
 from ...errors import PayloadInvalid, RetryLater
-from ...wire.fork_safety import late_import
+from ...system.fork_safety import late_import
 from ...wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
     EVENT_ENVELOPE,

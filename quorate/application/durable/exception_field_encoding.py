@@ -31,7 +31,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from ...wire.fork_safety import import_module, late_import
+from ...system.fork_safety import import_module, late_import
 from . import http_exception_encoding
 from .moved_modules import MOVED_MODULES
 from .unsaved_error_fields import Place, Unsavable

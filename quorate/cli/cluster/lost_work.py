@@ -16,8 +16,8 @@ from ..options import Subparsers, add_subcommand, option, with_client
 from ..output import complain, print_done, print_records, wants_json
 lazy from ...clients.client import Client
 lazy from ...clients.switchover_and_failover import node_views
+lazy from ...system.self_cleaning_temp_folders import LockedTempFolder
 lazy from ...wire.lost_work import OTHER_CLUSTER
-lazy from ...wire.self_cleaning_temp_folders import LockedTempFolder
 lazy from .lost_work_copies import submit_copies
 
 View = dict[str, Any]

@@ -14,7 +14,7 @@ import time
 from contextlib import suppress
 from types import FrameType
 
-from ...wire.fork_safety import allow_fork_with_threads
+from ...system.fork_safety import allow_fork_with_threads
 from .exit_with_parent import signal_on_parent_exit
 
 logger = logging.getLogger("quorate.worker")

@@ -17,8 +17,8 @@ from functools import wraps
 from typing import Concatenate, NamedTuple
 from urllib.parse import urlsplit
 
+from ...system.fork_safety import ProcessLock
 from ...wire.cluster_identity import ClusterIdentity
-from ...wire.fork_safety import ProcessLock
 from ..texts.secret_masking import mask_urls
 
 logger = logging.getLogger("quorate.discovery")

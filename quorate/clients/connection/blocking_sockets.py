@@ -22,7 +22,7 @@ from typing import Any
 from yarl import URL
 
 from ...errors import ClosedMeanwhile
-from ...wire.fork_safety import import_module
+from ...system.fork_safety import import_module
 from .credentials import Credentials, problem_with_redirect
 from .gevent_threads import gevent_monkey
 from .host_rotation import UNAVAILABLE, HostRotation

@@ -6,7 +6,7 @@ Connections, tasks and futures belong to a loop, so each loop gets its own.
 import asyncio
 from collections.abc import Callable
 
-from ...wire.fork_safety import ProcessLock
+from ...system.fork_safety import ProcessLock
 
 
 class LoopLocal[T]:

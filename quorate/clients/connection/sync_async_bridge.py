@@ -15,7 +15,7 @@ import types
 from collections.abc import Callable, Generator
 from contextvars import ContextVar
 
-from ...wire.fork_safety import late_import
+from ...system.fork_safety import late_import
 lazy from ..sync import BlockingRunner
 
 # The runner of the blocking call in progress, or None on an event loop. A context variable is

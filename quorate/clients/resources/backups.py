@@ -13,10 +13,10 @@ import aiohttp
 import msgspec
 
 from ...errors import QuorateError, Unavailable
+from ...system.self_cleaning_temp_folders import LockedTempFolder
+from ...system.transfer_progress import transfer
 from ...utils.atomic_files import AtomicFile
 from ...wire.archived_log_format import LogStreamParser
-from ...wire.self_cleaning_temp_folders import LockedTempFolder
-from ...wire.transfer_progress import transfer
 from ..connection.http1 import Response
 from ..connection.sync_async_bridge import switch_to_loop
 from ..transport import (

@@ -8,8 +8,8 @@ from urllib.parse import urlencode
 import msgspec
 
 from ...errors import JobFailed, NotFound
+from ...system.fork_safety import late_import
 from ...wire import decoders
-from ...wire.fork_safety import late_import
 from ...wire.parsing.stream_positions import StreamPosition
 from ..current_job import waiting_for_others
 from ..response_types import JobView

@@ -10,13 +10,13 @@ from typing import Any, TypedDict, Unpack
 import msgspec
 
 from ...errors import Conflict, OutcomeUnknown
+from ...system.fork_safety import late_import
 from ...wire.base import Page
 from ...wire.bulk_operations import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from ...wire.dead_letters import DeadAnswer, PurgeRequest
 from ...wire.durable import Name, SavedStep, name_text
 from ...wire.durable_values import JOB_NOTES
 from ...wire.erasures import ErasureView
-from ...wire.fork_safety import late_import
 from ...wire.jobs import (
     FailedSteps,
     FoundJobs,

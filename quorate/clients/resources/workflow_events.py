@@ -6,8 +6,8 @@ from uuid import uuid4
 from msgspec import UNSET, Raw
 
 from ...errors import QuorateError
+from ...system.fork_safety import late_import
 from ...wire.events import JOB_HEADER, EventRequest, SentEvent
-from ...wire.fork_safety import late_import
 from .. import payloads
 from ..current_job import CURRENT, inherited_time
 from ..durations import Duration, to_seconds

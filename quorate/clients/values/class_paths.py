@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import PayloadInvalid
-from ...wire.fork_safety import import_module
+from ...system.fork_safety import import_module
 from .type_structure import is_record
 
 _MAIN = "__main__"

@@ -48,7 +48,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...errors import PayloadInvalid
-from ...wire.fork_safety import late_import
+from ...system.fork_safety import late_import
 from .. import payloads
 from ..custom_codecs import cached, is_pydantic_model
 from . import markers

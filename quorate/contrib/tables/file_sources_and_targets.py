@@ -13,11 +13,11 @@ from urllib.parse import unquote, urlsplit
 from ...application.context import current
 from ...errors import QuorateError, RetryLater
 from ...extend import strip_credentials, sync_folder
-from ...wire.disk_sync import sync_file
-from ...wire.file_stores.fsspec_transfer import get_file, put_whole_file
-from ...wire.file_stores.known_hosts import HostKeyRefused
-from ...wire.file_stores.timed_file_system import connected
-from ...wire.self_cleaning_temp_folders import LockedTempFolder
+from ...system.disk_sync import sync_file
+from ...system.file_stores.fsspec_transfer import get_file, put_whole_file
+from ...system.file_stores.known_hosts import HostKeyRefused
+from ...system.file_stores.timed_file_system import connected
+from ...system.self_cleaning_temp_folders import LockedTempFolder
 from ..file_patterns import (
     WILDCARD,
     AmbiguousPattern,

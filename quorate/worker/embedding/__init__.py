@@ -19,7 +19,7 @@ from ...clients.connection.gevent_threads import gevent_monkey
 from ...clients.durations import Duration
 from ...clients.sync import LoopThread
 from ...errors import AccessDenied, QuorateError, WorkerRefused
-from ...wire.fork_safety import ProcessLock
+from ...system.fork_safety import ProcessLock
 from .. import DEFAULT_GRACE_SECONDS, ResultsUndelivered, Worker
 from .data_folder import DataFolder, Status
 from .health import certificate_failure

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from ...clients.connection.addresses import _usable_url
+from ...system.fork_safety import fork_lock
+from ...system.parent_only_descriptors import PARENT_ONLY_LOCKS
 from ...wire import decoders
-from ...wire.fork_safety import fork_lock
-from ...wire.parent_only_descriptors import PARENT_ONLY_LOCKS
 lazy from ...node import Settings
 
 LOCK_FILE, ADDRESS_FILE = "embedded.lock", "embedded.json"

@@ -16,8 +16,8 @@ from cluster.machine.commands import CancelJobs
 from cluster.settings import Settings, SettingsError
 from cluster.settings.otlp_headers import collector_headers
 from quorate import Client, Context, Scheduler, Worker
+from quorate.system.outgoing import Answer
 from quorate.testing import local_node
-from quorate.wire.outgoing import Answer
 from quorate.wire.parsing import trace_ids as traces
 
 

@@ -19,7 +19,7 @@ from quorate.cli.output import print_item, print_rows
 from quorate.cli.value_formats import format_duration
 from quorate.clients.texts.bisect_report import replay_lines
 from quorate.clients.texts.logging_setup import LOG_FORMAT, TextLogFormatter
-from quorate.wire.transfer_progress import DISPLAY
+from quorate.system.transfer_progress import DISPLAY
 
 Capture = pytest.CaptureFixture[str]
 HOSTILE = "[red]x[/red]\x1b[2J\x9b\u202e\r\nforged"

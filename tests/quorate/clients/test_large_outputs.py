@@ -37,8 +37,8 @@ from quorate.clients.large_outputs import (
 from quorate.clients.payloads import decoder_for
 from quorate.clients.resources.workflows import ItemCounts
 from quorate.clients.sync import SyncClient
+from quorate.system.file_stores.known_hosts import HostKeyRefused
 from quorate.testing import local_node
-from quorate.wire.file_stores.known_hosts import HostKeyRefused
 from quorate.worker.large_output_store import POLL_SECONDS, OutputNotStored, StoreCircuitBreaker
 
 pytestmark = pytest.mark.usefixtures("forked")

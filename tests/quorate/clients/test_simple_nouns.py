@@ -153,8 +153,7 @@ def _kinds_of_answers(kind: type[Answer] = Answer) -> Iterator[type[Answer]]:
 
 def test_response_types_have_no_literal_fields() -> None:
     for found in pkgutil.walk_packages(wire.__path__, "quorate.wire."):
-        if found.name != "quorate.wire.file_stores.sftp_file_system":  # It needs optional packages.
-            importlib.import_module(found.name)
+        importlib.import_module(found.name)
     ours = [each for each in _kinds_of_answers() if each.__module__.startswith("quorate.wire.")]
     assert len(ours) > 50
     fields = [

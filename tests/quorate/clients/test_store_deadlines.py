@@ -17,7 +17,7 @@ from cluster.backup.__main__ import _without_secrets
 from quorate.clients import upload_file_to_url
 from quorate.clients.large_outputs import LargeOutputStore
 from quorate.errors import Unavailable
-from quorate.wire.file_stores.timed_file_system import (
+from quorate.system.file_stores.timed_file_system import (
     TIMEOUT_VARIABLE,
     StoreTimeoutError,
     deadline_seconds,

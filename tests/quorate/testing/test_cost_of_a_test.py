@@ -9,8 +9,8 @@ from aiohttp import web
 
 from cluster.history import schema
 from quorate import Scheduler
+from quorate.system.outgoing import Proxies
 from quorate.testing import eager
-from quorate.wire.outgoing import Proxies
 
 app = Scheduler(name="shop")
 

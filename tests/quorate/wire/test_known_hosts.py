@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate.wire.file_stores import known_hosts
-from quorate.wire.file_stores.known_hosts import HostKeyRefused, KnownHost
+from quorate.system.file_stores import known_hosts
+from quorate.system.file_stores.known_hosts import HostKeyRefused, KnownHost
 
 HASHED_NAME = "|1|B11DsF7ck9pr+F6bEXUal9UhU1Q=|ZcZ8Yftb2jnE08rZRigQi5wlgMA="  # by `ssh-keygen -H`
 

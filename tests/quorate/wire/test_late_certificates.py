@@ -20,7 +20,7 @@ async def ask(url):
 """
 THROUGH_THE_DOOR = """
 async def ask(url):
-    from quorate.wire.outgoing import Outgoing
+    from quorate.system.outgoing import Outgoing
     door = Outgoing()
     try:
         return (await door.send("GET", url)).body.decode()
@@ -31,7 +31,7 @@ PROGRAM = """
 import asyncio, sys
 import cluster.main
 import aiohttp
-from quorate.wire import lazy_ca_loading
+from quorate.system import lazy_ca_loading
 
 (context,) = lazy_ca_loading._unloaded_contexts
 print(context.cert_store_stats()["x509"], asyncio.run(ask(sys.argv[1])))

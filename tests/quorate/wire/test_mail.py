@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from quorate.wire.outgoing import AddressRules, mail
-from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
+from quorate.system.outgoing import AddressRules, mail
+from quorate.system.outgoing.mail import Delivery, MailNotSent, message
 from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer
 from tests.outside.mail_server import CLOSE, SILENCE, mail_server
 

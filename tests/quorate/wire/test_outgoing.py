@@ -18,8 +18,8 @@ from quorate import Worker
 from quorate.clients.payloads import PayloadWithSecrets
 from quorate.executors import Tools
 from quorate.executors.http import Http, HttpRefused
+from quorate.system.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
 from quorate.testing import ContextStub
-from quorate.wire.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
+from quorate.system.self_cleaning_temp_folders import LockedTempFolder
 
 HOLDS = """
 import sys
 from pathlib import Path
-from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
+from quorate.system.self_cleaning_temp_folders import LockedTempFolder
 with LockedTempFolder("own-", within=Path(sys.argv[1])) as folder:
     (folder / "log.tar").write_bytes(b"much")
     print(folder, flush=True)

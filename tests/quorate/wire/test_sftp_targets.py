@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.wire.file_stores.fsspec_transfer import put_whole_file
+from quorate.system.file_stores.fsspec_transfer import put_whole_file
 
 
 class DiskAsSftp:

@@ -15,7 +15,7 @@ lazy from importlib.resources.abc import Traversable
 
 from msgspec import Struct
 
-from quorate.wire.installed_package_version import package_version
+from quorate.system.installed_package_version import package_version
 from quorate.wire.parsing.cron.days import DAY_MAX, DAY_S, EPOCH_DAY
 from quorate.wire.parsing.cron.errors import TimingError
 from quorate.wire.parsing.cron.fields import RULES_VERSION

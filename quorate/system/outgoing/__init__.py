@@ -149,7 +149,7 @@ class Outgoing:
     ) -> aiohttp.ClientResponse:
         """Applies the proxy and address rules to the request and each redirect, as middleware."""
         if request.url.scheme == "https" and (
-            lazy := sys.modules.get("quorate.wire.lazy_ca_loading")
+            lazy := sys.modules.get("quorate.system.lazy_ca_loading")
         ):
             await lazy.read_certificates()
         proxy = self._proxies.of(request.url)
