@@ -27,9 +27,9 @@ from quorate.system.outgoing import (
 )
 from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.substitute_secrets_in_urls import (
-    SmtpServer,
     fill_secrets_in_text,
     fill_secrets_in_url,
+    parse_smtp_url,
 )
 from quorate.wire.parsing.url_credential_masking import HIDDEN
 from quorate.wire.webhook_signing import SECRET_NOT_BASE64, decode_webhook_secret
@@ -147,7 +147,7 @@ class NotificationSender:
         from quorate.system.outgoing.mail import Delivery, MailNotSent, message
 
         try:
-            server = SmtpServer.parse(channel.url, self._secret)
+            server = parse_smtp_url(channel.url, self._secret)
         except ValueError as error:
             raise NotDeliveredError(f"the mail server cannot be used: {error}") from None
         mail = message(

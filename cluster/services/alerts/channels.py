@@ -29,7 +29,7 @@ from cluster.services.base.times import time_field, time_text
 from cluster.utils.node_warning import NodeWarning
 from quorate.wire.base import Page
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
-from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
+from quorate.wire.parsing.substitute_secrets_in_urls import fill_secrets_in_url, parse_smtp_url
 from quorate.wire.webhook_signing import SECRET_NOT_BASE64, decode_webhook_secret
 
 REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")
@@ -55,7 +55,7 @@ def _host_of(row: Channel) -> str | None:
         return None
     try:
         if row.kind == "email":
-            return SmtpServer.parse(row.url, lambda name: name).host
+            return parse_smtp_url(row.url, lambda name: name).host
         return urlsplit(fill_secrets_in_url(row.url, lambda name: name)).hostname
     except ValueError:
         return None
@@ -162,7 +162,7 @@ def _check_url(request: ChannelRequest) -> None:
         )
     if is_mail and not request.url.startswith("secret:"):
         try:
-            SmtpServer.parse(request.url, lambda name: name)
+            parse_smtp_url(request.url, lambda name: name)
         except ValueError as error:
             raise validation_error("/url", str(error)) from None
 

@@ -6,12 +6,11 @@ the first of two keys that a host has during a rotation.
 
 import base64
 import hmac
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
-
-from ...wire.parsing.text_encodings import encoding_of
 
 USER_FILE = "~/.ssh/known_hosts"
 SYSTEM_FILE = "/etc/ssh/ssh_known_hosts"
@@ -82,7 +81,8 @@ def _entries(file: Path) -> Iterator[_Entry]:
         raw = file.read_bytes()
     except OSError:  # A service may have no home folder, or no right to enter it.
         return
-    text = raw.decode(encoding_of(raw), "replace")  # Keys are ASCII. Comments may be anything.
+    # Keys are ASCII. Comments may be anything.
+    text = raw.decode(json.detect_encoding(raw), "replace")
     for line in text.splitlines():
         fields = line.split()
         marker = fields.pop(0) if fields and fields[0].startswith("@") else ""

@@ -30,7 +30,7 @@ BODY_BYTES_MAX = 1 << 20
 # The addresses that were blocked for the current connection. None if it goes to a proxy.
 _REFUSED: ContextVar[list[str] | None] = ContextVar("quorate_refused", default=None)
 
-logger = logging.getLogger("quorate.wire.outgoing")
+logger = logging.getLogger("quorate.wire.outgoing")  # Named after the public import path.
 
 
 class NotAnswered(Exception):

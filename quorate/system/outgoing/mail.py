@@ -10,7 +10,7 @@ from email.policy import SMTP
 from email.utils import formatdate, make_msgid
 from typing import Any, cast
 
-from ...wire.parsing.substitute_secrets_in_urls import SmtpServer
+from ..smtp_server import SmtpServer
 from .allowed_ip_rules import AddressRules
 
 PORT, SAFE_PORT = 587, 465

@@ -3,8 +3,9 @@ can be mistaken for the host, which error messages show."""
 
 import re
 from collections.abc import Callable
-from typing import NamedTuple, Self
 from urllib.parse import quote, unquote, urlsplit
+
+from ...system.smtp_server import SmtpServer
 
 # Matches a cluster-wide name: `red.key` is the secret `key` of the tenant `red`.
 REFERENCE = re.compile(r"secret://((?:[a-z0-9][a-z0-9_-]{0,39}\.)?[A-Za-z0-9_-]{1,100})")
@@ -52,46 +53,35 @@ def _is_escaped(password: str) -> bool:
     return not ENDS_HOST & {*password}
 
 
-class SmtpServer(NamedTuple):
-    """A parsed `smtp://user:password@host:587`. `is_safe` is true for smtps:// (implicit TLS)."""
-
-    host: str
-    port: int  # 0 means the default port.
-    user: str
-    password: str
-    is_safe: bool
-
-    @classmethod
-    def parse(cls, text: str, value: SecretLookup | None = None) -> Self:
-        """Parses an SMTP URL, resolving secrets with `value` if given. The last @ ends the
-        password, so it may contain any character. Raises a ValueError that does not quote the
-        URL."""
-        if value is not None and "@" not in text:
-            text, value = fill_secrets_in_text(text, value), None
-        scheme, _, rest = text.partition("://")
-        user_info, _, host_and_port = rest.rpartition("@")
-        user_reference = REFERENCE.match(user_info)
-        name = user_reference[0] if user_reference else user_info.partition(":")[0]
-        password = user_info[len(name) + 1 :]
-        if value is not None:
-            host_and_port = fill_secrets_in_text(host_and_port, value)
-        try:
-            parts = urlsplit(f"//{host_and_port}")
-            host, port = parts.hostname, parts.port
-        except ValueError:
-            host = port = None
-        if scheme.lower() not in ("smtp", "smtps") or not host:
-            raise ValueError(
-                "the mail server is not valid: its address has to look like "
-                "smtp://user:password@host:587"
-            )
-        return cls(
-            host,
-            port or 0,
-            _read_credential(name, value),
-            _read_credential(password, value),
-            scheme.lower() == "smtps",
+def parse_smtp_url(text: str, value: SecretLookup | None = None) -> SmtpServer:
+    """Parses an SMTP URL, resolving secrets with `value` if given. The last @ ends the password, so
+    it may contain any character. Raises a ValueError that does not quote the URL."""
+    if value is not None and "@" not in text:
+        text, value = fill_secrets_in_text(text, value), None
+    scheme, _, rest = text.partition("://")
+    user_info, _, host_and_port = rest.rpartition("@")
+    user_reference = REFERENCE.match(user_info)
+    name = user_reference[0] if user_reference else user_info.partition(":")[0]
+    password = user_info[len(name) + 1 :]
+    if value is not None:
+        host_and_port = fill_secrets_in_text(host_and_port, value)
+    try:
+        parts = urlsplit(f"//{host_and_port}")
+        host, port = parts.hostname, parts.port
+    except ValueError:
+        host = port = None
+    if scheme.lower() not in ("smtp", "smtps") or not host:
+        raise ValueError(
+            "the mail server is not valid: its address has to look like "
+            "smtp://user:password@host:587"
         )
+    return SmtpServer(
+        host,
+        port or 0,
+        _read_credential(name, value),
+        _read_credential(password, value),
+        scheme.lower() == "smtps",
+    )
 
 
 def _read_credential(text: str, get_secret: SecretLookup | None) -> str:

@@ -3,7 +3,7 @@
 import pytest
 from yarl import URL
 
-from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
+from quorate.wire.parsing.substitute_secrets_in_urls import fill_secrets_in_url, parse_smtp_url
 
 HARD = "a/b#c?d@e:f+g h&i=j"
 SECRETS = {
@@ -29,13 +29,13 @@ SECRETS = {
     ],
 )
 def test_a_password_of_mail_may_have_any_character(text: str, expected: object) -> None:
-    assert SmtpServer.parse(text, SECRETS.__getitem__) == expected
+    assert parse_smtp_url(text, SECRETS.__getitem__) == expected
 
 
 @pytest.mark.parametrize("text", ["smtp://me:word/x", "smtp://me:x@", "http://word", "word"])
 def test_an_error_repeats_nothing_of_the_address(text: str) -> None:
     with pytest.raises(ValueError, match="has to look like") as refused:
-        SmtpServer.parse(text, SECRETS.__getitem__)
+        parse_smtp_url(text, SECRETS.__getitem__)
     assert "word" not in str(refused.value).replace("user:password", "")
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from quorate.system.outgoing import AddressRules, mail
 from quorate.system.outgoing.mail import Delivery, MailNotSent, message
-from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer
+from quorate.wire.parsing.substitute_secrets_in_urls import parse_smtp_url
 from tests.outside.mail_server import CLOSE, SILENCE, mail_server
 
 ANN, BOB = "ann@d.example", "bob@d.example"
@@ -20,7 +20,7 @@ def delivery(
 ) -> Delivery:
     text = message("a@b.example", [ANN, BOB], "broken\nBcc: x@y.example", "a\n.\nb \u00e4", "id7")
     allowed = AddressRules.parse(rules)
-    server = SmtpServer.parse(f"{url}:{port}")
+    server = parse_smtp_url(f"{url}:{port}")
     return Delivery(server, "a@b.example", [ANN, BOB], text, allowed, taken)
 
 
