@@ -22,8 +22,8 @@ up: setup  ## three nodes and two workers with a first job; says where to look a
 test: style bytecode  ## ruff, the hermetic tests and one scenario on real processes; SHUFFLE=7 mixes the order
 	+@$(RUN_QUICK)
 
-check: style  ## ruff, mypy --strict, import-linter and the other rules of tests/test_tidy.py; SLOW=yes adds mypy for macOS
-	@$(BIN)/mypy & $(BIN)/python -m pytest -n 0 tests/test_tidy.py; tidy=$$?; wait $$! && exit $$tidy
+check: style  ## ruff, mypy --strict, import-linter and the other rules of tests/project/test_tidy.py; SLOW=yes adds mypy for macOS
+	@$(BIN)/mypy & $(BIN)/python -m pytest -n 0 tests/project/test_tidy.py; tidy=$$?; wait $$! && exit $$tidy
 	@$(if $(SLOW),$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin)
 
 room: setup  ## the hermetic tests of one subject, in every layer: make room ROOM=queues
@@ -102,7 +102,7 @@ dist: setup  ## build the wheel, the sdist and the npm package in dist/, and try
 	@command -v npm >/dev/null || { echo 'The wheel is in dist/. To pack the npm package too, install Node.js 26.'; exit 2; }
 	@rm -rf typescript/dist && mkdir dist/npm
 	@cd typescript && npm ci --silent --engine-strict && npm run --silent build && npm pack --silent --ignore-scripts --pack-destination ../dist/npm
-	@$(BIN)/python tests/check_dist.py dist
+	@$(BIN)/python tests/project/check_dist.py dist
 
 # This target does not depend on `setup`, which fails while the lock file contradicts pyproject.toml.
 lock:  ## update requirements.lock after a change of pyproject.toml; UPGRADE=yes takes the newest versions

@@ -21,10 +21,10 @@ from chaos.live import processes
 from quorate import pytest_plugin
 from quorate.clients.connection import default_retry_duration
 from quorate.clients.sync import LoopThread
-from tests.allowed_skips import pytest_make_collect_report, pytest_runtest_makereport
 from tests.databases import mariadb, mariadb_server, postgresql, postgresql_server
 from tests.e2e.forked_programs import forked
 from tests.lanes import is_real
+from tests.lanes.allowed_skips import pytest_make_collect_report, pytest_runtest_makereport
 from tests.stopped_clock import StoppedClock, clock_without_pauses
 
 # pytest finds these fixtures and hooks through the names that this module imports.

@@ -9,12 +9,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from cell_rig import ADMIN, Cells, running_cells, until
-
 from cluster.machine.cells import ID_RANGE_BITS
 from cluster.machine.shards import shard_map
 from quorate import Argument, BeginAgain, Client, Context, Scheduler, Worker
 from quorate.deploys.deploying import deploy
+from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 
 CUSTOMER = {"customer": Argument("customer")}
 Ledger = Counter[tuple[Any, ...]]

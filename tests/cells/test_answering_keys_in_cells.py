@@ -3,7 +3,8 @@
 from pathlib import Path
 
 import pytest
-from cell_rig import running_cells, until
+
+from tests.cells.cell_rig import running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 KEY = {"name": "web", "role": "submitter", "tenant": "red", "answers": True}

@@ -14,7 +14,6 @@ from typing import Any
 import aiohttp
 import msgspec
 import pytest
-from cell_rig import ADMIN, Cells, running_cells, until
 
 from cluster.cells import directory_replication
 from cluster.machine import cells as tables
@@ -28,6 +27,7 @@ from quorate.clients.connection import member_discovery
 from quorate.errors import WorkerRefused
 from quorate.testing import free_port
 from quorate.wire.frames import SUBPROTOCOL
+from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 from tests.e2e.drills import passed_drill
 
 pytestmark = pytest.mark.usefixtures("forked")

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from cell_rig import ADMIN, running_cells, until
 
 from tests.api.dashboard.browser import browsing, expect, needs_chromium
+from tests.cells.cell_rig import ADMIN, running_cells, until
 
 pytestmark = [pytest.mark.real, pytest.mark.needs_program("chromium"), needs_chromium]
 

@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
-from cell_rig import ADMIN, Cells, until
 
 from cluster.cells import split_coordinator
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout
@@ -21,6 +20,7 @@ from quorate.cli import main
 from quorate.errors import NotFound, error_from_problem
 from quorate.testing import free_port
 from quorate.wire.frames import SUBPROTOCOL
+from tests.cells.cell_rig import ADMIN, Cells, until
 
 pytestmark = pytest.mark.usefixtures("forked")
 

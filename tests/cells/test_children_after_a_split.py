@@ -3,12 +3,12 @@
 from pathlib import Path
 
 import pytest
-from cell_rig import ADMIN, running_cells, until
 from msgspec import Raw, msgpack
 
 from cluster.machine.commands import decode_batch
 from quorate import Scheduler, Worker
 from tests.api.api_fakes import stored_log
+from tests.cells.cell_rig import ADMIN, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 

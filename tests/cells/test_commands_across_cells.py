@@ -14,7 +14,6 @@ from typing import Any
 from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
-from cell_rig import ADMIN, Cells, running_cells, until
 
 from cluster.cells import tenant_inventory
 from cluster.machine.splitting.tenant_removal import REMOVAL_STEPS
@@ -26,6 +25,7 @@ from quorate.clients.job_request_builder import JobRequest
 from quorate.contrib.outbox import relay
 from quorate.contrib.outbox.row_claims import ClaimedBatch, OutboxRow
 from quorate.wire.shards import OMITTED_CELLS_HEADER
+from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 

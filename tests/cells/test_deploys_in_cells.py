@@ -9,11 +9,11 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from cell_rig import ADMIN, running_cells
-from sharded_shop import CUSTOMER, Shop, cell_of_job
 
 from quorate import Scheduler, Worker
 from quorate.cli.command_line import run
+from tests.cells.cell_rig import ADMIN, running_cells
+from tests.cells.sharded_shop import CUSTOMER, Shop, cell_of_job
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 

@@ -4,10 +4,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from cell_rig import running_cells, until
 
 from cluster.api.auth.key_use_reporting import REPORT_INTERVAL_S
 from cluster.machine.access.key_activity import LastUses, RevokedKeys
+from tests.cells.cell_rig import running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cell_rig import ADMIN, Cells, running_cells, until
 from msgspec.structs import replace
 
 from cluster.api.http.minimal_http import LEADER_HEADER
 from cluster.machine.cells import UNCONFIRMED, Identities
 from cluster.services.base.errors import ProblemError
 from quorate import Client, Scheduler, Worker
+from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 pytestmark = pytest.mark.slow

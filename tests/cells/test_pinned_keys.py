@@ -7,12 +7,12 @@ from unittest.mock import patch
 
 import aiohttp
 import pytest
-from cell_rig import ADMIN, Answer, Cells, running_cells, until
 
 from cluster.api.fast_connections.fast_connection_acceptor import Acceptor
 from cluster.api.fast_connections.fast_result_waits import JobLongPolls
 from quorate import Client
 from quorate.wire.cluster import CELL_HEADER, TENANT_HEADER
+from tests.cells.cell_rig import ADMIN, Answer, Cells, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 

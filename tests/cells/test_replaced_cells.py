@@ -6,12 +6,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from cell_rig import Cells, until
 
 from cluster.consensus.regions import lease
 from cluster.machine import cells as tables
 from cluster.node import Node
 from quorate.testing import free_port
+from tests.cells.cell_rig import Cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 

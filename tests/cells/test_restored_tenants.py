@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cell_rig import Cells, running_cells, until
 
 from cluster.machine import views
 from cluster.machine.access.tenant_records import tenant_names
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, OLDEST_SERVED_LEVEL
 from quorate.wire.cluster import WARNINGS_HEADER
+from tests.cells.cell_rig import Cells, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 pytestmark = pytest.mark.slow

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cell_rig import ADMIN, Cells, running_cells, until
 
 from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.snapshots.new_cluster_from_member import SUCCESSOR_FOLDER, adopt_successor
@@ -18,6 +17,7 @@ from cluster.machine import cells as tables
 from cluster.machine.cell_split_table import splits
 from cluster.node import Node
 from cluster.settings import Settings
+from tests.cells.cell_rig import ADMIN, Cells, running_cells, until
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 

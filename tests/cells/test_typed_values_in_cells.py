@@ -8,10 +8,10 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from cell_rig import ADMIN, running_cells, until
 
 from cluster.machine import invariants
 from quorate import Context, NonRetryable, Scheduler, Worker
+from tests.cells.cell_rig import ADMIN, running_cells, until
 
 VALUE = {"price": Decimal("19.90"), 7: datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))}
 

@@ -6,13 +6,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from cell_rig import ADMIN, until
 from msgspec.structs import replace
-from sharded_shop import Shop, running_shop
 
 from cluster.machine.cells import UNCONFIRMED, Identities
 from cluster.services.problems.survey import critical_problems
 from quorate.cli.command_line import run
+from tests.cells.cell_rig import ADMIN, until
+from tests.cells.sharded_shop import Shop, running_shop
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 pytestmark = pytest.mark.slow

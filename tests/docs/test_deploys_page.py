@@ -12,7 +12,7 @@ import pytest
 from quorate import Client
 from quorate.cli import main
 from quorate.deploys import deploying
-from tests.quorate.application.application_site import Site, site
+from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
 

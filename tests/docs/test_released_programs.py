@@ -20,11 +20,11 @@ pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 # The programs of these pages are deliberately broken: they import `quorate.celery`.
 DELETED_PAGES = ("docs/move/celery-layer.md", "docs/reference/celery-layer.md")
 TESTS_OF_EXAMPLES = (
-    "tests/quorate/application/test_examples.py",
-    "tests/quorate/application/test_framework_examples.py",
-    "tests/quorate/application/test_shop_examples.py",
+    "tests/quorate/examples/test_examples.py",
+    "tests/quorate/examples/test_framework_examples.py",
+    "tests/quorate/examples/test_shop_examples.py",
     "tests/quorate/tables/test_warehouse_example.py",
-    "tests/e2e/test_examples.py",
+    "tests/e2e/examples/test_examples.py",
     "tests/embedded/test_hosts.py",
 )
 # These tests know what their pages say, so they come from the release.
@@ -37,6 +37,10 @@ TESTS_OF_GUIDES = (
     "tests/cells/test_shard_guide.py",
     "tests/quorate/application/test_tasks_page.py",
 )
+# Those tests import today's helpers from the paths that the helpers had in the release.
+MOVED_HELPERS = {
+    "tests/quorate/application_site.py": "tests/quorate/application/application_site.py",
+}
 
 
 @pytest.fixture(scope="module")
@@ -48,6 +52,8 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def release(tmp_path_factory: pytest.TempPathFactory, python: Path) -> Path:
     folder = lay_out_release(RELEASES[LAST_RELEASE], tmp_path_factory.mktemp("release"), python)
     unpack(RELEASES[LAST_RELEASE], folder, "config", *TESTS_OF_GUIDES)
+    for path, released_path in MOVED_HELPERS.items():
+        shutil.copy(folder / path, folder / released_path)
     for page in DELETED_PAGES:
         (folder / page).unlink()
     return folder

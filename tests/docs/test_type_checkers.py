@@ -73,7 +73,7 @@ def output_of(project: Path, *command: str | Path) -> str:
     reason="needs Node, and npm ci in tests/docs/pyright",
 )
 def test_pyright_flags_exactly_the_mistakes(project: Path) -> None:
-    calls = (ROOT / "tests/quorate/application/typed_calls.py").read_text(encoding="utf-8")
+    calls = (ROOT / "tests/quorate/tasks/typed_calls.py").read_text(encoding="utf-8")
     calls = re.sub(r"# type: ignore\[(?!empty-body).*", "# wrong", calls)
     (project / "calls.py").write_text(calls, encoding="utf-8")
     report = output_of(project, PYRIGHT, "--outputjson", "--pythonpath", sys.executable)

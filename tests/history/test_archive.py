@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from history_rig import job, lot
 
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, HistoryError, PastAttempt, background_writer
@@ -17,6 +16,7 @@ from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.queue_and_task_controls import QueueSet
+from tests.history.history_rig import job, lot
 
 DAY_MS = 86_400_000
 BAND = 1 << BAND_BITS

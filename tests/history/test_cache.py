@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from history_rig import ended, job
 
 from cluster.history import FinishedJob, PastAttempt
 from cluster.history.record_types import HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
+from tests.history.history_rig import ended, job
 
 JOBS = 300
 NOW_MS = 1_700_000_000_000

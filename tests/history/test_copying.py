@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from history_rig import ended, job
 
 from cluster.backup.job_history_backup import FrozenHistory, HistoryRestorer, read_history
 from cluster.backup.tar_format import measure_chunks
@@ -25,6 +24,7 @@ from cluster.history.transfer.file_to_file_copy import (
     read_chunk_copies,
     store_chunk_copy,
 )
+from tests.history.history_rig import ended, job
 
 SINGLE_JOBS = Path(__file__).with_name("single_jobs.mp.gz")
 

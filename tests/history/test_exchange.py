@@ -7,7 +7,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from history_rig import as_dict, job, lot, tidy
 
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, HistoryError, PastAttempt, ScheduleEventRecord
@@ -24,6 +23,7 @@ from cluster.history.transfer.transfer_message import (
 from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE_ERROR_TYPE
 from tests import nightly
+from tests.history.history_rig import as_dict, job, lot, tidy
 
 DAY_MS = 86_400_000
 SEAL = TransferCodec("c1", "a secret of this cluster")

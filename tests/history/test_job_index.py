@@ -6,7 +6,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from history_rig import ended, job
 
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob
@@ -18,6 +17,7 @@ from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.jobs.key_and_date_filter import KeysAndDates
 from cluster.settings.retention_rules import parse_rule
+from tests.history.history_rig import ended, job
 
 pytestmark = pytest.mark.slow
 

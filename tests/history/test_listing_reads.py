@@ -2,11 +2,10 @@
 
 from pathlib import Path
 
-from history_rig import ended, job
-
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.record_types import HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
+from tests.history.history_rig import ended, job
 
 
 class Counting(HistoryDatabase):

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from history_rig import ended, job, lot, tidy
 
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, PastAttempt
@@ -20,6 +19,7 @@ from cluster.history.record_types import HistoryError, HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.transfer import transfer_message as cutting
 from cluster.history.transfer.transfer_message import TransferCodec
+from tests.history.history_rig import ended, job, lot, tidy
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_700_000_000_000

@@ -11,7 +11,6 @@ from random import Random
 from unittest.mock import DEFAULT, Mock
 
 import pytest
-from history_rig import job, lot, tidy
 from msgspec import msgpack
 
 from cluster.backup.job_history_backup import FrozenHistory, read_steps
@@ -20,6 +19,7 @@ from cluster.history import History
 from cluster.history.record_types import HistoryError
 from cluster.history.step_journals import RETENTION_MS, StoredSteps
 from cluster.machine.durable.step_journal import Function, Record
+from tests.history.history_rig import job, lot, tidy
 
 NOW_MS = 1_700_000_000_000
 

@@ -4,9 +4,9 @@ import os
 from pathlib import Path
 
 import pytest
-from history_rig import job, lot
 
 from cluster.history import History
+from tests.history.history_rig import job, lot
 
 ROWS = 30
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from history_rig import job, lot, tidy
 
 from chaos.live.testbed import NotPossibleError, _small_disk
 from cluster.backup import BackupError
@@ -29,6 +28,7 @@ from cluster.settings.retention_rules import parse_rule
 from cluster.startup.consensus_settings import budgets_of
 from cluster.vitals.budgets import MIB, Budgets, DiskUse
 from cluster.vitals.memory import MemoryLimit
+from tests.history.history_rig import job, lot, tidy
 
 NOW_MS, MINUTE_MS = 1_000 * DAY_MS, 60_000
 

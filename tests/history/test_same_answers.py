@@ -6,7 +6,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from history_rig import STATUSES, ended, finished, job
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +20,7 @@ from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.queue_and_task_controls import QueueSet
 from tests import nightly
+from tests.history.history_rig import STATUSES, ended, finished, job
 
 NAMES, QUEUES, TAGS, SCHEDULES = (
     ("send", "resize"),

@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from history_rig import ended, job, lot
 
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, ScheduleEventRecord
 from cluster.history.record_types import HistoryError
 from cluster.history.sqlite_store import HistoryDatabase
+from tests.history.history_rig import ended, job, lot
 
 MINUTE_MS = 60_000
 

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from history_rig import ended, job
 
 from cluster.history.chunks import chunk_signatures_for_search
 from cluster.history.chunks.merging import ChunkMerger
@@ -12,6 +11,7 @@ from cluster.history.record_types import HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.queue_and_task_controls import QueueSet
+from tests.history.history_rig import ended, job
 
 CHUNKS = 40
 OF_RED = QueueSet(beginnings=("red.",))

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from history_rig import ended, job, lot
 
 from cluster.history import History, HistoryError
 from cluster.history.chunks.inserts import BAND_BITS, CHUNK_BYTES_MAX
 from cluster.history.record_types import HistoryQuery, ScheduleEventRecord
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.transfer.gaps import HistoryGap
+from tests.history.history_rig import ended, job, lot
 
 BAND = 1 << BAND_BITS
 

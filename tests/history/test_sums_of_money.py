@@ -4,7 +4,6 @@ import random
 from pathlib import Path
 
 import pytest
-from history_rig import ended, job
 
 from cluster.history import FinishedJob, hourly_and_daily_totals
 from cluster.history.chunks.merging import ChunkMerger
@@ -19,6 +18,7 @@ from cluster.services.nodes.outcome_and_cost_report import (
     _visible_totals,
 )
 from quorate.wire.outcome_and_cost_report import By
+from tests.history.history_rig import ended, job
 
 NOW_MS = 40 * DAY_MS
 TENANTS = ("red", "blue")

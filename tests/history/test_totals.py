@@ -5,7 +5,6 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from history_rig import ended, job, tidy
 from msgspec.structs import replace
 
 from cluster.clock import ManualClock
@@ -30,6 +29,7 @@ from cluster.history.pruning_and_merging import (
 from cluster.history.record_types import HistoryQuery
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.effects import UNDONE_ERROR_TYPE
+from tests.history.history_rig import ended, job, tidy
 
 NOW_MS = 40 * DAY_MS
 

@@ -94,8 +94,10 @@ def all_parts() -> list[Part]:
     durable = "tests/quorate/durable"
     structures = f"{durable}/test_random_structures.py"
     payments = f"{durable}/test_payment_model.py"
-    deploys = "tests/quorate/application/test_deploy_model.py"
-    rollouts = "tests/quorate/application/test_rollout_model.py"
+    deploys = "tests/quorate/applications/test_deploy_model.py"
+    rollouts = "tests/quorate/applications/test_rollout_model.py"
+    functions = [durable, "tests/quorate/locks", "tests/quorate/repairs"]
+    same_as_rq = "tests/rivals/same_as_rq"
     released_tests = "tests/releases/test_released_tests.py"
     of_marked_tests = [
         *in_shards(4, Part("rig", [rig, "-k", "through_deploys"])),
@@ -121,17 +123,19 @@ def all_parts() -> list[Part]:
         Part("machine", ["tests/machine"]),
         Part("dispatch", ["tests/actors/dispatch"]),
         Part("api", ["tests/api", "tests/services"]),
-        Part("functions", [durable, *_ignoring([structures, payments])]),
+        Part("functions", [*functions, *_ignoring([structures, payments])]),
         Part("structures", [structures]),
         *in_shards(4, Part("payments", [payments])),
         *in_shards(2, Part("deploys", [deploys])),
         Part("rollouts", [rollouts, "-k", "of_rollouts"]),
         Part("promotions", [rollouts, "-k", "of_pipelines"]),
-        Part("sdk", ["tests/quorate", *_ignoring([durable, deploys, rollouts])]),
+        Part("sdk", ["tests/quorate", *_ignoring([*functions, deploys, rollouts])]),
         Part("celery", ["tests/broker", *_ignoring([same_as_redis])]),
         *in_shards(2, Part("celery-programs", [same_as_redis])),
-        Part("rq-tasks", ["tests/same_as_rq"], installs=["rq"]),
-        *in_shards(2, Part("rivals", ["tests/rivals"], installs=["rivals"])),
+        Part("rq-tasks", [same_as_rq], installs=["rq"]),
+        *in_shards(
+            2, Part("rivals", ["tests/rivals", *_ignoring([same_as_rq])], installs=["rivals"])
+        ),
         Part(
             "stores",
             ["tests/stores"],

@@ -26,19 +26,20 @@ REAL = real and $(IN_SCOPE)
 
 # `rest` has every test that no other part names.
 TESTS_sdk = tests/quorate $(addprefix --ignore=,$(TESTS_features))
-TESTS_features = $(addprefix tests/quorate/,contrib delegation durable outbox schedule_files tables with_django)
+TESTS_features = $(addprefix tests/quorate/,contrib delegation durable locks mailboxes outbox repairs \
+	schedule_files streams tables with_django)
 TESTS_api = tests/api tests/services tests/conformance tests/contract
 TESTS_cluster = tests/consensus tests/embedded tests/cells tests/backup tests/history
-TESTS_machine = tests/machine tests/actors tests/policy
+TESTS_machine = tests/machine tests/actors tests/policy tests/insight/forecast
 TESTS_sim = tests/sim
 TESTS_e2e = tests/e2e --ignore=$(SCENARIO)
 NAMED = $(filter tests/%,$(foreach part,sdk api cluster machine sim e2e,$(TESTS_$(part))))
-TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
+TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/project/test_tidy.py)
 SCENARIO = tests/e2e/test_killed_leader.py
 
 # Each process spends seconds on imports, so two cores run `make test` in halves of equal duration.
 TESTS_half1 = tests/quorate tests/sim $(TESTS_cluster)
-TESTS_half2 = tests $(addprefix --ignore=,$(TESTS_half1) tests/test_tidy.py)
+TESTS_half2 = tests $(addprefix --ignore=,$(TESTS_half1) tests/project/test_tidy.py)
 
 # The longest parts come first.
 QUICK_PARTS = $(if $(filter 1 2,$(CORES)),half1 half2,sdk api machine cluster features rest sim)
@@ -89,7 +90,7 @@ real-%: setup
 # dependencies most: codecs, the HTTP server, cron, time zones and metrics.
 TESTS_unlocked = tests/api/http/test_api_msgpack_json.py tests/machine/test_golden_log.py \
 	tests/policy/timing/test_timing_cron.py tests/policy/timing/test_timing_zones.py tests/projections \
-	tests/test_fast_zlib.py tests/quorate/clients/test_values.py tests/quorate/clients/test_real_node.py
+	tests/utils/test_fast_zlib.py tests/quorate/values/test_values.py tests/quorate/clients/test_real_node.py
 test-unlocked:
 	@test -d build/unlocked || { echo 'The environment is not installed. Run: .ci/install unlocked'; exit 2; }
 	@echo "make $@"; $(IN_MEMORY) build/unlocked/bin/python -m pytest --hypothesis-profile=ci \
@@ -97,7 +98,7 @@ test-unlocked:
 
 # conda-forge's Python lacks os.pidfd_open and os.memfd_create, so workers use their fallbacks there.
 # This part adds both functions, which most users have.
-TESTS_pidfd = tests/quorate/executors/test_executors.py tests/quorate/worker/test_watchdog.py
+TESTS_pidfd = tests/quorate/executors/test_executors.py tests/quorate/workers/test_watchdog.py
 test-pidfd: setup
 	@echo "make $@"; PYTHONPATH="$(CURDIR)/tests/platforms/with_pidfd" $(PYTEST) -m "$(IN_SCOPE)" $(RECORD) $(TESTS_pidfd)
 

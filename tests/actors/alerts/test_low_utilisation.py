@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.quorate.application.application_site import Site, site
+from tests.quorate.application_site import Site, site
 
 __all__ = ["site"]  # a fixture
 pytestmark = pytest.mark.slow

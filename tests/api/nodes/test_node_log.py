@@ -13,7 +13,7 @@ from cluster.backup.raft_log_download import LogExport, is_log_export, unpack_lo
 from cluster.insight.replay.__main__ import main
 from quorate.clients.client import Client
 from quorate.testing import local_node
-from tests.past.past_rig import START_MS, keep, limited
+from tests.insight.replay.past_rig import START_MS, keep, limited
 
 
 @pytest.mark.real

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_runner import ROOT, run, start, typed
 from observed_nodes import ObservedNode, Request, StartWorker
 
 from cluster.actors.history.member_removal_check import HistoryAtRisk
@@ -24,6 +23,7 @@ from quorate.cli.processes.worker import load_app
 from quorate.testing import free_port, local_node
 from quorate.utils import stop_signals
 from quorate.utils.stop_signals import listen
+from tests.quorate.cli.cli_runner import ROOT, run, start, typed
 
 pytestmark = pytest.mark.usefixtures("forked")
 

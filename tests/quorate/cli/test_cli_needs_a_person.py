@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from cli_runner import typed
 
 from cluster.actors.alerts import evaluator
 from quorate import Client
 from quorate.testing import local_node
+from tests.quorate.cli.cli_runner import typed
 
 pytestmark = pytest.mark.slow
 

@@ -3,9 +3,9 @@
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
-from cli_runner import Ended, typed
 
 from quorate.testing import local_node
+from tests.quorate.cli.cli_runner import Ended, typed
 
 Cli = Callable[[str], Awaitable[Ended]]
 HOOK = "hooks set payments stripe paid --secret the-new-secret"

@@ -11,7 +11,6 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from cli_runner import ROOT, typed
 
 from chaos.live.processes import free_range
 from quorate import Client, Worker
@@ -19,6 +18,7 @@ from quorate.cli import main
 from quorate.cli.command_line import build_parser
 from quorate.cli.examples import EXAMPLES
 from quorate.testing import local_node
+from tests.quorate.cli.cli_runner import ROOT, typed
 
 SHOP = """
 import logging

@@ -1,4 +1,4 @@
-"""Tests `quorate manual`. tests/check_dist.py runs it from an installed wheel."""
+"""Tests `quorate manual`. tests/project/check_dist.py runs it from an installed wheel."""
 
 import re
 

@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
-from cli_runner import typed
 
 from quorate.testing import local_node
+from tests.quorate.cli.cli_runner import typed
 
 NOWHERE = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
 

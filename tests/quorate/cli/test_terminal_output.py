@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from cli_runner import typed
 from observed_nodes import ObservedNode, StartWorker
 
 from cluster.backup.__main__ import main as backup_main
@@ -20,6 +19,7 @@ from quorate.cli.value_formats import format_duration
 from quorate.clients.texts.bisect_report import replay_lines
 from quorate.clients.texts.logging_setup import LOG_FORMAT, TextLogFormatter
 from quorate.system.transfer_progress import DISPLAY
+from tests.quorate.cli.cli_runner import typed
 
 Capture = pytest.CaptureFixture[str]
 HOSTILE = "[red]x[/red]\x1b[2J\x9b\u202e\r\nforged"

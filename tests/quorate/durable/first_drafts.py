@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from shop_releases import open_shop
 
 from quorate import JobFailed, QuorateError, Scheduler
 from quorate.testing import eager
+from tests.quorate.durable.shop_releases import open_shop
 
 PLACES = pytest.mark.parametrize("place", ["node", "kit"])
 FORMS = pytest.mark.parametrize("form", ["async", "plain"])

@@ -10,7 +10,7 @@ from quorate import NonRetryable, Scheduler, Worker, current
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import local_node, replay_jobs
 from quorate.testing.replay_check import Replay
-from tests.quorate.application.application_site import Site
+from tests.quorate.application_site import Site
 
 
 class Shop:

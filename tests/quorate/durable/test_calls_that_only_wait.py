@@ -7,13 +7,13 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from shop_releases import Shop, open_shop
 
 from cluster.machine.durable import idle_jobs
 from cluster.services.problems import undos
 from quorate import Context, EndedJob, Retry, RetryLater, Scheduler
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.errors import Conflict
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

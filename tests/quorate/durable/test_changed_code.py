@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 from changed_functions import beat, do_io
-from shop_releases import Shop, open_shop
 
 from quorate import (
     BeginAgain,
@@ -29,6 +28,7 @@ from quorate.deploys.plan import plan_deploy
 from quorate.errors import Conflict, JobFailed
 from quorate.extend import StepRecords
 from quorate.testing import local_node
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

@@ -19,13 +19,13 @@ import pytest
 import random_functions as functions
 from changed_functions import ChangedRun, Pair, pair_of
 from random_functions import Judge, Outside
-from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, Worker
 from quorate.deploys.plan import plan_deploy
 from quorate.testing.simulation.global_patches import _seed_randomness
 from quorate.testing.simulation.node_clock import EPOCH_MS, WorldClock
 from tests.lanes import virtual_time
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 PAIRS = 30  # in one world
 WORLDS = math.ceil(int(os.environ.get("CHANGED_FUNCTIONS", "3000")) / PAIRS)

@@ -6,11 +6,11 @@ from unittest.mock import patch
 
 import pytest
 from first_drafts import FORMS, PLACES, outcome, running
-from shop_releases import open_shop
 
 from cluster.services.durable import steps
 from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.testing import run_task
+from tests.quorate.durable.shop_releases import open_shop
 
 pytestmark = pytest.mark.slow
 

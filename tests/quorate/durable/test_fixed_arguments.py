@@ -20,12 +20,12 @@ from pydantic import (
     field_serializer,
     field_validator,
 )
-from shop_releases import Shop, open_shop
 
 from quorate import Context, NonRetryable, Scheduler, SyncContext, Worker
 from quorate.application.arguments.restored_values import restored
 from quorate.deploys.plan import plan_deploy
 from quorate.testing import local_node, survives_interruptions
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 from observed_nodes import ObservedCluster, simulation
-from shop_releases import Shop, open_shop
 
 from quorate import Context, Scheduler, SyncContext
 from quorate.deploys.plan import plan_deploy
 from quorate.errors import QuorateError
 from quorate.testing import eager
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 from first_drafts import FORMS, PLACES, outcome, running
-from shop_releases import open_shop
 
 from cluster.machine.base.feature_levels import LEVEL_18
 from quorate import Conflict, Context, NonRetryable, Scheduler, SyncContext, current
+from tests.quorate.durable.shop_releases import open_shop
 
 pytestmark = pytest.mark.slow
 

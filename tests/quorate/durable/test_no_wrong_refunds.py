@@ -7,12 +7,12 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from shop_releases import Shop, open_shop
 
 from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.errors import QuorateError, TaskDefinitionError
 from quorate.testing import eager
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

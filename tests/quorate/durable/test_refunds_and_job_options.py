@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from shop_releases import Shop, check, open_shop, start
 
 from cluster.services.repairs.refusals import KEPT_RANDOM_VALUE, MESSAGES
 from quorate import Context, EndedJob, NonRetryable, current
 from quorate.cli.command_line import build_parser
 from quorate.errors import Conflict
+from tests.quorate.durable.shop_releases import Shop, check, open_shop, start
 
 pytestmark = pytest.mark.slow
 

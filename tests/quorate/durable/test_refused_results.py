@@ -14,7 +14,6 @@ from typing import Any, TypedDict
 
 import pytest
 from attempts import Attempts
-from shop_releases import Shop, open_shop
 
 from quorate import Context, NonRetryable, Scheduler, StepRefused, SyncContext
 from quorate.deploys.plan import plan_deploy
@@ -22,6 +21,7 @@ from quorate.errors import QuorateError, ReplayDiverged
 from quorate.testing import eager, run_task, survives_interruptions
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

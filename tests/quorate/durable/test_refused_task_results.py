@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from shop_releases import Shop, open_shop
 
 from quorate import Context, EndedJob, Scheduler
 from quorate.errors import PayloadInvalid, QuorateError
 from quorate.testing import eager, replay_jobs
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

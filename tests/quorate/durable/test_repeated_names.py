@@ -15,11 +15,11 @@ from uuid import UUID
 
 import pytest
 from first_drafts import FORMS, PLACES, outcome, running
-from shop_releases import open_shop
 
 from quorate import Context, JobFailed, NonRetryable, Scheduler, SyncContext, current
 from quorate.application.durable.step_names import StepNameError
 from quorate.testing import run_task, survives_interruptions
+from tests.quorate.durable.shop_releases import open_shop
 
 pytestmark = pytest.mark.slow
 

@@ -26,7 +26,6 @@ from pydantic import (
     validator,
 )
 from pydantic.alias_generators import to_camel
-from shop_releases import Shop, open_shop
 
 from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext, TaskDefinitionError
 from quorate.application.arguments.fixed_arguments import Past, SavedArguments, encode_fixed
@@ -35,6 +34,7 @@ from quorate.cli import main
 from quorate.clients import one_time_warnings
 from quorate.testing import survives_interruptions
 from tests.compare.programs.arguments.validated_defaults import PAYLOADS, Document, Voucher
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from pydantic import BaseModel, model_validator
 
 from quorate import Context
 from quorate.deploys.plan import plan_deploy
-from tests.quorate.application.contract_tasks import PartialRefund, Refund, problem_of
+from tests.quorate.applications.contract_tasks import PartialRefund, Refund, problem_of
 from tests.quorate.durable.shop_releases import Shop, open_shop
 
 Renamed = make_dataclass("Refund", [("order", int), ("amount", int, 0)])

@@ -5,12 +5,12 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from shop_releases import Shop, open_shop
 
 from quorate import Context, ResultTimeout, Scheduler
 from quorate.cli import main
 from quorate.errors import QuorateError
 from quorate.testing import eager
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 from observed_nodes import ObservedCluster, simulation
-from shop_releases import Shop, open_shop
 
 from quorate import Context, SyncContext
 from quorate.worker.runner import Runner
+from tests.quorate.durable.shop_releases import Shop, open_shop
 
 pytestmark = pytest.mark.slow
 

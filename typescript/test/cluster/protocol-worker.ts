@@ -1,4 +1,4 @@
-/** The worker that tests/quorate/worker/test_worker_protocol.py compares with Python's. */
+/** The worker that tests/quorate/workers/test_worker_protocol.py compares with Python's. */
 import { appendFileSync, existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { RetryLater, task, Worker } from "../../src/index.ts";

@@ -5,9 +5,9 @@ import os
 
 from tests.compare.program import effect, scenario, shared_file
 from tests.compare.real_stage import RealStage
-from tests.same_as_rq.side_effects import files_in
+from tests.rivals.same_as_rq.side_effects import files_in
 
-PACKAGE = "tests.same_as_rq"
+PACKAGE = "tests.rivals.same_as_rq"
 MODULES = ["basic_logging", "decimal_prices", "main_thread", "sqlalchemy_sessions"]
 
 
