@@ -7,8 +7,6 @@ STAMP  := $(VENV)/.installed
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock
 
 .DEFAULT_GOAL := help
-# The tests of one subject, in every layer: its folders, and its files in other folders.
-ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*' -name 'test_*.py')
 
 include tests/lanes/parts.mk
 
@@ -27,7 +25,7 @@ check: style  ## ruff, mypy --strict, import-linter and the other rules of tests
 	@$(if $(SLOW),$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin)
 
 room: setup  ## the hermetic tests of one subject, in every layer: make room ROOM=queues
-	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not real and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
+	@folders=$$($(BIN)/python -m tests.lanes.rooms '$(ROOM)') && $(PYTEST) -n 2 -m "not real and not nightly" $$folders
 
 demo: setup  ## three nodes, two workers, kill -9 of a worker and of the leader; exits 0 if nothing was lost
 	@$(BIN)/python -m chaos.live.demo

@@ -12,6 +12,8 @@ real socket, and never waits for the real clock, so the machine's load cannot ch
 * `repeats` runs a real test that failed in CI twice more.
 * `shards` divides a long list of tests among several runs.
 * `parts.mk` divides the tests among the processes that `make` starts.
+* `rooms` finds the folders of one subject for `make room`.
+* `allowed_skips` fails a skipped test in CI unless its reason is listed.
 * `nightly_parts` lists and runs the parts of `make nightly`.
 """
 

@@ -97,6 +97,7 @@ def all_parts() -> list[Part]:
     deploys = "tests/quorate/applications/test_deploy_model.py"
     rollouts = "tests/quorate/applications/test_rollout_model.py"
     functions = [durable, "tests/quorate/locks", "tests/quorate/repairs"]
+    limits = "tests/quorate/limits"
     same_as_rq = "tests/rivals/same_as_rq"
     released_tests = "tests/releases/test_released_tests.py"
     of_marked_tests = [
@@ -124,12 +125,13 @@ def all_parts() -> list[Part]:
         Part("dispatch", ["tests/actors/dispatch"]),
         Part("api", ["tests/api", "tests/services"]),
         Part("functions", [*functions, *_ignoring([structures, payments])]),
+        Part("limits", [limits]),
         Part("structures", [structures]),
         *in_shards(4, Part("payments", [payments])),
         *in_shards(2, Part("deploys", [deploys])),
         Part("rollouts", [rollouts, "-k", "of_rollouts"]),
         Part("promotions", [rollouts, "-k", "of_pipelines"]),
-        Part("sdk", ["tests/quorate", *_ignoring([*functions, deploys, rollouts])]),
+        Part("sdk", ["tests/quorate", *_ignoring([*functions, limits, deploys, rollouts])]),
         Part("celery", ["tests/broker", *_ignoring([same_as_redis])]),
         *in_shards(2, Part("celery-programs", [same_as_redis])),
         Part("rq-tasks", [same_as_rq], installs=["rq"]),

@@ -206,7 +206,7 @@ def test_files_of_tests_have_names_of_their_own() -> None:
 
 
 def test_every_test_of_the_sdk_is_in_a_folder() -> None:
-    """Put a test into the folder that is named after the package that it tests."""
+    """Put a test into the folder of its subject, or of the package that it tests."""
     assert [path.name for path in (ROOT / "tests" / "quorate").glob("test_*.py")] == []
 
 
